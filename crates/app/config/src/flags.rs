@@ -67,8 +67,8 @@ impl FromArgMatches for SettingFlags {
 }
 
 impl AgentFlags {
-    /// Resolves the configuration from these flags, the environment of this process, and the stored
-    /// join line.
+    /// Resolves the configuration from these flags, the environment of this process, and the join
+    /// line (the token for joining the cluster) that is stored in the state directory.
     ///
     /// # Errors
     /// Returns all errors at once.
@@ -120,8 +120,8 @@ impl AgentFlags {
         self.resolve_with_join_line(purpose, directories, &join_line_file::read)
     }
 
-    /// Like [`Self::resolve_with_directories`], but takes the stored join line from `read_line`
-    /// instead of from disk.
+    /// Like [`Self::resolve_with_directories`], but gets the stored join line (the token for
+    /// joining the cluster) from `read_line` instead of from disk.
     pub fn resolve_with_join_line(
         &self,
         purpose: ConfigPurpose,
@@ -174,8 +174,8 @@ pub(super) fn strip_quotes_and_invisibles(
     variables.collect()
 }
 
-/// Trims invisible characters from both ends. A value that consists only of them is kept, as an
-/// empty value has a different meaning.
+/// Trims invisible characters from both ends. A value that consists only of such characters is
+/// returned unchanged, because an empty value would have a different meaning.
 fn trim_invisible_chars(value: &str) -> &str {
     match value.trim_matches(is_invisible) {
         "" => value,

@@ -4,8 +4,8 @@
 //! and the expected format, before any file or socket is opened.
 //!
 //! The modules:
-//! - [`variables`] is the table of all settings. [`SettingsReader::get`] returns a setting's typed
-//!   value.
+//! - [`variables`] is the table of all settings. [`SettingsReader::read_setting`] returns a
+//!   setting's typed value.
 //! - `security`, `planes` and `sources` check the rules between related settings.
 //! - `service` reads the settings of the systemd service, for the CLI.
 //! - `user_directories` has the default directories of a non-root agent.
@@ -118,8 +118,8 @@ pub struct Config {
     pub proxy_response_timeout: Duration,
     /// File to which the built-in proxy logs HTTP requests (`SIDECAR_PROXY_ACCESS_LOG`).
     pub proxy_access_log: Option<PathBuf>,
-    /// Additional interfaces and networks whose clients may use private services
-    /// (`SIDECAR_PRIVATE_CLIENTS`).
+    /// Additional interfaces and networks whose clients may use private services, whose ports are
+    /// not published to other hosts (`SIDECAR_PRIVATE_CLIENTS`).
     pub private_clients: Vec<proxy::client_acl::AllowedClient>,
     /// Settings of the HAProxy data plane (`HAPROXY_CONFIG_FILE` and related variables).
     pub haproxy: drivers::haproxy::HaproxyConfig,
@@ -245,7 +245,8 @@ impl ConfigError {
 /// What a configuration is resolved for, which determines whether a gossip key is required.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConfigPurpose {
-    /// The configuration is for starting an agent, so private mode requires a gossip key.
+    /// The configuration is for starting an agent. A gossip key is then required if
+    /// `SIDECAR_PRIVATE` sends all traffic between hosts through tunnels.
     Agent,
     /// The configuration is for a command that does not have the gossip key, or is about to
     /// generate it.
@@ -256,8 +257,8 @@ pub enum ConfigPurpose {
 pub type FlagValues = BTreeMap<&'static str, Vec<String>>;
 
 impl Config {
-    /// Returns the seeds to join, together with the settings that error messages about a failed
-    /// join mention.
+    /// Returns the seeds to join, together with the settings that are needed to explain a failed
+    /// join in an error message.
     pub fn seeds_with_error_context(&self) -> cluster_state::join::seeds::Seeds {
         cluster_state::join::seeds::Seeds {
             list: self.seeds.clone(),
@@ -406,8 +407,10 @@ impl Config {
     }
 
     /// Returns an error if the advertised address is a loopback address, which no other host can
-    /// reach. An agent without a cluster still works with such an address. Returns `None` if gossip
-    /// is also bound to loopback, as it is when several agents run on one host.
+    /// reach. An agent without a cluster still works with such an address.
+    ///
+    /// It is not an error if gossip is bound to loopback too, because that is how several agents
+    /// run on one host.
     pub fn loopback_advertise_ip_error(&self) -> Option<ConfigError> {
         let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?.to_string();
         let error = ConfigError::new(

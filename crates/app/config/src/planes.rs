@@ -33,8 +33,8 @@ pub struct EnvoyConfig {
     pub use_grpc_api: bool,
     /// Port of the xDS server (`ENVOY_GRPC_PORT`).
     pub grpc_port: u16,
-    /// Address of Envoy's listeners (`ENVOY_BIND_IP`); `None` for the bind address of all data
-    /// planes.
+    /// Address of Envoy's listeners (`ENVOY_BIND_IP`). If `None`, Envoy uses the same address as
+    /// the other data planes (`SIDECAR_BIND_IP`).
     pub bind_ip: Option<IpAddr>,
     /// Whether to resolve the endpoints' hostnames instead of using their announced addresses
     /// (`ENVOY_USE_HOSTNAMES`).
@@ -46,9 +46,12 @@ pub struct EnvoyConfig {
 }
 
 impl SettingsReader<'_> {
-    /// Returns the data plane. Unless `SIDECAR_PROXY` is set, Go Sidecar's `HAPROXY_DISABLE`
-    /// implies that another proxy serves the ports, and HAProxy settings imply the HAProxy data
-    /// plane.
+    /// Returns the data plane to use. The first rule that applies decides:
+    /// 1. If `SIDECAR_PROXY` is set, it names the data plane.
+    /// 2. Go Sidecar's `HAPROXY_DISABLE` means that another proxy serves the ports. The data plane
+    ///    is then Envoy if Envoy variables are set and xDS is enabled, and otherwise none.
+    /// 3. Any HAProxy setting selects HAProxy.
+    /// 4. Otherwise the default of `SIDECAR_PROXY` applies.
     pub(super) fn read_data_plane(&mut self) -> DataPlaneKind {
         let (kind, is_disabled) = (
             self.read_setting(&PROXY),

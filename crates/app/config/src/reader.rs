@@ -78,7 +78,8 @@ impl<'a> SettingsReader<'a> {
         {
             rejection.quoted = None;
         }
-        // Shell commands may end in a comment, because the shell that runs them ignores it.
+        // Do not report a trailing `#` comment in a shell command, because the shell that runs the
+        // command ignores the comment.
         if matches!(origin, ValueOrigin::Variable(_))
             && !row.variable.is_command
             && has_trailing_comment(&text)
@@ -169,8 +170,9 @@ impl<'a> SettingsReader<'a> {
         !self.recorded_setting(row).value.is_empty()
     }
 
-    /// Replaces a setting's default with `text`, which the variable `source` implies, and returns
-    /// the parsed value; `None` if the setting was set explicitly.
+    /// Changes a setting's default to `text`, because the variable `source` implies that value, and
+    /// returns the parsed value. If the setting was set explicitly, changes nothing and returns
+    /// `None`.
     pub(super) fn set_default_implied_by_variable<T>(
         &mut self,
         row: &SettingRow<T>,

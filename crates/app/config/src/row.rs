@@ -25,8 +25,8 @@ pub struct EnvVariableSpec {
     pub default: &'static str,
     /// Description of the setting, for `sidecar help variables`.
     pub help: &'static str,
-    /// Whether the value is a shell command. A command keeps its quotes, and the API hides it
-    /// because it may contain a password.
+    /// Whether the value is a shell command. Quotes around a command are not stripped, and the API
+    /// hides the command because it may contain a password.
     pub(super) is_command: bool,
     /// Whether an empty variable counts as unset, so that the older names in `fallbacks` are tried.
     pub(super) is_unset_if_empty: bool,

@@ -37,8 +37,8 @@ pub struct GossipSecurity {
     pub verify_incoming: bool,
     /// Whether outgoing gossip is encrypted (`SIDECAR_GOSSIP_VERIFY_OUTGOING`).
     pub verify_outgoing: bool,
-    /// Whether all traffic between hosts goes through tunnels (`SIDECAR_PRIVATE`). If the variable
-    /// is unset, the join token decides.
+    /// Whether all traffic between hosts goes through tunnels, the encrypted connections between
+    /// proxies (`SIDECAR_PRIVATE`). If the variable is unset, the value comes from the join token.
     pub is_private: bool,
     /// Label that every gossip message must carry (`SIDECAR_GOSSIP_LABEL`).
     pub label: String,

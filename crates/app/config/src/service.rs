@@ -288,9 +288,9 @@ impl SystemdServiceSettings {
     /// Returns the settings whose values in the files differ from the environment of the `running`
     /// agent, each with its file and line.
     ///
-    /// `are_modified` says whether the files have changed since the agent started. If so, a
-    /// variable that only the running agent has is reported as removed. If not, that variable
-    /// cannot have come from the files, and is ignored.
+    /// `are_modified` says whether the files have changed since the agent started. It matters for a
+    /// variable that only the running agent has. If the files have changed, that variable is
+    /// reported as removed. Otherwise it cannot have come from the files, and is ignored.
     pub fn settings_differing_from_running(
         &self,
         running: &BTreeMap<String, String>,
@@ -345,7 +345,8 @@ fn guess_intended_variable_name(line: &str) -> Option<&'static str> {
         return Some(JOIN.name());
     }
     let (before, value) = line.split_once('=')?;
-    // Skip empty values and the placeholder from the example line in the packaged settings file.
+    // An empty value does not count as an attempt to set the variable. Neither does `…`, the
+    // placeholder in the example line of the packaged settings file.
     if ["", "…"].contains(&value.trim()) {
         return None;
     }
@@ -391,7 +392,7 @@ fn why_line_is_ignored(
 }
 
 /// Returns `LineIgnoredReason::Replaced` if a later assignment sets `variable` to a different
-/// value. Two join lines with the same key count as equal.
+/// value. Two join tokens that contain the same gossip key count as the same value.
 fn ignore_reason_if_reassigned(
     variable: &str,
     value: &str,

@@ -25,7 +25,8 @@ const KUBERNETES_TLS_PORTS: [u16; 2] = [443, 6443];
 /// Discovery sources of this host's services.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DiscoverySourceSelection {
-    /// All sources found on this host: the socket of a Docker daemon, a static file.
+    /// Use every source that is found on this host, such as the socket of a Docker daemon or a
+    /// static services file.
     Automatic,
     /// Only these sources; an empty list for a host that only consumes services.
     Chosen(Vec<SourceName>),
@@ -114,7 +115,8 @@ impl SettingsReader<'_> {
             self.read_setting(&K8S_KUBE_API_PORT),
         );
         // Strip credentials from the recorded value. When Kubernetes discovery is off, an invalid
-        // value is not rejected and would be printed.
+        // value such as a URL with a password is not rejected, and would be printed with the other
+        // settings.
         let setting = self.recorded_setting(&K8S_KUBE_API_IP);
         setting.value = without_credentials(&setting.value);
         let of_pod = [KUBERNETES_API_HOST_VARIABLE, KUBERNETES_API_PORT_VARIABLE]

@@ -1,5 +1,6 @@
 //! Applies the join line (the token for joining the cluster) that is stored in the state directory.
-//! It acts like `SIDECAR_JOIN`, unless the settings already have a gossip key.
+//! The stored line has the same effect as `SIDECAR_JOIN`. It is ignored if the settings already
+//! have a gossip key.
 
 use std::{collections::BTreeMap, io, path::Path};
 
@@ -17,8 +18,8 @@ use super::{
 pub type JoinLineReader<'a> = &'a dyn Fn(&Path) -> io::Result<Option<JoinToken>>;
 
 impl Config {
-    /// Like [`Self::resolve_for`], but also applies a non-root user's default directories and the
-    /// join line stored in the state directory.
+    /// Like [`Self::resolve_for_purpose`], but also applies a non-root user's default directories,
+    /// and the join line (the token for joining the cluster) that is stored in the state directory.
     pub fn resolve_with_join_line(
         purpose: ConfigPurpose,
         flags: &FlagValues,
@@ -63,7 +64,8 @@ impl Config {
                 return Ok(config);
             }
             Err(_) if has_key => resolve(environment)?,
-            // Fail, because without its join line the agent would gossip in plain text.
+            // Fail instead of ignoring the stored join line. It holds the gossip key, so without it
+            // the agent would gossip in plain text.
             Err(error) => {
                 let expected = format!(
                     "a join line, but {error}; delete the file, start the agent and use `sidecar join`"

@@ -110,8 +110,9 @@ impl UserDirectories {
         })
     }
 
-    /// Creates the directories, and locks them until the returned files are dropped. The returned
-    /// set omits directories for which that fails.
+    /// Creates the directories, and locks them until the returned files are dropped. Also returns a
+    /// copy of `self` in which each directory that could not be created or locked is replaced by a
+    /// warning.
     pub fn create_and_lock(&self) -> (Self, Vec<File>) {
         let (mut locked, mut locks) = (self.clone(), Vec::new());
         for (variable, directory) in [
@@ -196,9 +197,9 @@ impl StateDirectoryContents {
     fn should_prefer_user_directory(self, own: Self) -> bool {
         match self {
             Self::Nothing => true,
-            // The system-wide directory has no gossip keys, so use the user's if it has some.
-            // Running the agent once as root leaves such keyless state behind, and that must not
-            // take the user's agent out of its cluster.
+            // The system-wide directory has no gossip keys, so use the user's directory if that has
+            // some. Running the agent once as root leaves state without keys in the system-wide
+            // directory, and that must not take the user's agent out of its cluster.
             Self::WithoutKeys => own == Self::Keys,
             Self::Keys => false,
         }
@@ -247,8 +248,9 @@ impl Config {
     }
 
     /// Whether the agent may serve the ServicePorts on loopback if it cannot use the bind address.
-    /// Only a non-root user's agent with the default bind address may: it serves just that user's
-    /// programs, whereas a system-wide agent must also serve containers.
+    /// This is allowed only if the agent uses a non-root user's state directory and the bind
+    /// address is the default. Such an agent serves just that user's programs, whereas a
+    /// system-wide agent must also serve containers.
     fn allows_loopback_fallback(&self) -> bool {
         self.user_directories.state.is_some() && self.is_setting_unset(BIND_IP.name())
     }

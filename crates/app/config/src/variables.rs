@@ -28,7 +28,8 @@ use super::{
 };
 
 /// Declares one typed constant per setting, to be passed to
-/// [`SettingsReader::get`](super::SettingsReader::get), and the list of all settings.
+/// [`SettingsReader::read_setting`](super::SettingsReader::read_setting), and the list of all
+/// settings.
 macro_rules! table {
     ($($constant:ident: $value:ty = $row:expr;)*) => {
         $(pub const $constant: SettingRow<$value> = $row;)*

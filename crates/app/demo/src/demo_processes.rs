@@ -249,7 +249,8 @@ impl DemoProcesses {
 
     /// Returns the introduction, with a URL and commands to try. Every command works as printed.
     pub(super) fn introduction_text(&self) -> anyhow::Result<String> {
-        // Agents are started last, so the last process is the agent that the text suggests killing.
+        // The introduction suggests killing an agent. Agents are started last, so the last process
+        // is one.
         let pid = self.processes.last().map_or(0, ChildProcess::pid);
         let sidecar = sidecar_command()?;
         let directory = self.directory.display();

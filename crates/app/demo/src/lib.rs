@@ -1,8 +1,9 @@
-//! `sidecar demo`: three real agents and a few sample services on this machine, and one line for
-//! every change with the time it took to reach every agent.
+//! `sidecar demo`: runs three real agents and a few sample services on this machine. It prints a
+//! line for every change, with the time that the change took to reach every agent.
 //!
-//! Needs no root and no Docker: the agents live on 127.0.0.1, .2 and .3 and announce services from
-//! static files. Everything is this same binary, run as child processes that end with the demo.
+//! The demo needs neither root nor Docker. The agents listen on 127.0.0.1, 127.0.0.2 and 127.0.0.3,
+//! and announce services from static files. Agents and services are child processes of this same
+//! binary, and end with the demo.
 
 mod demo_processes;
 mod follow;

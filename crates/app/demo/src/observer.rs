@@ -129,8 +129,8 @@ impl PropagationObserver {
     }
 }
 
-/// Returns the display label of a status. A stopped instance is labelled as lost with its host,
-/// since that is the only way an instance stops in the demo.
+/// Returns the display label of a status. The label of a stopped instance says that it was lost
+/// because its host died, since that is the only way an instance stops in the demo.
 fn status_label(status: Status) -> String {
     InstanceStatus::from(status).display_name(true).to_owned()
 }

@@ -95,8 +95,9 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
             "fetching states from this URL"
         );
         let source = CatalogFetchClient::new(client.clone(), &url);
-        // With `follow`, each watch event triggers a fetch. Otherwise states are posted, and
-        // fetched only at the start and after a possibly missed change.
+        // With `follow`, this process watches the agent, and fetches the state at once after each
+        // event. Otherwise the agent posts its state, and fetches are needed only at the start and
+        // after a possibly missed change.
         let every = match settings.follow {
             Some(_) => Duration::ZERO,
             None => STATE_REFETCH_INTERVAL_MIN,

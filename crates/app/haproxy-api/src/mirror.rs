@@ -105,9 +105,11 @@ impl DecodedCatalog {
     }
 }
 
-/// Adds a record to `state`, after removing its locality preference and its private ports. Neither
-/// is usable here: the agent's state document does not say where hosts are, and this process may
-/// run on a machine that cannot reach private ports.
+/// Adds a record to `state`, after removing two things that are unusable here:
+/// - its preference for nearby instances, because the agent's state document does not say where
+///   hosts are;
+/// - ports whose address is valid only on the instance's own host, because this process may run on
+///   another machine.
 fn add_record_without_host_local_fields(
     state: &mut CatalogState,
     mut record: Service,
@@ -146,9 +148,12 @@ impl CatalogMirror {
         }
     }
 
-    /// Accepts a fetched state with any timestamp, since it is current. `before` is the value of
-    /// [`CatalogMirror::accepted_count`] at the start of the fetch. If a newer state was posted
-    /// since then, the fetched one is ignored.
+    /// Accepts a fetched state. Its timestamp may be older than that of the stored state, because a
+    /// fetch always returns the agent's current state.
+    ///
+    /// The exception is a newer state that was posted while the fetch was running. The fetched
+    /// state is then ignored. To detect that, `before` is the value of
+    /// [`CatalogMirror::accepted_count`] at the start of the fetch.
     pub(super) fn apply_fetched_catalog(
         &mut self,
         document: DecodedCatalog,

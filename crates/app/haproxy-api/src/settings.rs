@@ -229,8 +229,8 @@ fn merge_setting_sources(
             .follow
             .map(|agent| (FOLLOWED_AGENT_ADDRESS.name().to_owned(), agent)),
     );
-    // If the user names an HAProxy configuration file, it must be written, so default to classic
-    // mode.
+    // A user who names an HAProxy configuration file expects it to be written. Default to the mode
+    // `classic`, which controls HAProxy through that file and reloads.
     if texts.contains_key(agent::HAPROXY_CONFIG_FILE.name()) {
         let mode = texts.entry(agent::HAPROXY_MODE.name().to_owned());
         mode.or_insert_with(|| "classic".to_owned());

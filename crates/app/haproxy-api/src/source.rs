@@ -43,7 +43,8 @@ pub(super) enum FetchError {
     /// The response is not a valid state.
     #[error("the answer of {url} is not a valid state: {reason}")]
     InvalidState { url: String, reason: String },
-    /// The agent has just restarted and knows fewer healthy instances than the current state has.
+    /// The agent has just restarted, and knows fewer healthy instances than the state that this
+    /// process already has.
     #[error(
         "the agent has just restarted and knows only {healthy} of {}",
         pluralize(.previous, "healthy instance")
@@ -73,8 +74,9 @@ impl CatalogFetchClient {
         }
     }
 
-    /// Fetches the agent's state. `previous` is the number of healthy instances in the current
-    /// state; it is used to reject the incomplete state of an agent that has just restarted.
+    /// Fetches the agent's state. `previous` is the number of healthy instances in the state that
+    /// this process already has. That number is used to reject the incomplete state of an agent
+    /// that has just restarted.
     pub(super) async fn fetch_state(
         &mut self,
         previous: Option<usize>,

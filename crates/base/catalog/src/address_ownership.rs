@@ -34,8 +34,9 @@ pub enum ContainerIpOwnershipEvidence {
         /// The host's end of the container's veth pair, if it is on a bridge. Docker deletes it
         /// before freeing the address.
         port: Option<BridgeMemberInterface>,
-        /// PID of the container's first process, if this host can see it. Needed because the bridge
-        /// port may belong to a shared network, or be left behind by a crashed Docker daemon.
+        /// PID of the container's first process, if this host can see it. The veth interface in
+        /// `port` is not enough evidence on its own: it may belong to a shared network, or be left
+        /// behind by a crashed Docker daemon.
         process: Option<u32>,
     },
 }

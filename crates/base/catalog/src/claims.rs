@@ -1,5 +1,5 @@
-//! Claims of services on ServicePorts, and an index of the claims of all instances that are not
-//! tombstones.
+//! An index of which instances ask for which ServicePort. Such a request is called a *claim*.
+//! Tombstones make no claims.
 //!
 //! The index answers two questions in logarithmic time: does a claim conflict with another one, and
 //! which instances are involved?
@@ -26,8 +26,8 @@ pub struct ServicePortClaim {
 }
 
 impl ServicePortClaim {
-    /// Returns the claim of a port of `record`; `None` without a ServicePort, or for an unknown
-    /// protocol or mode.
+    /// Returns the ServicePort that `port` of `record` asks for, as a claim. Returns `None` if the
+    /// port has no ServicePort, or if its protocol or proxy mode is unknown.
     pub fn from_port(record: &Service, port: &Port) -> Option<Self> {
         let protocol = port.protocol().filter(|_| port.service_port != 0)?;
         let mode = match protocol {
@@ -42,8 +42,8 @@ impl ServicePortClaim {
         })
     }
 
-    /// Whether the claims conflict, so that only one can be routed: two services claim the same
-    /// port, or one service uses two modes.
+    /// Whether two requests for a ServicePort conflict, so that only one can be routed. They do if
+    /// two services ask for the same port, or if one service asks for two proxy modes.
     pub fn conflicts_with(&self, other: &Self) -> bool {
         match self.service == other.service {
             true => matches!((self.mode, other.mode), (Some(one), Some(other)) if one != other),
@@ -67,7 +67,8 @@ impl ServicePortClaim {
     }
 }
 
-/// Selects a group of instances in the claim index. Tombstones are in no group.
+/// Selects a group of instances from the index of which instances ask for which ServicePort.
+/// Tombstones are in no group.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortClaimantFilter {
     /// The instances of this service that claim any port.
@@ -78,27 +79,28 @@ pub enum PortClaimantFilter {
     /// The instances that own this ServicePort, including those that only use it while the previous
     /// owner's host is down.
     Holding(Protocol, u16),
-    /// The instances whose claim on this port has no effect yet, because it conflicts with another.
+    /// The instances that ask for this ServicePort but cannot use it yet, because of a conflict
+    /// with other instances.
     Waiting(Protocol, u16),
 }
 
 /// Host and ID of an instance, shared by all of its entries in the index.
 type InstanceKey = Arc<(String, String)>;
 
-/// Index of the ServicePort claims of all instances that are not tombstones.
+/// Index of which instances ask for which ServicePort. Tombstones are left out.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ServicePortClaimIndex {
-    /// The number of instance ports that make each claim. `modes` counts the same ports by service
-    /// and proxy mode.
+    /// For each claim (a service's request to use a ServicePort), the number of instance ports that
+    /// make it. `modes` counts the same ports by service and proxy mode.
     claims: RedBlackTreeMapSync<ServicePortClaim, usize>,
     modes: RedBlackTreeMapSync<(String, ProxyMode), usize>,
     claimants: RedBlackTreeSetSync<(PortClaimantFilter, InstanceKey)>,
 }
 
 impl ServicePortClaimIndex {
-    /// Updates the index for a changed instance: removes the claims of its previous record
-    /// `before`, and adds those of its current record `now`. Both are records as snapshots show
-    /// them.
+    /// Updates the index for a changed instance: removes the ServicePorts that its previous record
+    /// `before` asked for, and adds those of its current record `now`. Both are records as
+    /// snapshots show them.
     pub(crate) fn replace_instance_port_claims(
         &mut self,
         before: Option<&Service>,
@@ -170,8 +172,9 @@ impl ServicePortClaimIndex {
         entries.map(|(_, key)| &**key)
     }
 
-    /// Whether `claim` conflicts with a claim of any instance that is not a tombstone. Waiting
-    /// claims count as well as those in effect.
+    /// Whether `claim` (a service's request to use a ServicePort) conflicts with that of any
+    /// instance that is not a tombstone. This includes instances that are still waiting to get
+    /// their ServicePort.
     pub(crate) fn has_conflicting_port_claim(&self, claim: &ServicePortClaim) -> bool {
         let claims = self.claims.range(claim.lowest_claim_for_same_port()..);
         let mut of_port = claims.take_while(|(other, _)| other.has_same_port(claim));

@@ -18,8 +18,8 @@ use crate::{MemberImplementation, Service, Status, Timestamp, entry::with_status
 /// How long a departed host stays listed. Gossip tries to reconnect to a dead host for just as
 /// long.
 pub const DEPARTED_HOST_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Maximum number of departed hosts that are listed. Hosts that left are dropped first, then the
-/// oldest deaths.
+/// Maximum number of departed hosts that are listed. Beyond that, hosts that left cleanly are
+/// dropped first, and then those that died longest ago.
 pub(crate) const DEPARTED_HOSTS_MAX: usize = 256;
 /// Maximum number of instances kept for one dead host.
 const DEAD_HOST_INSTANCES_MAX: usize = 1024;
@@ -74,9 +74,9 @@ impl DepartedHost {
 
     /// Whether this entry has newer information about the host than `other`.
     ///
-    /// A death is dated by the last contact with the host, not by when it was noticed. An agent
-    /// that is cut off declares hosts dead that have meanwhile left cleanly, and the clean
-    /// departure must win.
+    /// A death is dated by the last contact with the host, not by when it was noticed. The reason
+    /// is that an agent that is cut off from the cluster may declare a host dead after that host
+    /// has left cleanly. The entry for the clean departure must win in that case.
     pub fn supersedes(&self, other: &Self) -> bool {
         self.recency_key() > other.recency_key()
     }
@@ -105,8 +105,9 @@ impl DepartedHost {
         found.is_ok()
     }
 
-    /// Reduces `instances` to a limited number of this dead host's own tombstones, sorted and
-    /// unique by ID. This is needed because the entry may come from a peer or from disk.
+    /// Cleans up `instances`, because the entry may come from a peer or from disk. Keeps a limited
+    /// number of the host's own instances, as tombstones, sorted by ID and without duplicates.
+    /// Keeps none if the host left rather than died.
     pub(crate) fn prune_and_sort_tombstones(&mut self) {
         let (name, is_dead) = (&self.name, self.is_dead());
         let instances = &mut self.instances;

@@ -47,7 +47,8 @@ pub(crate) struct RecordEntry {
     pub(crate) record: Arc<Service>,
     /// The record that snapshots show instead of `record`, if they differ:
     /// - a tombstone, if the host is down or a refresh is overdue;
-    /// - a copy with the status `Unknown`, while the record is unverified;
+    /// - a copy with the status `Unknown`, until the host's restarted agent announces the instance
+    ///   again;
     /// - a copy without ports, if the host exceeds its port limit.
     derived: Option<Arc<Service>>,
 }
@@ -69,7 +70,8 @@ impl RecordEntry {
         Self::with_visible_status(record, status, hides_ports, before)
     }
 
-    /// Returns a copy of this entry whose ports are hidden from readers, or shown again.
+    /// Returns a copy of this entry in which the ports are hidden from snapshots, or shown again.
+    /// Ports are hidden while the host exceeds its port limit.
     pub(crate) fn with_ports_hidden(&self, hides_ports: bool) -> Self {
         let status = self.visible_record().status;
         Self::with_visible_status(self.record.clone(), status, hides_ports, None)
@@ -146,8 +148,8 @@ impl RecordEntry {
     }
 
     /// Returns the time from the record's receipt until its deadline. At the deadline, a live
-    /// record expires and a tombstone is deleted. `None` if the record has no deadline, because its
-    /// host is down or needs no refreshes.
+    /// record expires and a tombstone is deleted. Returns `None` if there is no deadline: either
+    /// the host is down, or the record is live and needs no refreshes.
     pub(crate) fn time_to_expiry_or_deletion(
         &self,
         membership: HostMembership,

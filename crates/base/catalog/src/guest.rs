@@ -17,9 +17,9 @@ impl GuestScope {
         self.allows_service(&instance.name, instance.compose_project_name().is_some())
     }
 
-    /// Whether the scope includes the instances of this service. `is_in_project` is needed because
-    /// a slash in the name does not imply a project: a container without `ServiceName` is named
-    /// after its image, such as `grafana/loki`.
+    /// Whether the guest may use this service, either by its own name or through its Compose
+    /// project. `is_in_project` is needed because a slash in the name does not imply a project: a
+    /// container without the label `ServiceName` is named after its image, such as `grafana/loki`.
     pub fn allows_service(&self, service: &str, is_in_project: bool) -> bool {
         let project = service.rsplit_once('/').filter(|_| is_in_project);
         self.includes_service_or_project(service)

@@ -160,8 +160,9 @@ impl HomeDecision {
     }
 
     fn merge_duplicate_decision(&mut self, same: &Self) {
-        // Keep all fields of one duplicate, rather than merging field by field. A mix of fields
-        // could have a precedence that neither decision had.
+        // Of two copies of the same decision, keep all fields of one, rather than merging them
+        // field by field. A mix of fields could rank differently against other decisions than
+        // either copy does.
         let order = |one: &Self| {
             (
                 one.precedence_key(),
@@ -293,8 +294,8 @@ impl Homes {
 
     /// Returns a hash with which two agents can check that they hold the same home decisions.
     pub fn digest(&self) -> u64 {
-        // Exclude `by`: agents before 0.6.0 drop that field, so their hashes would never match
-        // ours.
+        // Leave the `by` field out of the hash. Agents before 0.6.0 drop that field, so their
+        // hashes would otherwise never match ours.
         let mut common = self.clone();
         for decision in common.0.values_mut().flat_map(|home| &mut home.0) {
             decision.by.clear();
@@ -303,8 +304,9 @@ impl Homes {
         xxh3_64(&serde_json::to_vec(&common).unwrap_or_default())
     }
 
-    /// Makes `host` the home of a service, or clears the home if it is `None`. Does nothing if that
-    /// is already the case and there is no conflicting decision.
+    /// Makes `host` the home of a service, or clears the home if `host` is `None`. If the home is
+    /// already as requested, a new decision is recorded only if it is needed to settle a conflict
+    /// between earlier decisions.
     ///
     /// # Errors
     /// If a name is invalid, or the table is full.
@@ -350,12 +352,12 @@ impl Homes {
         }
     }
 
-    /// Like [`Self::merge`], for when this host leaves one cluster and joins another, whose homes
-    /// are `cluster`.
+    /// Like [`Self::merge`], for when this host leaves one cluster and joins another. `cluster`
+    /// holds the homes of the new cluster.
     ///
-    /// Generation numbers from different clusters are not comparable. If this host and `cluster`
-    /// both have a home for the same service name, and their histories share no decision, this
-    /// host's decisions for that service are therefore dropped.
+    /// Generation numbers from different clusters are not comparable. This host therefore drops its
+    /// own decisions for a service if `cluster` has a home for the same service name and the two
+    /// histories share no decision.
     pub fn merge_on_cluster_join(&mut self, cluster: &Self) {
         self.0.retain(|service, own| {
             let theirs = cluster.get(service);

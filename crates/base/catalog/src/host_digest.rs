@@ -159,7 +159,7 @@ impl Snapshot {
                     comparison.wanted.push(host_hash);
                 }
             }
-            // If this agent considers the host dead, it has no live records to offer.
+            // Offer only live records. If this agent considers the host dead, there are none.
             comparison.offered.extend(host.live_records().cloned());
         }
         let missing = unseen

@@ -19,9 +19,9 @@ pub struct LocalHost {
     /// For a host behind NAT: maps each port that is announced at the public `address` to the local
     /// interface address at which this host must connect to it.
     pub nat_local_addresses: BTreeMap<(Protocol, u16), IpAddr>,
-    /// Maps ports that are announced at `address` to the loopback address at which this host
-    /// connects to them instead. These are ports that the static services file lists under one of
-    /// `own_dns_names`. Their servers may accept local clients only over loopback.
+    /// Ports that this host announces at `address`, but must itself connect to over loopback, each
+    /// with that loopback address. These are the ports that the static services file lists under
+    /// one of `own_dns_names`. Their servers may accept local clients only over loopback.
     pub loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// The bind address, at which each host serves the ServicePorts locally.
     pub bind: Option<IpAddr>,
@@ -56,9 +56,10 @@ pub struct LocalHost {
     pub tunnel_trust: TunnelAuthConfig,
     /// Whether this host connects to other hosts only through tunnels (`SIDECAR_PRIVATE`).
     pub is_private: bool,
-    /// Containers with private ports, by the ID of their instances.
+    /// The containers that have a port whose address is valid only on this host, by instance ID.
     pub containers: BTreeMap<String, ContainerWithPrivatePorts>,
-    /// Addresses that this host announces for the DNS names in its static file, by lower-case name.
+    /// The address that this host announces for each DNS name in its static services file, by
+    /// lower-case name.
     pub static_addresses: BTreeMap<String, IpAddr>,
     /// The DNS names in `static_addresses` that refer to this host itself and resolve to a loopback
     /// address.
@@ -66,8 +67,8 @@ pub struct LocalHost {
     /// The addresses at which unhealthy static instances with DNS names failed their latest health
     /// check, by instance ID.
     pub failing_targets: BTreeMap<String, Vec<IpAddr>>,
-    /// Services that Compose runs on this host without the override file of `sidecar compose`, as
-    /// `PROJECT/SERVICE`.
+    /// Services on this host that were started with Docker Compose directly, without the override
+    /// file that `sidecar compose` generates. Each is named `PROJECT/SERVICE`.
     pub plain_compose_services: BTreeSet<String>,
     /// The data homes (the host that holds each stateful service's data), as far as this host knows
     /// them.

@@ -9,8 +9,8 @@ pub struct LocalComposeContainerIssues {
     /// Running containers that were not started as part of the services assigned to this host,
     /// keyed by `PROJECT/SERVICE`.
     pub uncovered: BTreeMap<String, UnmanagedComposeContainer>,
-    /// Services for which a stand-in (the local placeholder for a remote service) may still be
-    /// waiting, by `PROJECT/SERVICE`. Each maps to all known services of its project.
+    /// Services whose stand-in may still be waiting for the real service to become available, as
+    /// `PROJECT/SERVICE`. Each maps to all known services of its project.
     pub pending: BTreeMap<String, BTreeSet<String>>,
     /// The services in `pending` whose stand-in has never been healthy. Compose does not start the
     /// containers that depend on them.
@@ -25,8 +25,8 @@ pub struct LocalComposeContainerIssues {
     pub direct: BTreeMap<String, Vec<String>>,
 }
 
-/// A running Compose container that was not started as part of this host's placement (the services
-/// assigned to it).
+/// A running Compose container that was not started as one of the services that `sidecar compose`
+/// assigned to this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnmanagedComposeContainer {
     /// The container's name.
@@ -46,14 +46,15 @@ pub enum ServiceHostAssignment {
     PlacedHere,
     /// The service is assigned to other hosts.
     PlacedElsewhere,
-    /// The project has services assigned to this host, but this service is not known to be assigned
-    /// to any host. Also used if no assignment is stored, although other containers of the project
-    /// were started with one.
+    /// It is not known where the service should run. This covers two cases:
+    /// - The project has services assigned to this host, but this service is not known to be
+    ///   assigned to any host.
+    /// - No assignment is stored, although other containers of the project were started with one.
     Unknown,
     /// The service belongs to a Compose profile, and is meant for one-off use with `docker compose
     /// run`.
     Tool,
-    /// The project no longer has a placement (services assigned to this host). It may have been
-    /// removed on purpose.
+    /// The project used to have services assigned to this host, but no longer does. The assignment
+    /// may have been removed on purpose.
     FormerPlacement,
 }

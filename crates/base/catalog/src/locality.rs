@@ -34,8 +34,8 @@ pub enum LocalityPolicy {
 }
 
 impl LocalityPolicy {
-    /// Parses `host`, `zone` and `any`, in any case and with blanks around them. `any` and an empty
-    /// text are no preference; any other text is an error.
+    /// Parses `host`, `zone` or `any`, ignoring case and surrounding white space. Returns `None`,
+    /// meaning no preference, for `any` and for an empty text.
     ///
     /// # Errors
     /// Returns the text if it names no policy.

@@ -22,8 +22,9 @@ use serde::{Deserialize, Serialize};
 
 /// Prefix of a tunnelled port's type in gossip.
 const TUNNEL_PORT_TYPE_PREFIX: &str = "tunnel-";
-/// Prefix of a port's type in gossip if its claim is [`ServicePortOwnership::Waiting`]. If the type
-/// also has [`TUNNEL_PORT_TYPE_PREFIX`], this prefix comes first.
+/// Prefix of a port's type in gossip while the port cannot use its ServicePort because of a
+/// conflict ([`ServicePortOwnership::Waiting`]). If the type also has [`TUNNEL_PORT_TYPE_PREFIX`],
+/// this prefix comes first.
 const WAITING_CLAIM_PORT_TYPE_PREFIX: &str = "waiting-";
 
 /// Transport protocol of a port.
@@ -92,8 +93,9 @@ pub enum ServicePortOwnership {
 }
 
 impl ServicePortOwnership {
-    /// Value of the JSON key `Standing`; `None` for a port that holds its ServicePort, which omits
-    /// the key.
+    /// Returns the value of the JSON key `Standing`, which says whether the service gets to use its
+    /// ServicePort. Returns `None` if the service owns the ServicePort, because the key is then
+    /// omitted.
     pub(crate) fn name(self) -> Option<&'static str> {
         match self {
             Self::Holding => None,
@@ -145,8 +147,8 @@ impl Port {
         !self.has_host_only_address() && self.port >= EPHEMERAL_PORT_MIN
     }
 
-    /// Whether the port's address is valid only on the instance's host, as that of a container
-    /// without a published port.
+    /// Whether the port's address is valid only on the instance's own host. An example is a
+    /// container port that Docker does not publish.
     pub fn has_host_only_address(&self) -> bool {
         self.access != PortReachability::Public
     }
@@ -157,9 +159,10 @@ impl Port {
         self.access == PortReachability::Tunnel && self.service_port != 0 && is_loopback()
     }
 
-    /// Whether this is a *named* port: a private port without a ServicePort. Clients connect to
-    /// `SERVICE:PORT`, and a local stand-in container forwards the connection. Older versions do
-    /// not route such ports.
+    /// Whether clients reach this port by the service's name, as `SERVICE:PORT`. That applies to a
+    /// port that has no ServicePort and whose address is valid only on its own host. A stand-in
+    /// container on the client's host forwards the connection. Older versions do not route such
+    /// ports.
     pub fn is_routed_by_name(&self) -> bool {
         self.has_host_only_address() && self.service_port == 0
     }
@@ -169,7 +172,8 @@ impl Port {
         self.service_port != 0 || self.is_routed_by_name()
     }
 
-    /// Returns the port's entry in the gossiped `Ports` list, if it has one.
+    /// Returns the entry that represents this port in the gossiped `Ports` list. Returns `None` for
+    /// a port that only its own host can reach, because such a port is sent in `PrivatePorts`.
     pub(crate) fn to_gossip_port_entry(&self) -> Option<Cow<'_, Self>> {
         let tunnel = match self.access {
             PortReachability::Public if self.claim_state != ServicePortOwnership::Waiting => {

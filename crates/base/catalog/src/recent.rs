@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
-/// The range within which the capacity of the list of recent changes is chosen.
+/// The minimum and maximum capacity of the list of recent changes.
 ///
-/// A full list is discarded, which forces the next snapshot comparison to visit all records of the
-/// changed hosts. That is more expensive for a host with many records, so the capacity grows with
-/// the host's number of records.
+/// A full list is discarded. The next reader that compares two snapshots must then visit all
+/// records of the changed hosts. That is more expensive for a host with many records, so the
+/// capacity grows with the host's number of records.
 const RECENT_CHANGES_CAPACITY_RANGE: RangeInclusive<usize> = 64..=1024;
 /// Scales the capacity of the list of recent changes: the capacity is the changed host's number of
 /// records divided by this value, clamped to [`RECENT_CHANGES_CAPACITY_RANGE`].

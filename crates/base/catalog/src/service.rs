@@ -1,8 +1,10 @@
-//! Instance of a service, as its own host announces it: the unit of gossip.
+//! The record of one instance of a service, as its own host announces it. Gossip spreads these
+//! records one by one.
 //!
-//! Weight and locality are separate fields that are present only if the owner sets them, so that
-//! all other fields stay as Go Sidecar writes them. Go Sidecar drops them from records that it
-//! passes on; of two records with the same timestamp, the one with these fields wins.
+//! Weight and locality are separate fields that are present only if they were set for the instance,
+//! so that all other fields stay as Go Sidecar writes them. Go Sidecar drops both fields when it
+//! relays a record. If two records have the same timestamp, the one that has these fields therefore
+//! wins.
 
 use std::{fmt, net::IpAddr};
 
@@ -76,8 +78,8 @@ pub enum ProxyMode {
 }
 
 impl ProxyMode {
-    /// Parses `http`, `tcp`, `ws` in any case and with blanks around it, or empty for `http`;
-    /// `None` for any other value.
+    /// Parses `http`, `tcp` or `ws`, ignoring case and surrounding white space. An empty text means
+    /// `http`. Returns `None` for any other value.
     pub fn parse(text: &str) -> Option<Self> {
         match text.trim().to_ascii_lowercase().as_str() {
             "" | "http" => Some(Self::Http),
@@ -180,8 +182,9 @@ impl Service {
             .filter(|port| !port.has_host_only_address())
     }
 
-    /// Returns the entry that carries the tags in the gossiped `Ports` list, if they are sent that
-    /// way.
+    /// Returns the extra entry that carries the tags in the gossiped `Ports` list. Returns `None`
+    /// if there are no tags or no port list, or if a port is reachable only on its own host. Any
+    /// tags are then sent under their own JSON key.
     pub(crate) fn tags_as_gossip_port_entry(&self) -> Option<Port> {
         let entry = self.tags.to_gossip_port_entry()?;
         let mut ports = self.ports.as_ref()?.iter();
@@ -190,7 +193,7 @@ impl Service {
             .then_some(entry)
     }
 
-    /// Name of the instance's Compose project, if it is [part of one](Tags::is_in_project).
+    /// Name of the instance's Compose project, if it is [part of one](Tags::is_in_compose_project).
     pub fn compose_project_name(&self) -> Option<&str> {
         let (project, _) = self.name.rsplit_once('/')?;
         self.tags.is_in_compose_project().then_some(project)
@@ -211,8 +214,9 @@ impl Service {
         self.status == Status::Alive
     }
 
-    /// Whether the instance has a private port that other hosts cannot reach. That happens if the
-    /// instance's host has no gossip key, and therefore cannot accept tunnels.
+    /// Whether the instance has a port that other hosts cannot reach. That happens if the port's
+    /// address is valid only on its own host, and that host has no gossip key and therefore cannot
+    /// accept tunnels.
     pub fn has_port_without_tunnel(&self) -> bool {
         self.port_list()
             .iter()
@@ -237,7 +241,8 @@ impl Service {
             .find(|port| port.service_port == service_port && port.protocol() == Some(protocol))
     }
 
-    /// Returns the record with this claim state for all its ServicePorts.
+    /// Returns the record with all its ServicePorts set to `claim_state`, which says whether the
+    /// service gets to use them.
     #[must_use]
     pub fn with_service_port_ownership(mut self, claim_state: ServicePortOwnership) -> Self {
         let ports = self.ports.iter_mut().flatten();

@@ -29,8 +29,9 @@ const FALSE_DEATH_REFUTATION_WINDOW: Duration = Duration::from_secs(2);
 /// Stage of the grace period for a silent host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostDeathGraceStage {
-    /// The report of the host's death may be false. A host that returns from an outage gossips that
-    /// the hosts it could not reach are dead.
+    /// The report of the host's death may be false, and the host still has time to refute it. False
+    /// reports arise when another host returns from an outage and gossips that the hosts it could
+    /// not reach are dead.
     Alleged,
     /// The host did not refute the report of its death in time.
     Confirmed,

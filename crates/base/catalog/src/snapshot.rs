@@ -31,7 +31,7 @@ pub struct HostRecords {
     pub last_updated: Timestamp,
     /// Time of the last change to the host's records that was more than a refresh.
     pub last_changed: Timestamp,
-    /// Newest timestamp of a tombstone that was dropped early; see
+    /// Newest timestamp among the tombstones that were dropped because the host had too many; see
     /// [`Snapshot::newest_dropped_tombstone`].
     pub(crate) newest_dropped_tombstone: Option<Timestamp>,
     /// The timestamp and instance ID of each tombstone, oldest first. Includes records that only
@@ -65,9 +65,9 @@ impl HostRecords {
         }
     }
 
-    /// Instances by ID. Those of a dead host, and those not refreshed in time, appear as
-    /// tombstones. Those beyond [`PORTS_PER_HOST_MAX`](crate::PORTS_PER_HOST_MAX) appear without
-    /// ports.
+    /// Returns the instances, ordered by ID. An instance appears as a tombstone if its host is dead
+    /// or its record was not refreshed in time. If the host exceeds
+    /// [`PORTS_PER_HOST_MAX`](crate::PORTS_PER_HOST_MAX), some instances appear without ports.
     pub fn services(&self) -> impl ExactSizeIterator<Item = &Arc<Service>> {
         self.entries.values().map(RecordEntry::visible_record)
     }
@@ -77,8 +77,8 @@ impl HostRecords {
         self.entries.get(id).map(RecordEntry::visible_record)
     }
 
-    /// Returns the records as their own host wrote them, ordered by ID. Omits records that have
-    /// expired, and all live records if the host is dead.
+    /// Returns the records as their own host wrote them, ordered by ID. Expired records are left
+    /// out. If the host is dead, its live records are left out too.
     pub fn records_as_announced(&self) -> impl Iterator<Item = &Arc<Service>> {
         let written = self
             .entries
@@ -237,9 +237,9 @@ impl Snapshot {
         (!entry.is_tombstoned_by_expiry_or_host_down()).then_some(&entry.record)
     }
 
-    /// Returns the digest's root hash without this host's own records. Agents that do not count
-    /// this host as a member leave those records out too, so their root hash is comparable to this
-    /// one.
+    /// Returns the digest's root hash without this host's own records. An agent that does not count
+    /// this host as a member leaves those records out of its digest too, so its root hash can be
+    /// compared with the result.
     pub fn digest_root_of_other_hosts(&self) -> u64 {
         let own = self.hosts.get(&self.hostname).into_iter();
         let own = own.flat_map(|host| &host.entries).map(|(id, entry)| {

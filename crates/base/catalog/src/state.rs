@@ -43,8 +43,8 @@ pub const TOMBSTONES_PER_HOST_MAX: usize = 256;
 /// because a tombstone that would override it may already have been deleted. As in Go Sidecar, the
 /// value is the tombstone lifespan plus one minute.
 pub const UNREFRESHED_RECORD_AGE_MAX: Duration = Duration::from_secs(3 * 3600 + 60);
-/// Records timestamped further than this in the future are rejected: no later record could override
-/// them.
+/// How far in the future a record's timestamp may be. A record beyond that is rejected, because
+/// records with correct timestamps could not override it.
 pub const FUTURE_CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The current time on both clocks. Record timestamps are compared with the wall clock, and ages
@@ -70,17 +70,18 @@ pub enum RecordAuthor {
     /// drain. This rule does not apply to hosts under [`RecordExpiryPolicy::Membership`], which
     /// announce both the start and the end of a drain.
     Peer,
-    /// The instance's own host sent the record. It is treated as for `Peer`, with one exception: a
-    /// record of an unknown instance is accepted even if it is no newer than
-    /// [`Snapshot::newest_dropped_tombstone`].
+    /// The instance's own host sent the record. The rules for `Peer` apply, with one exception. A
+    /// record of an unknown instance is accepted even if a newer tombstone for it may have been
+    /// dropped (see [`Snapshot::newest_dropped_tombstone`]), because that host knows whether the
+    /// instance exists.
     Origin,
 }
 
 /// Result of applying a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MergeOutcome {
-    /// The record was new. The change is `None` when only the timestamp changed, or when the change
-    /// is invisible because the host is dead.
+    /// The record was new. Holds the resulting change, or `None` if readers see none: either only
+    /// the timestamp changed, or the host is dead and its instances appear as tombstones anyway.
     New(Option<CatalogInstanceChange>),
     /// The state already holds the same or a newer record.
     Known,
@@ -95,8 +96,8 @@ pub enum RecordRejection {
     /// The record's timestamp is more than [`FUTURE_CLOCK_SKEW_MAX`] in the future.
     #[error("its stamp {0} is more than 10 min in the future; check that host's clock")]
     Future(Timestamp),
-    /// The record may be outdated: its instance is unknown, and a newer tombstone may have been
-    /// dropped (see [`Snapshot::newest_dropped_tombstone`]).
+    /// The record may be outdated. This host does not know the instance, and may have had a newer
+    /// tombstone for it that it dropped to save space (see [`Snapshot::newest_dropped_tombstone`]).
     #[error("its stamp {0} is older than a dropped tombstone, and its host has not confirmed it")]
     Unconfirmed(Timestamp),
     /// The record's host already has
@@ -152,8 +153,8 @@ impl CatalogState {
         record: &Service,
         now: WallAndMonotonicTime,
     ) -> Result<(), RecordRejection> {
-        // A host that is down is not in `members`, so the age limit applies to any of its records
-        // that arrive late.
+        // Only members whose records need no refreshes are exempt from the age limit. A host that
+        // is down is not in `members`, so the limit applies to any of its records that arrive late.
         let needs_no_refresh =
             self.view.members.get(&*record.hostname) == Some(&RecordExpiryPolicy::Membership);
         if !needs_no_refresh && record.updated < now.wall.minus(UNREFRESHED_RECORD_AGE_MAX) {
@@ -276,8 +277,8 @@ impl CatalogState {
     /// nothing if the member is not down.
     ///
     /// Docker may have reassigned ephemeral ports while the member was down. If a healthy instance
-    /// has such a port and its record is older than `started`, snapshots therefore show it as
-    /// `Unknown` until a newer record arrives. Peers still get the unchanged record.
+    /// has such a port and its record is older than `started`, snapshots therefore show the
+    /// instance as `Unknown` until a newer record arrives. Peers still get the unchanged record.
     pub fn mark_down_member_up_again(
         &mut self,
         name: &str,
@@ -369,8 +370,8 @@ impl CatalogState {
         self.reevaluate_records_on_host_up_or_down(&name, (before, HostMembership::Down), None, now)
     }
 
-    /// Handles deadlines that have passed: records not refreshed read as tombstones, old tombstones
-    /// are deleted.
+    /// Handles the deadlines that have passed. Records that were not refreshed in time appear as
+    /// tombstones from now on, and old tombstones are deleted.
     pub fn expire_records_and_tombstones(
         &mut self,
         now: WallAndMonotonicTime,
@@ -384,8 +385,8 @@ impl CatalogState {
                 // have no deadlines of their own.
                 self.view.hosts.remove_mut(&host);
                 self.view.version += 1;
-                // This removed an arbitrary number of records without listing them as recent
-                // changes, so discard that list.
+                // This removed an arbitrary number of records without adding them to the list of
+                // recent changes. Discard that list, so that readers compare the snapshots in full.
                 self.view.recent = None;
                 continue;
             };
@@ -509,14 +510,15 @@ impl CatalogState {
             .flat_map(|host| host.entries.values().map(|entry| &entry.record))
     }
 
-    /// Whether `claim` conflicts with a claim of any instance that is not a tombstone. Waiting
-    /// claims count as well as those in effect.
+    /// Whether `claim` (a service's request to use a ServicePort) conflicts with that of any
+    /// instance that is not a tombstone. This includes instances that are still waiting to get
+    /// their ServicePort.
     pub fn has_conflicting_port_claim(&self, claim: &ServicePortClaim) -> bool {
         self.claims.has_conflicting_port_claim(claim)
     }
 
-    /// Returns the instances that belong to a group of ServicePort claimants, as snapshots show
-    /// them.
+    /// Returns the instances that `group` selects, such as those that own a given ServicePort or
+    /// wait for it. The records are as snapshots show them.
     pub fn port_claiming_instances(
         &self,
         group: PortClaimantFilter,
@@ -545,8 +547,8 @@ impl CatalogState {
     }
 
     /// Re-evaluates all records of a host after it went up or down, as if they had just been
-    /// received. Records that have an ephemeral port and are older than `valid_since` become
-    /// unverified.
+    /// received. A record that is older than `valid_since` and has an ephemeral port is marked as
+    /// unverified, because Docker may have given that port to another container.
     fn reevaluate_records_on_host_up_or_down(
         &mut self,
         name: &Arc<str>,

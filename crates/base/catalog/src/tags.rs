@@ -5,9 +5,11 @@
 //! with a type such as `traits project=db,web data`. Every version relays an unknown type, and none
 //! routes to it. Tags that this version does not know are preserved.
 //!
-//! Records with `PrivatePorts` are an exception. Go Sidecar crashes if the ports of one instance
-//! are a prefix of those of another, which the extra entry could cause there. Since no other host
-//! routes such ports, these records use the JSON key `Traits` instead, as all API responses do.
+//! The exception is a record with `PrivatePorts`, the ports that only its own host can reach. Go
+//! Sidecar crashes if the port list of one instance is a prefix of that of another, and the extra
+//! entry could cause that for such a record. These records therefore carry their tags in the JSON
+//! key `Traits`, as all API responses do. Losing that key does no harm, because no other host
+//! routes to these ports.
 
 use std::net::IpAddr;
 
@@ -27,9 +29,9 @@ const ANY_LOCALITY_TAG: &str = "anywhere";
 const UNDECLARED_PORT_COUNT_TAG: &str = "observed";
 const NON_LISTENING_PORTS_TAG: &str = "refuses";
 const DRAINED_BY_DEPLOY_TAG: &str = "held";
-/// Name of the tag that [`Tags::is_routable_when_all_unhealthy`] reads. Agents of version 0.5.0
-/// route by the same tag. Unlike this version, they remove it as soon as the instance's health
-/// check has passed once.
+/// Name of the tag that lets an instance get connections while its service has no healthy instance;
+/// see [`Tags::is_routable_when_all_unhealthy`]. Agents of version 0.5.0 route by the same tag, but
+/// they remove it as soon as the instance's health check has passed once. This version keeps it.
 const ROUTABLE_WHEN_ALL_UNHEALTHY_TAG: &str = "unproven";
 
 /// Space-separated tags of an instance, such as `data` or `project=db,web`. Most instances have
@@ -95,8 +97,8 @@ impl Tags {
         self.tag_value(STORES_LOCAL_DATA_TAG) == Some(SEPARATE_COPY_TAG_VALUE)
     }
 
-    /// Marks the instance as a copy that may serve alongside others; see
-    /// [`Self::allows_separate_data_copies`].
+    /// Marks the instance as having its own copy of the data, and as allowed to serve alongside
+    /// instances on other hosts; see [`Self::allows_separate_data_copies`].
     pub fn set_allows_separate_data_copies(&mut self) {
         self.add_tag(STORES_LOCAL_DATA_TAG, SEPARATE_COPY_TAG_VALUE);
     }
@@ -139,8 +141,9 @@ impl Tags {
         self.add_tag(CLOSE_CONNECTIONS_ON_FAILURE_TAG, "");
     }
 
-    /// Addresses that the instance's DNS names no longer resolve to. With
-    /// [`Self::closes_connections_on_failure`], connections to them are closed.
+    /// Returns the addresses that the instance's DNS names used to resolve to, but no longer do. If
+    /// [`Self::closes_connections_on_failure`] is true, proxies close their connections to these
+    /// addresses.
     pub fn former_dns_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let addresses = self
             .tag_value(FORMER_DNS_ADDRESSES_TAG)
@@ -158,9 +161,9 @@ impl Tags {
         }
     }
 
-    /// Whether the instance has the label `Locality=any` and is published on a loopback address.
-    /// The tag is recorded only for such instances, because `any` is already the default for all
-    /// others.
+    /// Whether the instance is published on a loopback address and has the label `Locality=any`,
+    /// which tells clients not to prefer nearby instances. Other instances do not need the tag,
+    /// because `any` is already their default.
     pub fn has_any_locality_tag(&self) -> bool {
         self.tag_value(ANY_LOCALITY_TAG).is_some()
     }
@@ -186,8 +189,8 @@ impl Tags {
         }
     }
 
-    /// Whether this TCP port, which is routed by service name, refuses connections: it is declared,
-    /// but no process listens there yet.
+    /// Whether the instance declares this TCP port, but no process listens on it yet, so that
+    /// connections are refused. This applies to ports that clients reach by service name.
     pub fn is_non_listening_port(&self, port: u16) -> bool {
         let mut ports = self
             .tag_value(NON_LISTENING_PORTS_TAG)
@@ -207,8 +210,8 @@ impl Tags {
     }
 
     /// Whether the instance gets connections to its service name even when no instance of the
-    /// service is healthy. This applies if its only check is a Docker `healthcheck`, which would
-    /// not block any traffic under plain Compose.
+    /// service is healthy. This is set for an instance whose only check is a Docker `healthcheck`,
+    /// because Docker Compose on its own would not block traffic when such a check fails.
     pub fn is_routable_when_all_unhealthy(&self) -> bool {
         self.tag_value(ROUTABLE_WHEN_ALL_UNHEALTHY_TAG).is_some()
     }

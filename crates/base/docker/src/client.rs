@@ -103,8 +103,8 @@ impl DockerClient {
         Self::with_transport(Transport::Socket { endpoint, resolver }, RESPONSE_TIMEOUT)
     }
 
-    /// Creates a client that connects through the user's `docker` CLI. The first request starts
-    /// that process; clones share it.
+    /// Creates a client that connects through the user's `docker` CLI. No `docker` process is
+    /// started until the first request. Clones of the client share their connections.
     pub fn via_cli(timeout: Duration) -> Self {
         Self::with_transport(Transport::CommandLine(Arc::default()), timeout)
     }
@@ -180,8 +180,8 @@ impl DockerClient {
         self.is_local
     }
 
-    /// Fetches the daemon's settings. Keeps the known ones if a Docker socket proxy denies the
-    /// request.
+    /// Fetches the daemon's settings. If a Docker socket proxy denies the request, the previously
+    /// known settings are kept.
     pub async fn refresh_daemon_settings(&mut self) -> Result<(), EngineError> {
         let info = match self.daemon_info().await {
             Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => return Ok(()),
@@ -497,8 +497,8 @@ impl DockerClient {
         Ok(listing)
     }
 
-    /// Returns the image reference with which a container was created. Listings show the image ID
-    /// instead once the tag has moved to a newer image.
+    /// Returns the image reference with which a container was created. This is needed once the tag
+    /// has moved to a newer image, because container listings then show only the image ID.
     async fn image_reference_at_creation(&mut self, id: &str) -> Option<String> {
         if !self.original_image_references.contains_key(id) {
             let image = self.inspect_container_or_log(id).await?.image?;
@@ -545,8 +545,8 @@ impl EventStream {
     }
 }
 
-/// A filter for list requests. All `Label` filters must match, and at least one filter of each
-/// other kind.
+/// A filter for list requests. An object is listed if it matches all `Label` filters and, for each
+/// other kind of filter that is given, at least one filter of that kind.
 #[derive(Debug, Clone, Copy)]
 pub enum Filter<'a> {
     /// Matches containers whose ID has this prefix.

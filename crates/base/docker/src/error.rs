@@ -15,8 +15,8 @@ pub enum EngineError {
     /// The connection failed.
     #[error("cannot connect: {0}")]
     Connect(#[source] io::Error),
-    /// The socket or its directory was deleted, and only exists as a stale bind mount. Retrying
-    /// does not help.
+    /// The socket or its directory was deleted, and this container's bind mount still refers to the
+    /// deleted one. Retrying does not help.
     #[error("the mounted socket is stale: Docker deleted it when it stopped")]
     StaleMount,
     /// TLS failed: certificates or keys do not match.

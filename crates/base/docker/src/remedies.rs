@@ -139,7 +139,8 @@ fn no_listener_remedy(endpoint: &EngineEndpoint) -> String {
     format!("{CHECK_DAEMON_REMEDY}; if {endpoint} belongs to a socket proxy, start that proxy")
 }
 
-/// Adds the remedy for a socket that the user of this process may not use.
+/// Adds the remedy for the case that this process's user has no permission to use the Docker
+/// socket.
 fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
     let uid = rustix::process::geteuid().as_raw();
     let metadata = fs::metadata(socket).ok();
@@ -182,7 +183,8 @@ fn quoted_user_or_group_name(file: &str, number: u32) -> Option<String> {
     })
 }
 
-/// Returns the shell-quoted name of the systemd service whose main process this is.
+/// If this process is the main process of a systemd service, returns the shell-quoted name of that
+/// service.
 fn own_systemd_unit() -> Option<String> {
     let is_main = env::var("SYSTEMD_EXEC_PID").ok()?.parse() == Ok(std::process::id());
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;

@@ -6,8 +6,8 @@
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 /// Whether a socket that refuses connections is a bind mount of a deleted file, or is inside a bind
-/// mount of a deleted directory. The test is a link count of zero: a deleted file can only still be
-/// reached by path if it is mounted there.
+/// mount of a deleted directory. The test looks for a link count of zero, which marks a deleted
+/// file. Such a file can be reached by a path only if it is mounted there.
 pub(crate) fn is_bind_mount_of_deleted_path(socket: &Path) -> bool {
     let is_deleted = |path: &Path| fs::metadata(path).is_ok_and(|file| file.nlink() == 0);
     is_deleted(socket) || socket.parent().is_some_and(is_deleted)

@@ -88,7 +88,8 @@ impl FormatSpec {
         output.push(']');
     }
 
-    /// Formats a named integer: as its name for text verbs, otherwise as its number.
+    /// Formats an integer that has a name, such as a `time.Month`. Verbs that accept text print the
+    /// name, and the others print the number.
     fn write_enum_value(&self, name: &str, number: i64, value: &Value, output: &mut BoundedOutput) {
         if matches!(self.verb, 'v' | 's' | 'x' | 'X' | 'q') {
             self.write_string(name, value, self.verb, output);

@@ -358,7 +358,8 @@ impl Lexer<'_> {
         Ok(())
     }
 
-    /// Reads the characters of a number. The parser checks whether it is valid.
+    /// Reads the characters of a number. Whether they form a valid number is checked later, by the
+    /// parser.
     fn lex_number(&mut self) -> LexResult {
         self.position = self.start;
         self.accept_one_of("+-");

@@ -7,16 +7,16 @@
 //! `text/template`, `text/template/parse`, `fmt` and `time`; `tests/vectors` contains their output.
 //!
 //! ```
-//! use gotemplate::{Functions, ParameterType, Record, Template, Value};
+//! use gotemplate::{Functions, ParameterType, PlainStruct, Template, Value};
 //!
 //! let functions = Functions::new()
-//!     .with("host", &[], |_| Ok("10.20.0.11".into()))
-//!     .with("tcp", &[ParameterType::Int64], |arguments| {
+//!     .with_function("host", &[], |_| Ok("10.20.0.11".into()))
+//!     .with_function("tcp", &[ParameterType::Int64], |arguments| {
 //!         Ok(Value::Int64(if arguments[0].as_int() == Some(10110) { 32781 } else { -1 }))
 //!     });
 //! let template =
 //!     Template::parse("args", "http://{{ host }}:{{ tcp 10110 }}/{{ .Name }}", &functions.names())?;
-//! let service = Value::object(Record::new("Service", [("Name", Value::from("web"))]));
+//! let service = Value::object(PlainStruct::new("Service", [("Name", Value::from("web"))]));
 //! assert_eq!(template.execute(&service, &functions)?, "http://10.20.0.11:32781/web");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

@@ -221,8 +221,8 @@ impl<'s> Parser<'s> {
         Ok(true)
     }
 
-    /// Parses the body of a `define` or `block`. It has access to no variable but `$` and to no
-    /// enclosing loop.
+    /// Parses the body of a `define` or `block`. The body sees no outer variables except `$`, and
+    /// cannot `break` or `continue` an enclosing loop.
     fn parse_template_body(&mut self, context: &str) -> ParseResult<NodeList> {
         let variables = std::mem::replace(&mut self.variables, vec!["$".to_owned()]);
         let range_depth = std::mem::take(&mut self.range_depth);

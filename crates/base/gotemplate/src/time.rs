@@ -96,7 +96,8 @@ impl Duration {
         (self.0 / unit) as f64 + (self.0 % unit) as f64 / unit as f64
     }
 
-    /// Rounds to the nearest multiple of `to`, halves away from zero.
+    /// Rounds to the nearest multiple of `to`. A value exactly halfway between two multiples is
+    /// rounded away from zero.
     pub(crate) fn round(self, to: Self) -> Self {
         if to.0 <= 0 {
             return self;

@@ -26,7 +26,8 @@ pub enum Value {
     Bool(bool),
     /// Go's `int`: the default type of an integer literal.
     Int(i64),
-    /// Go's `int64`. It differs from `int` only for functions that require one of them.
+    /// Go's `int64`. It behaves like `int`, except as an argument to a function that requires one
+    /// of the two types.
     Int64(i64),
     /// Go's `float64`.
     Float(f64),
@@ -51,9 +52,10 @@ pub enum Value {
 pub struct Map {
     /// The values by key.
     pub entries: BTreeMap<String, Value>,
-    /// What `index` returns for a missing key: the zero value of Go's element type, such as an
-    /// empty list for a map of lists. As in Go, `.key` does not use it and yields no value.
-    /// Defaults to [`Value::Nil`].
+    /// The value that the template function `index` returns for a missing key. It is the zero value
+    /// of Go's element type, such as an empty list for a map of lists, and defaults to
+    /// [`Value::Nil`]. As in Go, the syntax `.key` ignores this field, and yields no value for a
+    /// missing key.
     pub missing: Value,
 }
 

@@ -129,8 +129,8 @@ where
     }
 }
 
-/// Formats a logfmt line, with the time in milliseconds. Code that logs another timestamp should
-/// format it with [`format_timestamp_millis`] too.
+/// Formats a logfmt line, whose timestamp has millisecond precision. Code that puts another
+/// timestamp into the log should use [`format_timestamp_millis`], so that both look the same.
 fn format_logfmt_line(time: &str, level: &str, fields: &EventFields) -> String {
     let time = format_timestamp_millis(time);
     let mut line = format!("time=\"{time}\" level={level} msg={:?}", fields.message);

@@ -2,8 +2,8 @@
 //! check needs no privilege, Docker daemon or agent, takes two system calls, and waits for no
 //! kernel lock.
 //!
-//! The check must pass after each connect to a private port (one reached at a container's
-//! host-local address), and before each datagram sent to such a port.
+//! Code that sends traffic directly to a container's own IP address must run the check after each
+//! TCP connect, and before each datagram.
 
 use std::{
     io::{self, ErrorKind},
@@ -17,11 +17,11 @@ use rustix::{
     process::{Pid, test_kill_process},
 };
 
-/// Checks that a container still owns its IP address. Always succeeds for `None`, which stands for
-/// an address that is not a container's.
+/// Checks that a container still owns its IP address. Always succeeds if `ownership` is `None`,
+/// which stands for an address that is not a container's.
 ///
-/// If the check succeeds, any connection established before it leads to the intended container.
-/// `socket` can be any socket in the host's network namespace.
+/// If the check succeeds, any connection that was established before the check leads to the
+/// intended container. `socket` can be any socket in the host's network namespace.
 ///
 /// # Errors
 /// `ConnectionRefused` if the container has lost the address, or Docker has not confirmed it.

@@ -62,9 +62,11 @@ pub struct SeedAndSourceAddress {
     pub source: Option<IpAddr>,
 }
 
-/// Chooses the address that this host advertises. Never chooses one in `exclude`, which holds
-/// `SIDECAR_EXCLUDE_IPS` and the services' bind address (the same on every host). Keeps `current`
-/// unless another address is better.
+/// Chooses the address that this host advertises. If the `current` address is among the best
+/// candidates, it is kept.
+///
+/// Addresses in `exclude` are never chosen. That list holds `SIDECAR_EXCLUDE_IPS`, and the address
+/// at which the proxy serves the ServicePorts, which is the same on every host.
 pub fn choose_advertised_address(
     interfaces: &[Interface],
     seeds: &[SeedAndSourceAddress],
@@ -94,7 +96,7 @@ pub fn choose_advertised_address(
         })
 }
 
-/// Returns the interface addresses that rank best, and equally, as this host's advertised address.
+/// Returns the interface addresses that tie as the best choice for this host's advertised address.
 /// Without seeds, [`choose_advertised_address`] takes the first of them. That choice is a guess,
 /// since only the operator knows which network connects the hosts.
 pub fn best_advertise_candidates(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {

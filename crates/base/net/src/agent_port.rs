@@ -25,8 +25,11 @@ pub enum AgentListenerKind {
 }
 
 impl AgentListenerKind {
-    /// Returns four strings for error messages: the component name for [`Problem`], the port's
-    /// display name, and the environment variables that set its number and its address.
+    /// Returns four strings for error messages about this listener:
+    /// 1. the component name for a [`Problem`];
+    /// 2. the display name of the port;
+    /// 3. the environment variable that sets the port number;
+    /// 4. the environment variable that sets the address.
     pub fn names_for_error_messages(self) -> [&'static str; 4] {
         match self {
             Self::Gossip => [
@@ -89,7 +92,8 @@ impl AgentListenerKind {
             .with_command(setting.unwrap_or_default())
     }
 
-    /// Opens the port with its protocols, and closes it again.
+    /// Tests whether `address` is free, by binding it with each protocol that this listener uses
+    /// and closing it again.
     ///
     /// # Errors
     /// If the port cannot be bound.
@@ -109,9 +113,9 @@ impl AgentListenerKind {
         }
     }
 
-    /// Finds a free port to suggest instead of the occupied `address`. The next higher port is
-    /// skipped: the default ports of xDS and the API are adjacent, so the agent may need that port
-    /// itself.
+    /// Finds a free port to suggest instead of the occupied `address`. The port directly above it
+    /// is never suggested, because the agent may need that one itself: the default ports of xDS and
+    /// the API are adjacent.
     fn suggest_free_port(self, address: SocketAddr) -> Option<SocketAddr> {
         let ports = (2..FREE_PORT_SEARCH_RANGE).filter_map(|step| address.port().checked_add(step));
         let mut addresses = ports.map(|port| SocketAddr::new(address.ip(), port));

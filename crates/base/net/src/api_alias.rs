@@ -2,12 +2,14 @@
 //! when that API is registered as a service instance.
 //!
 //! A proxy connects from this host, so the API would mistake all proxied clients for local
-//! processes. A header cannot correct that in `tcp` mode, and the agent may be unable to see the
-//! HAProxy or Envoy process. Data planes therefore connect to the alias, and the API never treats a
-//! connection to the alias as local.
+//! processes. In `tcp` mode the proxy cannot add a header that names the real client. Nor can the
+//! agent always recognise HAProxy or Envoy as the caller, because it may be unable to see their
+//! processes. Data planes therefore connect to the alias, and the API never treats a connection to
+//! the alias as local.
 //!
-//! The alias uses the API's own port, which no other process can bind while the agent runs. It
-//! stays the same across agent restarts, so a proxy that outlives the agent can keep using it.
+//! The alias uses the API's own port, which no other process can bind while the agent runs. The
+//! alias stays the same across agent restarts, so a proxy that outlives the agent can keep using
+//! it.
 
 use std::{
     cell::LazyCell,
@@ -48,9 +50,10 @@ impl ApiLoopbackAlias {
     }
 
     /// Returns a predicate that tells whether a TCP connection from this host to a given address
-    /// would reach the API. The predicate reads the host's addresses lazily: at most once, and only
-    /// when given an address with the API's port. `advertised` always counts as an address of this
-    /// host.
+    /// would reach the agent's API. `advertised` always counts as an address of this host.
+    ///
+    /// The predicate lists the host's other addresses at most once, and not until it is given an
+    /// address with the API's port.
     pub fn connection_reaches_api_matcher(
         self,
         advertised: Option<IpAddr>,

@@ -14,8 +14,9 @@ const PROC_NET_UNIX_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of agent addresses that [`published_api_addresses`] returns.
 const DISCOVERED_AGENTS_MAX: usize = 16;
 
-/// Publishes the address that the API is bound to, until the returned socket is dropped; `None` if
-/// the system refuses abstract sockets.
+/// Publishes the address that the API is bound to, so that CLI commands can find the agent. The
+/// address stays published until the returned socket is dropped. Returns `None` if the system
+/// forbids abstract sockets.
 #[cfg(target_os = "linux")]
 pub fn publish_api_address(bound: SocketAddr) -> Option<UnixDatagram> {
     use std::os::{linux::net::SocketAddrExt as _, unix::net};

@@ -21,9 +21,11 @@ use crate::interfaces::interfaces;
 /// Interval between checks that the host still has the bind address.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Adds the services' bind address `wanted` to this host if possible, and returns the address on
-/// which the data plane should listen. If that has to be a fallback address, also returns a
-/// problem, which names the data plane as `plane`.
+/// Adds `wanted`, the address at which clients reach services, to this host if possible. Returns
+/// the address on which the data plane should listen.
+///
+/// If `wanted` cannot be added, returns a loopback address instead, together with a problem report.
+/// `plane` is the name of the data plane, for the log.
 pub fn assign_bind_address_or_fall_back(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
     let place = match add_to_loopback_if_missing(wanted) {
         Err(problem) => return (loopback_of_same_family(wanted), Some(problem)),
@@ -39,13 +41,14 @@ pub fn assign_bind_address_or_fall_back(wanted: IpAddr, plane: &str) -> (IpAddr,
     (wanted, None)
 }
 
-/// Watches the bind address `bind`, and adds it to the loopback interface again whenever it
-/// disappears, as in a network restart. If that is not possible, reports the address as missing.
-/// Also reports `startup_problem`, from [`assign_bind_address_or_fall_back`]. Never returns.
+/// Watches `bind`, the address at which clients reach services, and adds it to the loopback
+/// interface again whenever it disappears, as in a network restart. If that is not possible,
+/// reports the address as missing. Also reports `startup_problem`, from
+/// [`assign_bind_address_or_fall_back`]. Never returns.
 ///
-/// The address is restored even if this agent did not add it, because an earlier agent may have. It
-/// is not restored if it was ever seen on an interface other than loopback, because it may then
-/// have moved to another host.
+/// An address that was ever seen on an interface other than loopback is not restored, because it
+/// may have moved to another host. Any other address is restored even if this agent did not add it,
+/// because an earlier agent may have.
 pub async fn keep_bind_address_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
     let mut may_restore = is_on_loopback(bind);
     let mut reporter = ProblemReporter::default();
@@ -86,8 +89,8 @@ pub fn is_on_loopback(address: IpAddr) -> bool {
 }
 
 /// Records that the agent added an address to `lo`, by creating a marker file in the systemd unit's
-/// runtime directory. The file and the address both last until the next boot. Uninstalling the
-/// package removes the recorded addresses, but not those that an operator added.
+/// runtime directory. Uninstalling the package removes only the addresses that have such a file,
+/// and leaves those that an operator added. The file and the address both last until the next boot.
 #[cfg(target_os = "linux")]
 fn write_added_address_marker(address: IpAddr) {
     if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
@@ -100,8 +103,9 @@ fn write_added_address_marker(address: IpAddr) {
     }
 }
 
-/// Returns an address at which clients can reach a socket bound to `ip`: `ip` itself, or for a
-/// wildcard normally the host's `advertised` address.
+/// Returns an address at which clients can reach a socket that is bound to `ip`. That is `ip`
+/// itself, unless it is a wildcard. For a wildcard it is the host's `advertised` address, or
+/// 127.0.0.1 if the socket is IPv4 and `advertised` is IPv6.
 pub fn reachable_ip_for_bound(ip: IpAddr, advertised: IpAddr) -> IpAddr {
     if !ip.is_unspecified() {
         return ip;

@@ -43,7 +43,8 @@ pub struct Dialer {
     namespace_lookup: Option<NetworkNamespaceFinder>,
 }
 
-/// Looks up the network namespace for an address that is reachable only from inside that namespace.
+/// A callback that is given an IP address. If that address is reachable only from inside a certain
+/// network namespace, it returns that namespace.
 #[derive(Clone)]
 struct NetworkNamespaceFinder(Arc<dyn Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync>);
 
@@ -277,8 +278,8 @@ impl Dialer {
         }
     }
 
-    /// Makes the dialer connect from inside the network namespace that `find` returns for an
-    /// address, if any.
+    /// Sets a callback that chooses the network namespace for each connection. If `find` returns a
+    /// namespace for the destination address, the dialer connects from inside it.
     #[must_use]
     pub fn with_namespace_lookup(
         self,
@@ -331,7 +332,8 @@ impl Dialer {
         })
     }
 
-    /// Connects to an address of the host. Each address gets an equal share of the remaining time.
+    /// Resolves the host name in `address`, and tries its IP addresses in order until one accepts
+    /// the connection. Each gets an equal share of the remaining time.
     ///
     /// # Errors
     /// When the host has no address, or none of its addresses accepts the connection in time.

@@ -1,8 +1,9 @@
 //! Lists a container's sockets by reading `/proc/PID/net` of one of its processes, which needs no
 //! privilege. All functions block.
 //!
-//! To list TCP sockets, the kernel walks a hash table that covers the whole machine. That takes 2
-//! ms on a machine with 24 GB of memory. Reading a namespace's socket counters is 100 times faster.
+//! Listing TCP sockets is slow, because the kernel walks a hash table that covers the whole
+//! machine. That takes 2 ms on a machine with 24 GB of memory. Reading a namespace's socket
+//! counters is 100 times faster, so the counters are used to detect changes.
 
 use std::{
     fs::{self, File},

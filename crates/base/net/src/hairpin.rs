@@ -24,9 +24,12 @@ pub async fn is_listening(protocol: Protocol, address: SocketAddr) -> bool {
     }
 }
 
-/// Connects to `public`, and returns whether that connection then appears as an incoming one on the
-/// same port of this host. The test misses connections that Docker forwards to a container, and
-/// those whose source port the router changes.
+/// Tests whether the router sends connections to this host's `public` address back to this host
+/// (hairpinning). Connects to `public`, and checks whether that connection then appears as an
+/// incoming one on the same local port.
+///
+/// The test wrongly returns `false` if Docker forwards the connection to a container, or if the
+/// router changes its source port.
 ///
 /// # Errors
 /// If `connect` fails.

@@ -1,11 +1,11 @@
 //! Half-open TCP probe: tests whether a port accepts connections, without the server application
 //! seeing one.
 //!
-//! Servers such as MySQL count connections that close before their handshake, and block the
-//! client's host after too many. The kernel hands a connection to the server only after the
-//! client's final ACK. The probe delays that ACK and resets the connection first, like HAProxy's
-//! TCP checks (`CONNECT_DELACK_ALWAYS`). On systems other than Linux the server gets a connection
-//! that closes at once.
+//! Servers such as MySQL count connections that close before the application's own handshake, and
+//! block the client's host after too many. The kernel hands a connection to the server only after
+//! the client's final ACK. The probe delays that ACK and resets the connection first, like
+//! HAProxy's TCP checks (`CONNECT_DELACK_ALWAYS`). On systems other than Linux the server gets a
+//! connection that closes at once.
 
 use std::{io, net::SocketAddr, time::Duration};
 

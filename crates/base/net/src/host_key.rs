@@ -46,8 +46,8 @@ const GOSSIP_KEY_PROOF_HMAC_PREFIX: &[u8] = b"sidecar-pass/1";
 const ED25519_PKCS8_PREFIX: &[u8] =
     b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// Derives from a gossip key the HMAC key for [`GossipKeyProof`]s. Only the derived key leaves the
-/// agent's process.
+/// Derives the HMAC key for [`GossipKeyProof`]s from a gossip key. Other processes get only this
+/// derived key, so the gossip key never leaves the agent's process.
 pub fn derive_gossip_proof_key(gossip_key: &[u8]) -> TunnelKey {
     let mut seed = [0; 32];
     let secret = Salt::new(HKDF_SHA256, KEY_DERIVATION_SALT).extract(gossip_key);
@@ -123,7 +123,7 @@ impl GossipKeyProof {
     }
 }
 
-/// Returns whether any of the proofs that `host` presented shows that it has `key`.
+/// Returns whether any of the `proofs` that `host` presented shows that the host knows `key`.
 pub fn has_valid_proof(host: Fingerprint, proofs: &[GossipKeyProof], key: &TunnelKey) -> bool {
     let expected = GossipKeyProof::new(key, host);
     proofs.iter().any(|proof| proof.0.ct_eq(&expected.0).into())
@@ -157,8 +157,8 @@ pub fn client_config(
 }
 
 /// Returns the TLS configuration of a server that accepts these ALPN `protocols`, the preferred one
-/// first. The server sends `hints` as the certificate authority names when it requests the client's
-/// key.
+/// first. When the server requests the client's key, it sends `hints` in the field that normally
+/// lists the acceptable certificate authorities.
 ///
 /// # Errors
 /// If the TLS library rejects a setting.

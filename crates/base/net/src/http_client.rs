@@ -144,9 +144,9 @@ pub enum HttpError {
         /// Target of the last redirect.
         last: String,
     },
-    /// A request with custom headers failed after a redirect. The message omits the cause, which
-    /// would quote the redirect's URL. A server may have copied secrets from the headers into that
-    /// URL.
+    /// A request with custom headers failed after a redirect. The message omits the cause, because
+    /// the cause would quote the redirect's URL, and the server may have copied secrets from the
+    /// headers into that URL.
     #[error(
         "{url} redirects to a URL that cannot be requested; it may repeat header fields, so it is not shown"
     )]
@@ -458,9 +458,9 @@ async fn send_request<S>(
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    // Record whether the first received bytes look like HTTP, to tell a server that speaks another
-    // protocol from a broken connection. Hyper reports the same error for both if the server sends
-    // data before the request.
+    // Record whether the first received bytes look like HTTP. This distinguishes a server that
+    // speaks another protocol from a broken connection. If the server sends data before it gets the
+    // request, hyper reports the same error in both cases.
     let is_http = Arc::new(OnceLock::new());
     let is_http_writer = is_http.clone();
     let stream = InspectReader::new(stream, move |bytes: &[u8]| {

@@ -22,8 +22,8 @@ pub fn bridge_port(_: IpAddr) -> Option<catalog::BridgeMemberInterface> {
 pub enum InterfaceReachability {
     /// A physical network card, or a virtual interface that serves as the host's uplink.
     Network,
-    /// An overlay, dummy or loopback interface. Its addresses mostly belong to pods or cluster
-    /// services.
+    /// An overlay, dummy or loopback interface. Its addresses mostly belong to Kubernetes pods or
+    /// services, rather than to the host.
     Overlay,
     /// A host-internal bridge for containers or virtual machines, with the same address on every
     /// host.
@@ -69,8 +69,9 @@ pub fn reachability(interface: &Interface, all: &[Interface]) -> InterfaceReacha
 /// interfaces, and `host` is the host's address in the cluster.
 ///
 /// Container runtimes attach containers with veth pairs, either on a bridge or with a route to each
-/// pair (Calico, Cilium). If the host is itself a container, its uplinks are veth pairs too. An
-/// uplink is recognised by having the address `host`, or an address with a subnet.
+/// pair (Calico, Cilium). If the host is itself a container, however, its own link to the network
+/// is a veth pair too. That link is recognised because it has the address `host`, or an address
+/// with a subnet.
 pub fn leads_only_to_local_containers(
     interface: &Interface,
     all: &[Interface],

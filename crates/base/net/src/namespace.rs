@@ -77,7 +77,8 @@ pub fn run_in_namespace<T>(
     enter(&other)?;
     let created = create();
     if enter(&own).is_err() {
-        // Abort, or all later sockets of this thread would be created in the container's namespace.
+        // The thread could not return to its own namespace. Abort, because all its later sockets
+        // would otherwise be created in the container's namespace.
         std::process::abort();
     }
     created

@@ -66,8 +66,9 @@ pub fn parse_private_key(text: &[u8]) -> Result<PrivateKeyDer<'static>, PemError
     first.unwrap_or(Err(PemError::NoPrivateKey))
 }
 
-/// Parses the sections that contain a `T`. If there are none, returns the error of the first broken
-/// section, which may have been meant as a `T`.
+/// Parses the PEM sections that contain a `T`. If there are none but another section is broken,
+/// returns the error of the first broken section, because the user may have meant it to hold the
+/// `T`.
 fn parse_objects<T: PemObject>(text: &[u8]) -> Vec<Result<T, PemError>> {
     let (mut objects, mut fault) = (Vec::new(), None);
     for section in split_sections(text) {

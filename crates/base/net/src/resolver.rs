@@ -56,7 +56,8 @@ const DNS_PORT: u16 = 53;
 #[derive(Debug, Clone)]
 pub struct Resolver {
     inner: Arc<ReloadableResolverConfig>,
-    /// Source of static addresses that override DNS; see [`Self::with_static_addresses`].
+    /// The addresses that this host announces for the DNS names in its static services file. They
+    /// override DNS; see [`Self::with_static_addresses`].
     host_rx: Option<watch::Receiver<LocalHost>>,
 }
 
@@ -129,8 +130,10 @@ impl Resolver {
         }
     }
 
-    /// Answers the names in [`LocalHost::static_addresses_overriding_dns`] without asking DNS. A
-    /// health check then tests the address that clients get, and passes while DNS is down.
+    /// Makes the resolver answer the names in [`LocalHost::static_addresses`] without asking DNS.
+    /// These are the DNS names in the static services file, with the addresses that this host
+    /// announces for them. A health check then tests the same address that clients get, and passes
+    /// while DNS is down.
     #[must_use]
     pub fn with_static_addresses(mut self, host_rx: watch::Receiver<LocalHost>) -> Self {
         self.host_rx = Some(host_rx);
@@ -141,13 +144,14 @@ impl Resolver {
         let (host, name) = (self.host_rx.as_ref()?.borrow(), name.to_ascii_lowercase());
         let address = *host.static_addresses.get(&name)?;
         if host.own_dns_names.contains(&name) {
-            // The name refers to this host. Return both its static address and this host's own
-            // address: the server may listen on either, and clients are given the one that it
-            // listens on.
+            // The name refers to this host. Return both the address recorded for the name and this
+            // host's advertised address. The server may listen on either, and clients are given the
+            // one that it listens on.
             return Some([address].into_iter().chain(host.address).collect());
         }
-        // Ignore a static address that is a loopback address. Unrelated health checks also look up
-        // `localhost`, and may need its address in the other IP family.
+        // If the recorded address is a loopback address, resolve the name normally instead.
+        // Unrelated health checks also look up `localhost`, and may need its address in the other
+        // IP family.
         (!address.is_loopback()).then(|| vec![address])
     }
 

@@ -36,8 +36,9 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, DecodeError> {
     service_from_json(&parse_json_lossy(bytes)?)
 }
 
-/// Reads the records of a state document and ignores the document's own names, timestamps and map
-/// keys. An invalid record is returned as its error and does not hide the others.
+/// Reads the records of a state document. The names, timestamps and map keys outside the records
+/// are ignored. An invalid record is returned as an error in the list, so that the others can still
+/// be used.
 ///
 /// # Errors
 /// When the document itself is not a JSON object of servers.
@@ -178,7 +179,8 @@ fn weight_field(map: &Map<String, Value>) -> Option<u8> {
     u8::try_from(number).ok().filter(|weight| *weight > 0)
 }
 
-/// Reads the locality policy. An unknown one becomes `None`, like an invalid weight.
+/// Reads the `Locality` field. An unknown policy becomes `None`, so that the rest of the record is
+/// still accepted.
 fn locality_field(map: &Map<String, Value>) -> Option<LocalityPolicy> {
     let text = find_field(map, "Locality")?.as_str()?;
     LocalityPolicy::parse(text).ok().flatten()

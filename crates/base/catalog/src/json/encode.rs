@@ -62,7 +62,8 @@ impl Serialize for Service {
     }
 }
 
-/// Who the JSON is for, which determines how private ports are written; see [`crate::port`].
+/// Who the JSON is for. This determines how private ports (those whose address is valid only on
+/// their own host) are written; see [`crate::port`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum JsonAudience {
     Client,
@@ -82,7 +83,8 @@ impl Serialize for RecordJson<'_> {
                     port = Cow::Owned(entry);
                 }
             } else if service.is_tombstone() && port.claim_state != ServicePortOwnership::Holding {
-                // Hide the claim state of a removed instance from API clients. Only peers need it.
+                // For a removed instance, do not tell API clients whether it owned its ServicePort
+                // or was waiting for it. Only peers need to know that.
                 port.to_mut().claim_state = ServicePortOwnership::Holding;
             }
             match port.has_host_only_address() {
@@ -212,8 +214,8 @@ pub fn encode_state(snapshot: &Snapshot) -> String {
 }
 
 /// Encodes the whole state as compact JSON for a memberlist push/pull, with each record as its own
-/// host wrote it. Omits tombstones that this host only inferred, so that no peer mistakes them for
-/// real records.
+/// host wrote it. Omits the tombstones that this host only inferred from a host's death or a missed
+/// refresh, so that no peer mistakes them for real records.
 pub fn encode_push_pull_state(snapshot: &Snapshot) -> String {
     to_compact_json(&state_json(snapshot, JsonAudience::Peer))
 }

@@ -1,5 +1,5 @@
-//! Update of one host's records, which keeps the digest, the deadlines and the host's summaries
-//! consistent.
+//! Updates one host's records, and keeps the digest, the expiry deadlines and the host's counts
+//! consistent with them.
 
 use std::{sync::Arc, time::Instant};
 
@@ -114,7 +114,8 @@ impl HostRecordsUpdate<'_> {
     }
 
     /// Updates everything that is derived from one changed record: the host's instance and port
-    /// counts, the host's digest, the cluster-wide digest, and the index of ServicePort claims.
+    /// counts, the host's digest, the cluster-wide digest, and the index of which instances ask for
+    /// which ServicePort.
     fn update_counts_and_indexes(
         &mut self,
         record: &Service,

@@ -12,9 +12,9 @@ use crate::{
 };
 
 impl CatalogState {
-    /// Brings every host within its limits on instances and ports, and shows hidden ports again if
-    /// they now fit. The task that owns the state calls this before it publishes a snapshot. Only
-    /// hosts that have reached a limit are visited.
+    /// Brings every host within its limits on instances and ports. Ports that were hidden because
+    /// of the limit are shown again if they now fit. The task that owns the state calls this before
+    /// it publishes a snapshot. Only hosts that have reached a limit are visited.
     pub fn enforce_per_host_limits(
         &mut self,
         now: WallAndMonotonicTime,
@@ -25,9 +25,9 @@ impl CatalogState {
                 continue;
             };
             let membership = self.host_membership(&name);
-            // A host that is down is skipped below, so that the same ports are still hidden when it
-            // returns. Surplus instances are dropped only from other hosts, never from the local
-            // one.
+            // Drop surplus instances only from other hosts, never from the local one. Skip a host
+            // that is down, so that its return does not change which of its ports the port limit
+            // hides.
             let has_surplus =
                 host.load.instances > LIVE_INSTANCES_PER_HOST_MAX && name != self.view.hostname;
             if membership == HostMembership::Down || !(has_surplus || host.needs_port_limit_check) {
@@ -62,7 +62,8 @@ impl CatalogState {
 }
 
 impl HostRecords {
-    /// Whether the host has reached a limit, or still has instances with hidden ports.
+    /// Whether the host has reached its instance or port limit, or snapshots still hide some of its
+    /// ports because of the port limit.
     pub(super) fn is_at_instance_or_port_limit(&self) -> bool {
         self.load.is_at_instance_limit()
             || !self.load.has_capacity_for_ports(0)
@@ -90,8 +91,9 @@ impl HostRecords {
         Some(id)
     }
 
-    /// Updates the host's instance and port counts for a changed entry, and notes whether the set
-    /// of instances with hidden ports must be recomputed.
+    /// Updates the host's instance and port counts for a changed entry. Snapshots hide the ports of
+    /// some instances if a host exceeds its port limit, so this also notes whether those instances
+    /// must be chosen again.
     pub(super) fn update_instance_and_port_counts(
         &mut self,
         old: Option<&RecordEntry>,
@@ -124,7 +126,8 @@ impl HostRecordsUpdate<'_> {
         }
     }
 
-    /// Recomputes which instances have their ports hidden. Visits all records.
+    /// Recomputes which instances appear without ports because the host exceeds its port limit.
+    /// Visits all records.
     fn recompute_instances_over_port_limit(&mut self) {
         let entries = self.host.entries.clone();
         let live = entries.values().filter_map(RecordEntry::live_record);

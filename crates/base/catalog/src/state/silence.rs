@@ -33,7 +33,8 @@ impl CatalogState {
         Arc::make_mut(&mut self.view.silent).insert(host.name.clone(), silent);
     }
 
-    /// Ends a host's grace period after being declared dead, if it is in one.
+    /// Stops waiting for a host that was just declared dead to return; see [`SilentHost`]. Does
+    /// nothing if the host is not in that grace period.
     pub fn end_silent_host_grace_period(&mut self, name: &str) {
         if !self.view.silent.contains_key(name) {
             return;
@@ -63,9 +64,12 @@ impl CatalogState {
         }
     }
 
-    /// If `record` changes an instance of a host that was just declared dead, removes the instance
-    /// from that host's last known instances. Such records can still arrive: a peer that can reach
-    /// the host may relay a failed health check.
+    /// Handles a `record` that changes an instance of a host that was just declared dead. The
+    /// instance is removed from the list of that host's last known instances, which routing uses
+    /// while it waits for the host to return.
+    ///
+    /// Such records can still arrive: a peer that can reach the host may relay a failed health
+    /// check.
     pub(super) fn remove_from_silent_host_if_changed(&mut self, record: &Service) {
         if let Some(host) = Arc::make_mut(&mut self.view.silent).get_mut(&*record.hostname) {
             let instances = &mut Arc::make_mut(host).instances;

@@ -135,9 +135,10 @@ impl Container {
     }
 
     /// Whether this is a Podman pod's infra container, which only holds the pod's network. Podman 5
-    /// lists no image for an infra container, and older versions list a `pause` image. If the
-    /// container has a `ServicePort_` label, it represents the pod's service, and this returns
-    /// `false`.
+    /// lists no image for an infra container, and older versions list a `pause` image.
+    ///
+    /// Returns `false` for an infra container that has a `ServicePort_` label, because that
+    /// container represents the pod's service.
     fn is_pod_infra_container(&self) -> bool {
         let has_pause = self.image().is_empty() || self.image().contains("pause:");
         has_pause && self.command.as_deref() == Some("") && !self.has_service_port_labels()
@@ -293,8 +294,8 @@ impl Container {
         status.or(state).unwrap_or("unknown")
     }
 
-    /// Returns a copy that counts as running, for when an event has reported that the container was
-    /// unpaused.
+    /// Returns a copy that counts as running. It is used when an event has reported that the
+    /// container was unpaused, which the listing may not show yet.
     pub fn clone_as_unpaused(&self) -> Self {
         Self {
             state: None,
@@ -323,8 +324,9 @@ impl Container {
     }
 
     /// Returns a copy of this container as it appears when it shares the network namespace of
-    /// `owner`. The copy gets the owner's networks, and those of the owner's ports for which this
-    /// container has a `ServicePort_` label. The owner's other ports belong to other containers.
+    /// `owner`. The copy gets all of the owner's networks. It gets one of the owner's ports only if
+    /// this container has a `ServicePort_` label for that port, because the remaining ports belong
+    /// to other containers.
     pub fn with_network_of(&self, owner: &Self) -> Self {
         let is_named =
             |port: &&PublishedPort| self.service_port_label(port.container_port()).is_some();
@@ -335,8 +337,8 @@ impl Container {
         }
     }
 
-    /// Result of Docker's health check: `None` without a check, `Some(None)` while it is starting.
-    /// Podman's listings never contain it.
+    /// Returns the result of Docker's health check: `None` if there is no check, and `Some(None)`
+    /// while the container is starting. Podman's container listings never include the result.
     pub fn healthcheck_result(&self) -> Option<Option<bool>> {
         let (_, note) = self.status.as_deref()?.rsplit_once('(')?;
         match note {

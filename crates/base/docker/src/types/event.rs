@@ -68,12 +68,12 @@ pub enum EventAction {
     OutOfMemory(String),
     /// The daemon reloaded its configuration.
     Reloaded,
-    /// A volume in which `sidecar compose` stores this host's assigned services was created or
-    /// removed.
+    /// The services assigned to this host may have changed: one of the volumes in which `sidecar
+    /// compose` stores that assignment was created or removed.
     PlacementChanged,
     /// Any other event, which changes no running container.
     Other,
-    /// The event could not be parsed; it may have had any meaning.
+    /// The event could not be parsed, so it is unknown what has changed.
     Unreadable(String),
 }
 

@@ -51,8 +51,9 @@ impl DaemonInfo {
         words.any(|word| word.starts_with("io.containerd.snapshotter"))
     }
 
-    /// Whether a daemon restart gives containers new ports. This never applies to Podman, which
-    /// keeps its containers running although it reports `live-restore` as disabled.
+    /// Whether a daemon restart gives containers new published ports, as Docker does without
+    /// `live-restore`. This is never true for Podman. Podman reports `live-restore` as disabled,
+    /// but keeps its containers running anyway.
     pub(crate) fn reassigns_ports_on_restart(&self) -> bool {
         self.is_docker && self.live_restore_enabled == Some(false)
     }

@@ -77,8 +77,8 @@ impl LastContainerRun {
         tracker.last
     }
 
-    /// Whether the run did some work and then exited with 0, as a queue worker with a time limit
-    /// does.
+    /// Whether the run exited with 0 after lasting long enough to have done some work. A queue
+    /// worker with a time limit ends this way. A run of unknown duration counts as long enough.
     pub fn succeeded_after_min_duration(&self) -> bool {
         self.exit_code == Some(0)
             && self

@@ -40,7 +40,8 @@ impl ContainerMount {
         is_anonymous_volume(&self.name)
     }
 
-    /// Whether this is a volume in which the container may store data.
+    /// Whether this is a writable volume in which the container may store data. An anonymous volume
+    /// for temporary files does not count.
     pub fn is_writable_non_temp_volume(&self) -> bool {
         let is_scratch = self.is_anonymous() && is_temporary_files_path(&self.destination);
         self.kind == "volume" && self.is_writable && !is_scratch
@@ -60,8 +61,8 @@ pub fn is_anonymous_volume(name: &str) -> bool {
 /// Whether an anonymous volume mounted at this container path holds only temporary files. Do not
 /// use this for named volumes: a name shows that the user wants to keep the contents.
 pub fn is_temporary_files_path(path: &str) -> bool {
-    // Do not match subdirectories, which may hold real data: Kafka keeps its messages in
-    // `/tmp/kafka-logs`.
+    // Match `/tmp` and `/var/tmp` themselves, but not their subdirectories, which may hold real
+    // data. Kafka, for example, keeps its messages in `/tmp/kafka-logs`.
     let is_temporary = ["/tmp", "/var/tmp"]
         .map(Path::new)
         .contains(&Path::new(path));

@@ -26,7 +26,8 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Whether the volume's files are in its `mountpoint` even while no container uses it.
+    /// Whether the volume uses the `local` driver without options. The files of such a volume are
+    /// in its `mountpoint` even while no container uses it.
     pub fn is_local_without_driver_options(&self) -> bool {
         self.driver.as_deref() == Some("local") && self.options.iter().all(Labels::is_empty)
     }

@@ -31,8 +31,8 @@ pub(super) enum ConnectionSocketFilter {
     /// Sockets that a process on this host accepted at the address.
     Accepted(SocketAddr),
     /// Selects the incoming connections of the container in which this PID runs. Connections to all
-    /// of its listening ports match, because the catalog does not record which internal port is
-    /// meant.
+    /// of the container's listening ports match, because the catalog does not record which
+    /// container port is behind a published port.
     Container(u32),
 }
 
@@ -45,8 +45,8 @@ struct ContainerAndListenerIndex {
     listeners: Vec<SocketAddr>,
 }
 
-/// Returns, for each port, the filter that selects its connections; `None` if they are in no socket
-/// table that this process can read.
+/// Returns, for each port, the filter that selects the sockets of its connections. A port's entry
+/// is `None` if this process can read no socket table that lists those sockets.
 pub(super) fn socket_filters_for_ports(
     ports: &[InstancePort],
 ) -> Vec<Option<ConnectionSocketFilter>> {
@@ -127,9 +127,11 @@ fn network_namespace_id(process: &str) -> Option<u64> {
     Some(fs::metadata(format!("/proc/{process}/net/tcp")).ok()?.ino())
 }
 
-/// Returns the local and remote port of each TCP connection of a process. Returns nothing if the
-/// process is in another network namespace. If its file descriptors cannot be read, as for a binary
-/// with file capabilities, returns all connections in the namespace.
+/// Returns the local and remote port of each TCP connection of a process. The list is empty if the
+/// process is not in the caller's network namespace.
+///
+/// The file descriptors of some processes cannot be read, for example if the binary has file
+/// capabilities. For such a process, all connections in the namespace are returned.
 pub fn connection_ports_of_process(process: u32) -> Vec<(u16, u16)> {
     let other = network_namespace_id(&process.to_string());
     if other.is_none() || other != network_namespace_id("self") {

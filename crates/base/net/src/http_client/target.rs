@@ -150,8 +150,8 @@ impl fmt::Debug for HttpUrl {
 /// Returns the URL with its credentials replaced by an ellipsis, for use in messages.
 ///
 /// Everything up to the last `@` counts as credentials, because users forget to percent-encode `/`,
-/// `?`, `#` and `@` in passwords. If that part starts with a valid host and port followed by a
-/// path, the host and port stay visible.
+/// `?`, `#` and `@` in passwords. The `@` may also just be part of a path. If the text before it
+/// starts with a valid host and port followed by a path, that host and port therefore stay visible.
 pub fn without_credentials(url: &str) -> String {
     let scheme = url.find("://").map_or("", |end| &url[..end + "://".len()]);
     // If the text before `://` contains a colon or an `@`, it may hold credentials, so do not show
@@ -184,8 +184,9 @@ pub fn without_credentials(url: &str) -> String {
     format!("{scheme}{visible}…@{host}")
 }
 
-/// Returns `reason` for an error message, or a generic text if the URL may contain a password,
-/// which `reason` could quote.
+/// Returns `reason`, the explanation of why `url` was rejected, for use in an error message. If the
+/// URL may contain a password, returns a generic text instead, because `reason` could quote the
+/// password.
 pub fn redact_reason_if_url_has_secret(url: &str, reason: String) -> String {
     if url.contains('@') || without_credentials(url) != url {
         return "its host or port is invalid, or its password has characters that are not \
@@ -195,7 +196,8 @@ pub fn redact_reason_if_url_has_secret(url: &str, reason: String) -> String {
     reason
 }
 
-/// Whether a reference is an absolute URL: a scheme before any path.
+/// Whether a URL reference, such as the value of a `Location` header, starts with a scheme and is
+/// therefore an absolute URL.
 fn has_scheme(reference: &str) -> bool {
     let Some(colon) = reference.find(':') else {
         return false;

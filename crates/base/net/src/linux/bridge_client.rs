@@ -50,8 +50,8 @@ pub struct BridgeProbeClientSettings {
 }
 
 impl BridgeProbeClientSettings {
-    /// Returns those of `targets` that accept a connection from the client within `limit`. Blocks
-    /// for that time.
+    /// Returns those of `targets` that accept a connection from the temporary test client on the
+    /// bridge. Blocks for `limit`, which is how long the targets have to accept.
     ///
     /// # Errors
     /// Usually missing privileges: this process needs the capabilities `NET_ADMIN` and `SYS_ADMIN`.

@@ -17,7 +17,8 @@ use tokio::{
 
 use super::{stand_in, unix_socket::is_own_user_or_root};
 
-/// Name of the agent's socket in the directory that stand-ins mount.
+/// File name of the socket on which the agent accepts requests for job locks. It is in the
+/// directory that stand-ins mount.
 pub const JOB_LOCK_SOCKET_NAME: &str = "locks.sock";
 /// Maximum length of a message, in bytes. Enough for a request that names a few hundred services.
 const MESSAGE_BYTES_MAX: usize = 32 << 10;
@@ -31,8 +32,8 @@ pub struct JobLockRequest {
     pub dependencies: Vec<String>,
 }
 
-/// A request to the agent from a job's lock container, or from a stand-in (a placeholder container
-/// that carries a service's name).
+/// A request to the agent. It comes either from the container that holds a Compose job's lock, or
+/// from a stand-in (a placeholder container that carries a service's name).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobOrStandInRequest {
     Lock(JobLockRequest),
@@ -51,8 +52,8 @@ pub enum JobOrStandInRequest {
 pub enum AgentReply {
     /// The request is granted: the job may start, or the stand-in may exit.
     Granted(String),
-    /// The request is denied: another host holds the job's lock, or a client still needs the
-    /// stand-in.
+    /// The request is denied. For a job, another host holds its lock. For a stand-in that wants to
+    /// exit, a client still needs it.
     Held(String),
     /// The agent cannot tell whether another host holds the lock.
     Failed(String),

@@ -1,5 +1,5 @@
-//! Per-project lock that serialises commands on this host. The lock is an abstract Unix socket that
-//! carries no data, so it is released when its process exits.
+//! A lock that lets only one command at a time change a Compose project on this host. The lock is
+//! an abstract Unix socket that carries no data, so it is released when its process exits.
 
 use std::{
     io,
@@ -33,8 +33,8 @@ pub fn try_lock(name: &str) -> Result<Option<UnixDatagram>, LockHeld> {
     }
 }
 
-/// Signals to the agent that a deploy is changing the project's containers, until the returned
-/// socket is dropped.
+/// Tells the agent that a deploy is changing the project's containers. The mark lasts until the
+/// returned socket is dropped.
 pub fn mark_rollout_in_progress(project: &str) -> Option<UnixDatagram> {
     try_lock(&lock_name("rollout", project)).ok()?
 }

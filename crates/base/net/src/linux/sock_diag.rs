@@ -1,10 +1,13 @@
-//! sock_diag(7) requests, and detection of the local endpoints where a process accepts connections.
+//! Queries the kernel about sockets through sock_diag(7), and finds the local addresses at which a
+//! process accepts connections.
 //!
-//! A local endpoint without an accepting process is usually a port that Docker publishes by NAT
+//! A local address without an accepting process is usually a port that Docker publishes by NAT
 //! alone (`userland-proxy: false`). Newer Docker daemons still listen there to reserve the port,
-//! but accept nothing. Containers on the same network cannot reach such an endpoint, but the
-//! built-in proxy can. Where processes are not visible, as in a container without `--pid host`, no
-//! endpoint counts as accepting: this is slower, but correct.
+//! but accept nothing. Containers on the same network cannot reach such an address, but the
+//! built-in proxy can.
+//!
+//! If other processes are not visible, as in a container without `--pid host`, every address is
+//! treated as having no accepting process. Connections are then slower, but still work.
 
 use std::{
     cell::RefCell,
@@ -59,7 +62,9 @@ const LISTENERS_PER_ADDRESS_MAX: usize = 64;
 /// Process name of the Docker daemon, which listens on published ports only to reserve them.
 const DOCKERD_PROCESS_NAME: &str = "dockerd";
 
-/// Returns the subset of the local `addresses` at which no visible process accepts connections.
+/// Returns those of the local `addresses` at which no process accepts connections. The Docker
+/// daemon does not count, because it listens only to reserve a port. Neither do processes that this
+/// one cannot see.
 ///
 /// # Errors
 /// When the sock_diag query fails.

@@ -34,16 +34,17 @@ pub const PORTS_PER_STAND_IN_MAX: usize = 256;
 /// not an error.
 pub const PORT_NOT_REQUESTED_REASON: &str = "it is not asked for";
 /// Word in a stand-in's hello message that announces support for [`Message::Close`]. Older proxies
-/// take the word for an invalid port and skip it.
+/// try to parse the word as a port, and skip it as invalid.
 const SUPPORTS_CLOSE_MESSAGE_FLAG: &str = "can-close";
 /// Prefix of a word that names a partner service, which is a service that shares a host name with
 /// the stand-in's service. Such words appear in hello messages and on a stand-in's command line.
 pub const PARTNER_SERVICE_ARGUMENT_PREFIX: &str = "partner=";
-/// Maximum number of partners that a stand-in lists. A partner is another service that shares a
-/// host name with the stand-in's service.
+/// Maximum number of partner services that a stand-in lists in its first message. A partner is
+/// another service that containers reach under the same host name as the stand-in's service.
 pub const LISTED_PARTNER_SERVICES_MAX: usize = 8;
-/// Maximum length of a message, in bytes. It fits a hello with the longest service name and all
-/// ports. The list of partner services comes last in a hello, and may be cut off.
+/// Maximum length of a message, in bytes. It fits a [`Message::Hello`] with the longest service
+/// name and all ports. That message ends with a list of the other services that share the
+/// stand-in's host name, and this list may be cut off.
 const MESSAGE_BYTES_MAX: usize = 4096;
 /// Listen backlog. It is large because all stand-ins of a host connect at once when a proxy starts.
 const LISTEN_BACKLOG: i32 = 1024;
@@ -56,8 +57,9 @@ pub enum Message {
         version: u32,
         service: String,
         ports: Vec<(Protocol, u16)>,
-        /// Whether the stand-in understands [`Self::Close`], and keeps its side open after the
-        /// proxy has shut down its own. A 0.4.0 stand-in does neither.
+        /// Whether the stand-in understands [`Self::Close`], and keeps its end of the connection
+        /// open after the proxy has shut down its write half. A stand-in of version 0.4.0 does
+        /// neither.
         can_close: bool,
         /// Other services that share a host name with this one.
         partners: Vec<String>,
@@ -70,10 +72,11 @@ pub enum Message {
     Socket,
     /// Rejects a [`Self::Open`] or [`Self::Hello`], with the reason.
     Refused(String),
-    /// The service has a healthy instance, and the proxy serves all its open ports.
+    /// Tells the stand-in that its service has a healthy instance, and that the proxy serves all
+    /// ports that the stand-in has opened.
     Routed,
-    /// The service has had no healthy instance for some time, so its clients no longer wait for
-    /// one.
+    /// Tells the stand-in that its service has had no healthy instance for some time, so that
+    /// clients no longer wait for one.
     Down,
 }
 
@@ -95,11 +98,11 @@ pub fn parse_partner_service_argument(word: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Makes a listening socket drop SYN packets, which clients then retransmit. Newer kernels require
-/// `NET_ADMIN`.
+/// Makes a listening socket drop SYN packets, so that clients keep retransmitting them instead of
+/// connecting. Newer kernels require `NET_ADMIN` for this.
 ///
-/// A connection whose handshake completes meanwhile inherits the filter, so the filter must drop
-/// nothing but SYNs.
+/// If a handshake that was already in progress completes, its connection inherits the socket
+/// filter. The filter must therefore drop nothing but SYNs.
 pub fn start_dropping_syns(listener: BorrowedFd<'_>) -> io::Result<()> {
     // Operation codes from linux/bpf_common.h. The packet begins with its TCP header (RFC 9293,
     // 3.1).
@@ -201,8 +204,8 @@ pub(super) fn listen_on_socket_file(directory: &Path, name: &str) -> io::Result<
     let socket = new_seqpacket_socket()?;
     socket.bind(&SockAddr::unix(&fresh)?)?;
     socket.listen(LISTEN_BACKLOG)?;
-    // Make the socket world-writable, as root without capabilities cannot open another user's
-    // socket. The proxy checks each peer's user instead.
+    // Make the socket world-writable, because root without capabilities could otherwise not open a
+    // socket that another user owns. Access is still restricted: the proxy checks each peer's user.
     rustix::fs::chmod(&fresh, rustix::fs::Mode::from_raw_mode(0o666))?;
     rustix::fs::chmod(directory, rustix::fs::Mode::from_raw_mode(0o755))?;
     std::fs::rename(fresh, directory.join(name))?;

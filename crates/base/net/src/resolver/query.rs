@@ -76,8 +76,8 @@ pub(super) async fn query(
             _ => settings.timeout,
         };
         is_timeout = false;
-        // Later rounds retry only servers that timed out, which may have been busy. An error is
-        // final.
+        // Later rounds retry only the servers that timed out, since they may just have been busy. A
+        // server that returned an error is not asked again.
         for (server, failure) in servers
             .iter_mut()
             .filter(|server| round == 0 || server.1.is_empty())

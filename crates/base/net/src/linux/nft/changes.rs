@@ -29,7 +29,8 @@ impl RulesetChangeSubscription {
     pub fn subscribe() -> io::Result<Self> {
         let socket = netlink::connect(NETLINK_NETFILTER)?;
         socket.add_membership(NFNLGRP_NFTABLES)?;
-        // Ignore buffer overruns: a single notification is enough to detect a change.
+        // Ignore buffer overruns. Lost messages do no harm, because a single one is enough to
+        // detect a change.
         socket.set_no_enobufs(true)?;
         Ok(Self {
             socket: UdpSocket::from_std(socket.as_fd().try_clone_to_owned()?.into())?,

@@ -92,11 +92,11 @@ impl ConntrackEntry {
     }
 }
 
-/// Returns whether local packets to this host's address `ip` are known to bypass conntrack, and
-/// therefore NAT.
+/// Returns whether packets that this host sends to its own address `ip` are known to bypass
+/// conntrack, and therefore NAT.
 ///
-/// The test sends a datagram from a socket to itself. If the datagram is tracked, its conntrack
-/// entry exists by the time the send returns.
+/// The test sends a datagram from a socket to itself, and then looks for its conntrack entry. If
+/// the datagram is tracked, that entry exists by the time the send returns.
 pub fn local_traffic_bypasses_conntrack(ip: IpAddr) -> bool {
     let send = || {
         let socket = UdpSocket::bind((ip, 0))?;

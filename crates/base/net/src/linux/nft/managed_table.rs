@@ -1,5 +1,5 @@
-//! A small nf_tables table with fixed rules and one set or map. It is kept in the desired state,
-//! and restored after changes by other programs.
+//! Manages a small nf_tables table that has fixed rules and one set or map. The table is kept in
+//! the desired state, and is restored if another program changes it.
 
 use crate::linux::netlink::{NLM_F_CREATE, attributes::AttributeWriter};
 
@@ -77,8 +77,8 @@ impl ReconciledNftTable {
         if self.matches_last_known_state()? {
             return self.set_elements(wanted);
         }
-        // Mark the state as unknown, so that later calls do not treat the table as this process's
-        // own.
+        // Another process has changed the table. Mark its state as unknown, so that later calls do
+        // not assume that it still holds what this process wrote.
         self.generation = None;
         Ok(())
     }
@@ -140,9 +140,9 @@ impl ReconciledNftTable {
         } else {
             read_rules(self.nft_connection()?, table)?
         };
-        // Each commit increments the ruleset's generation number by one. Any other value means that
-        // another program made a concurrent change. The rules that were just read could then be
-        // that program's, so leave the table's state unknown.
+        // Each commit increments the ruleset's generation number by one, so the new number is
+        // predictable. If it differs, another program made a concurrent change. The rules that were
+        // just read could then be that program's, so leave the table's state unknown.
         let expected = generation.wrapping_add(commits);
         self.generation =
             (self.nft_connection()?.ruleset_generation()? == expected).then_some(expected);

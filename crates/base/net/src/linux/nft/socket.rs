@@ -11,8 +11,8 @@ use crate::linux::netlink::{
 };
 
 /// Size that this process requests for the socket's send buffer. It fits a batch with set elements
-/// for all 65,535 ports. Enlarging the buffer needs privileges in the initial user namespace.
-/// Without them, batches are limited to [`UNPRIVILEGED_BATCH_BYTES_MAX`].
+/// for all 65,535 ports. Enlarging the buffer needs privileges in the initial user namespace. A
+/// process without those privileges limits its batches to [`UNPRIVILEGED_BATCH_BYTES_MAX`].
 const SEND_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum size of a batch if this process may not enlarge the socket's send buffer. The default
 /// buffer has 212,992 bytes, some of which the kernel uses for its own data.

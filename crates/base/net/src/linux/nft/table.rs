@@ -45,7 +45,8 @@ pub type RuleChainsHandlesAndComments = Vec<[Option<Vec<u8>>; 3]>;
 /// A callback that writes the expressions of an nf_tables rule.
 pub type RuleWriter<'a> = dyn Fn(&mut ExpressionWriter<'_, '_>) + 'a;
 
-/// The name of one of the agent's tables, and the bind address that its rules match.
+/// The name of one of the agent's nf_tables tables, and the destination address that its rules
+/// match. That address is the one at which the proxy serves the ServicePorts.
 #[derive(Debug, Clone)]
 pub struct TableNameAndBindIp {
     pub table: String,
@@ -88,8 +89,8 @@ impl TableNameAndBindIp {
         }
     }
 
-    /// Appends the conditions that match packets with this transport `protocol` whose destination
-    /// is the bind address.
+    /// Appends the conditions that match packets of this transport `protocol` that are sent to the
+    /// bind address, at which the proxy serves the ServicePorts.
     pub fn match_bind_address(&self, protocol: u8, rule: &mut ExpressionWriter<'_, '_>) {
         let (offset, length) = self.destination_offset_and_length();
         rule.load_meta(META_FAMILY)
