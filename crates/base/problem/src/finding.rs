@@ -48,7 +48,7 @@ impl DiagnosticStep {
         Self::from(Problem::failed(step, what)).into_passed()
     }
 
-    /// Marks the step as passed, keeping its cause and remedy as hints.
+    /// Marks this step of `doctor` or `explain` as passed, keeping its cause and remedy as hints.
     #[must_use]
     pub fn into_passed(mut self) -> Self {
         self.state = FindingStatus::Ok;

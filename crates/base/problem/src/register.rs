@@ -21,7 +21,8 @@ const LOG_LINES_PER_PROBLEM_MAX: usize = 4;
 static PROBLEM_REGISTRY: Mutex<BTreeMap<u64, Vec<Problem>>> = Mutex::new(BTreeMap::new());
 static NEXT_REPORTER_KEY: AtomicU64 = AtomicU64::new(0);
 
-/// Returns the current problems of this process: failures first, then by part and subject.
+/// Returns the current problems of this process. Failures come first; problems of equal severity
+/// are sorted by their `part` and `subject` fields.
 pub fn current_problems() -> Vec<Problem> {
     let register = lock_registry();
     let mut problems: Vec<&Problem> = register.values().flatten().collect();

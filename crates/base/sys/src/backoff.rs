@@ -5,8 +5,9 @@ use std::time::Duration;
 use rand::{TryRng as _, rngs::SysRng};
 use tokio::time::Instant;
 
-/// The delay returns to its initial value if no attempt fails for this long after the last delay
-/// has ended. A backoff with a longer maximum delay waits for that maximum instead.
+/// How long a backoff must see no failure before its delay returns to the initial value. The time
+/// counts from the end of the last delay. If the backoff's maximum delay is longer than this, that
+/// maximum is used instead.
 const STABLE_TIME_BEFORE_RESET: Duration = Duration::from_secs(10);
 
 /// Exponential backoff: each delay between attempts is twice the previous one. Only

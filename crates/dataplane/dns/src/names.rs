@@ -1,9 +1,9 @@
 //! Converts service names to DNS labels, for places that restrict names: DNS, and files such as
 //! `/etc/services`.
 //!
-//! Services have arbitrary names, image references such as `nginx:1.2` included. A label consists
-//! of letters, digits and hyphens. If two services have the same label, the older service gets it,
-//! as with ServicePorts.
+//! A service can have any name, even an image reference such as `nginx:1.2`. A label consists of
+//! letters, digits and hyphens. If two services map to the same label, the older service gets it.
+//! The same rule decides between two services that ask for one ServicePort.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 

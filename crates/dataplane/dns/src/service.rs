@@ -54,9 +54,9 @@ pub(super) struct EndpointRecords {
 }
 
 impl ServiceRecords {
-    /// Builds the records of the service with this DNS label. `instances` is the domain under which
-    /// the service's instances are named. If the previous records (`before`) were built from the
-    /// same `inputs`, returns them instead.
+    /// Builds the records of the service with this DNS label. `instances` is the parent domain of
+    /// the names of the service's instances. If the previous records (`before`) were built from the
+    /// same `inputs`, they are reused.
     pub(super) fn build_or_reuse(
         label: &str,
         instances: &Name,

@@ -51,7 +51,8 @@ pub struct ZoneSettings {
     pub services: Option<IpAddr>,
     /// IP address of this DNS server, served as `ns.sidecar`.
     pub server: IpAddr,
-    /// Whether all traffic of this host goes through tunnels: `SIDECAR_PRIVATE`.
+    /// Whether this host connects to other hosts only through encrypted tunnels between their
+    /// proxies (`SIDECAR_PRIVATE`).
     pub is_private: bool,
     /// Whether all hosts of the cluster run on one machine, and so share its loopback interface.
     pub one_machine: bool,
@@ -94,13 +95,14 @@ pub(super) enum NameRecords<'a> {
     /// An empty non-terminal: only longer names exist below it.
     EmptyNonTerminal,
     Addresses(&'a AddressRecords),
-    /// The name of a single instance address, which SRV records point to.
+    /// The record of one instance address. SRV records use its name as their target.
     Address(&'a EndpointRecords),
     /// The SRV endpoints of a service, optionally restricted to one ServicePort.
     Endpoints(&'a [EndpointRecords], Option<u16>),
 }
 
-/// Whether an instance would have records if it were healthy.
+/// Whether an instance has a port that DNS lists while the instance is healthy: a UDP port, or a
+/// TCP port with a ServicePort.
 fn has_ports_listed_in_dns(instance: &catalog::Service) -> bool {
     let mut ports = instance.port_list().iter();
     ports.any(|port| match port.protocol() {
@@ -110,9 +112,9 @@ fn has_ports_listed_in_dns(instance: &catalog::Service) -> bool {
     })
 }
 
-/// Returns the services that own a ServicePort. Unhealthy services are included so that their names
-/// keep resolving: programs such as nginx resolve a name once, at startup, and exit if it does not
-/// exist.
+/// Returns the services to which the cluster has assigned at least one ServicePort. Unhealthy
+/// services are included so that their names keep resolving: programs such as nginx resolve a name
+/// once, at startup, and exit if it does not exist.
 fn services_owning_service_ports<'a>(
     routes: &'a Routes,
     snapshot: &'a Snapshot,
@@ -122,9 +124,9 @@ fn services_owning_service_ports<'a>(
     if routes.vacant.is_empty() {
         return owners;
     }
-    // A `tcp`-mode port without healthy instances has no route, so look up the service that owns
-    // the port in the catalog. Skip services whose claim to the port was excluded from the routes,
-    // as they do not own it.
+    // A `tcp`-mode port without healthy instances has no route, so use the catalog to find the
+    // service that the port is assigned to. Several services may ask for the same port. Skip those
+    // whose request is still waiting or was excluded from the routes.
     let excluded = routes.excluded.iter();
     let excluded = excluded.map(|claim| (claim.protocol, claim.service_port, &*claim.service));
     let excluded: HashSet<_> = excluded.collect();
@@ -222,8 +224,8 @@ impl Zone {
             let created = services.map(|service| service.created);
             created.min().unwrap_or(Timestamp::EPOCH)
         };
-        // A service without healthy instances keeps its DNS label, just as it keeps its
-        // ServicePorts.
+        // Include services without healthy instances, so that another service cannot take their DNS
+        // label. Such services keep their ServicePorts in the same way.
         let unhealthy =
             existing().filter(|service| !service.is_alive() && has_ports_listed_in_dns(service));
         let unhealthy = unhealthy.map(|service| service.name.as_str());
@@ -347,8 +349,8 @@ impl Zone {
         }
     }
 
-    /// The service with this label. Underscores match hyphens, since some service names contain
-    /// underscores.
+    /// Finds the service with this DNS label. An underscore in `label` matches a hyphen, because
+    /// underscores in a service's name become hyphens in its label.
     fn find_service(&self, label: &[u8]) -> Option<&ServiceRecords> {
         let label = if label.contains(&b'_') {
             let hyphen = |byte: &u8| if *byte == b'_' { b'-' } else { *byte };

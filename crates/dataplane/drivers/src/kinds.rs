@@ -17,7 +17,8 @@ use proxy::plane::{DataPlane, DataPlaneRunner};
 pub enum DataPlaneKind {
     /// The built-in proxy serves all ports.
     Builtin,
-    /// BPF programs in the kernel redirect clients; the built-in proxy serves the rest.
+    /// BPF programs in the kernel redirect clients straight to instances. The built-in proxy serves
+    /// the clients and ports that the programs cannot.
     Kernel,
     /// HAProxy serves the ports that it can; the built-in proxy serves the rest.
     Haproxy,
@@ -32,8 +33,9 @@ pub enum DataPlaneKind {
 pub enum BuiltinProxyPortScope {
     /// All ports.
     All,
-    /// Only ports that other data planes cannot serve: UDP ports, private ports, and those that
-    /// containers on this host publish.
+    /// The built-in proxy serves only the ports that other data planes cannot: UDP ports, ports
+    /// that containers on this host publish, and ports with an instance that only the built-in
+    /// proxy can reach (through a tunnel, or because its port is not published).
     Fallback,
     /// The built-in proxy serves no service port. It still serves stand-ins (placeholder containers
     /// that carry a service's name), and tunnels to this host's instances.

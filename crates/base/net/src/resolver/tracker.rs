@@ -1,7 +1,7 @@
 //! Re-resolves a set of names periodically in the background.
 //!
-//! Each name has one selected address. It is kept for as long as DNS returns it, so round-robin
-//! answers change no route, and also while lookups fail.
+//! Each name has one selected address. That address is kept for as long as DNS returns it, so that
+//! round-robin answers do not change the routes. It is also kept while lookups fail.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -187,7 +187,8 @@ impl DnsNameTracker {
         others
     }
 
-    /// Makes one of the [`Self::other_addresses_of_same_family`] the address of a name.
+    /// Selects `address` as the address to use for `name`. It should be one of those that
+    /// [`Self::other_addresses_of_same_family`] returns.
     pub fn set_selected_address(&mut self, name: &str, address: IpAddr) {
         if let Some(tracked) = self.names.get_mut(name) {
             tracked.address = Some(address);
@@ -210,9 +211,9 @@ fn lookup_failed_for_family_of(addresses: &ResolvedAddresses, address: IpAddr) -
             .all(|other| other.is_ipv4() != address.is_ipv4())
 }
 
-/// Selects the address to use from `listed`, which is sorted by reachability. Prefers addresses
-/// that have the same IP version as the address `family`. Among addresses of one IP version, keeps
-/// the `current` one.
+/// Selects the address to use from `listed`, which is sorted by reachability. `family` is any
+/// address of the preferred IP version. The preferred version matters most; within one version, the
+/// `current` address is kept if it is still listed.
 fn select_preferred_address(
     listed: &[IpAddr],
     current: Option<IpAddr>,

@@ -1,7 +1,7 @@
 //! Directories that belong to the user of this process, with mode 700. All functions block.
 //!
-//! An existing directory is never repaired: others may have read its secrets, or have put files
-//! into it.
+//! An existing directory with another owner or mode is rejected rather than repaired: others may
+//! already have read its secrets, or put files into it.
 
 use std::{
     fs::{self, DirBuilder, File, Metadata, TryLockError},
@@ -90,7 +90,7 @@ pub fn create(path: &Path) -> Result<(), DirectoryError> {
     check_owner_and_mode(&fs::symlink_metadata(path)?, geteuid().as_raw())
 }
 
-/// Creates the directory if it is missing, and locks it until the file is dropped.
+/// Creates the directory if it is missing, and locks it until the returned file is dropped.
 ///
 /// # Errors
 /// As [`create`], or if another process has the lock.

@@ -1,8 +1,8 @@
 //! Files in the state directory, which persist across restarts of the agent.
 //!
 //! A file is replaced atomically, so it is always complete. An unreadable file counts as missing.
-//! Content that cannot be saved stays in memory and is retried with backoff; meanwhile the
-//! directory reports one [`Problem`].
+//! Content that cannot be saved stays in memory, and the write is retried with backoff. Meanwhile,
+//! one [`Problem`] is reported for the whole directory.
 //!
 //! # Versions
 //!
@@ -11,8 +11,8 @@
 //!
 //! - Adding a key that older agents can safely ignore keeps the version. Any other change raises
 //!   it, and the agent must still read all earlier versions.
-//! - A file of a later version is never parsed or overwritten. It is renamed to `NAME.version-N`,
-//!   the agent starts without it, and reports that as a [`Problem`].
+//! - A file of a later version is never parsed or overwritten. The agent renames it to
+//!   `NAME.version-N`, starts without it, and reports that as a [`Problem`].
 
 use std::{
     collections::BTreeMap,
@@ -190,7 +190,8 @@ fn format_version_of(content: &[u8]) -> u64 {
 }
 
 /// Whether a file was copied from another host, as on a cloned machine. `writer` is the host name
-/// and address stored in the file. If only one of the two differs, it is still the same host.
+/// and IP address stored in the file. The file counts as copied only if both differ from this
+/// host's `name` and `ip`.
 pub fn was_written_by_other_host(writer: &(String, IpAddr), name: &str, ip: IpAddr) -> bool {
     writer.0 != name && writer.1 != ip
 }

@@ -77,10 +77,10 @@ pub fn redact_value_in_serde_error(message: &str) -> String {
     format!("{}, expected {expected}", unexpected.trim_end())
 }
 
-/// Decodes the content of a file, without its byte-order mark.
+/// Decodes the content of a text file, and strips its byte-order mark.
 ///
 /// # Errors
-/// When it is neither UTF-8 nor marked UTF-16.
+/// If the content is neither UTF-8 nor UTF-16 with a byte-order mark.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     let read: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,

@@ -12,8 +12,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use problem::Problem;
 use tracing::warn;
 
-/// Raises the soft limit of file descriptors to the hard limit. Every proxied connection uses two
-/// descriptors; the usual soft limit of 1,024 exists for programs that use `select`.
+/// Raises the soft limit of file descriptors to the hard limit, because every proxied connection
+/// uses two descriptors. The usual soft limit of 1,024 exists only for the sake of programs that
+/// use `select`.
 pub fn raise_descriptor_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     /// The highest soft limit that every version of macOS accepts.

@@ -4,8 +4,8 @@
 //! zombies forever. It reaps only the process groups of its own commands, and only after the
 //! command itself has been waited for.
 //!
-//! When the agent is not PID 1, another process inherits the orphans. That is detected with one
-//! system call per command.
+//! When the agent is not PID 1, another process inherits the orphans. One system call per command
+//! then shows that the agent has nothing to reap.
 
 use std::sync::{Arc, Mutex};
 

@@ -23,7 +23,8 @@ const SUBSTRING_MATCH_CHARS_MIN: usize = 3;
 pub struct SpellingDictionary<'a>(Vec<(String, &'a str)>);
 
 impl<'a> SpellingDictionary<'a> {
-    /// The correct word closest to `word`; `None` if none is near.
+    /// Returns the known word that is closest to `word`; `None` if `word` is not a plausible
+    /// misspelling of any.
     pub fn closest(&self, word: &str) -> Option<&'a str> {
         if word.chars().count() > COMPARED_WORD_CHARS_MAX {
             return None;

@@ -2,14 +2,16 @@
 //! planes.
 //!
 //! The kernel refuses such a connection, so no proxy sees it. To count it, the agent receives a
-//! copy of each SYN packet on a raw socket, which is open only while such a port exists. A port is
-//! attributed to its last service for as long as the catalog has a record of that service.
+//! copy of each SYN packet on a raw socket, which is open only while such a port exists. The
+//! connections are attributed to the service that last had the port, for as long as the catalog has
+//! a record of that service.
 //!
 //! A TCP listener is not used, because it would turn the refusal into a reset, after which fewer
 //! clients retry. An nf_tables rule is not used, because it would outlive a crashed agent.
 //!
-//! Detection needs `CAP_NET_RAW` and covers up to 256 ports. It does not work for redirected ports,
-//! or if the bind address is the host's own address.
+//! Detection needs `CAP_NET_RAW` and covers up to 256 ports. It does not work for ports that a NAT
+//! rule redirects to the built-in proxy. Nor does it work if clients reach services at the host's
+//! own IP address instead of a dedicated one.
 
 mod syn_socket;
 
@@ -67,8 +69,8 @@ struct UnroutedServicePort {
     unit: CallCountUnit,
     /// Whether the raw socket watches this port for SYNs.
     is_observed: bool,
-    /// The routes version in which this port first had no route. A data plane on an older version
-    /// may still serve the port.
+    /// The version number of the first routes that lacked this port. A data plane that has not
+    /// applied that version yet may still serve the port.
     since_routes: u64,
 }
 
@@ -175,9 +177,9 @@ fn find_ports_without_route(
     let (mut ports, mut observed) = (BTreeMap::new(), 0);
     for (key, owner) in owners {
         let placement = view.routes.vacant.get(&key);
-        // Skip ports that a NAT rule redirects, because the rule rewrites the SYN before the raw
-        // socket sees it. Also skip ports that sidecar does not serve because a container uses
-        // them.
+        // Skip ports that a NAT rule redirects to the built-in proxy, because the rule rewrites the
+        // SYN before the raw socket sees it. Also skip ports that sidecar does not serve because a
+        // container uses them.
         let is_diverted = placement.is_some_and(|placement| {
             matches!(
                 placement.preferred_interception(),

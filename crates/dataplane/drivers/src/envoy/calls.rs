@@ -196,7 +196,8 @@ fn cap_protocol_error_counts(counters: &mut BTreeMap<(String, Option<Duration>),
 /// Adds the gRPC calls that were cancelled before their response to the completed calls. Otherwise
 /// they would not be counted at all, and a hung service would seem to have no callers.
 fn count_cancelled_grpc_as_completed(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
-    // Counters that add up to all started calls: sent, no healthy endpoint, and connect failed.
+    // The sum of these counters is the number of started calls: those that were sent, those that
+    // found no healthy endpoint, and those whose connection failed.
     const STARTED_CALL_COUNTERS: [&str; 3] =
         ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
     let mut begun = BTreeMap::<_, u64>::new();

@@ -61,7 +61,8 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
         }),
     };
     let max_requests = service_settings.max_requests_per_connection;
-    // Omit the protocol options if possible; Envoy then uses HTTP/1.1.
+    // Set the protocol options only for gRPC or for a request limit. Without them, Envoy uses
+    // HTTP/1.1.
     let options = (is_grpc || max_requests.is_some()).then(|| http_options(is_grpc, max_requests));
     Cluster {
         name: name.to_owned(),
@@ -172,7 +173,8 @@ pub(super) struct EndpointLbSettings {
     pub(super) weight: u32,
     /// Whether the endpoint receives no new traffic and keeps its existing connections.
     pub(super) is_draining: bool,
-    /// Whether it receives traffic only when no other endpoint is available.
+    /// Whether this is a failover endpoint, which receives traffic only when no other endpoint is
+    /// available.
     pub(super) is_reserve: bool,
 }
 
@@ -198,7 +200,8 @@ pub(super) fn load_assignment(
             }),
         }
     };
-    // Reserve endpoints get priority 1, so Envoy uses them only for failover.
+    // Failover endpoints (`is_reserve`) get priority 1, so Envoy uses them only when the regular
+    // endpoints are unavailable.
     let priorities = [false, true].into_iter().filter_map(|is_reserve| {
         let endpoints = endpoints
             .iter()

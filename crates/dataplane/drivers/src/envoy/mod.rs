@@ -67,7 +67,8 @@ pub struct Settings {
     pub hostnames: Option<Resolver>,
     /// Path of the file with per-service Envoy settings (`SIDECAR_ENVOY_SETTINGS_FILE`).
     pub settings_file: Option<PathBuf>,
-    /// Whether Envoy is this host's main data plane. If so, it is a problem when no Envoy connects.
+    /// Whether Envoy is this host's main data plane (`SIDECAR_PROXY=envoy`). If so, the agent
+    /// reports a problem when no Envoy connects.
     pub is_main_plane: bool,
 }
 
@@ -123,8 +124,10 @@ impl EnvoyPlane {
         })
     }
 
-    /// Returns a problem if no Envoy has connected in time. If Envoy is not the main data plane, no
-    /// Envoy has to connect. Only a failure to open the xDS port is reported then, as a warning.
+    /// Returns a problem if Envoy is the main data plane and no Envoy has connected in time.
+    ///
+    /// If another data plane is the main one, Envoy is optional. The function then only returns a
+    /// warning if the xDS port could not be opened.
     fn envoy_not_connected_problem(&self) -> Option<Problem> {
         if !self.is_main_plane {
             return self.server.problem.clone().map(Problem::into_warning);
@@ -158,7 +161,8 @@ impl EnvoyPlane {
         self.send_resources_to_xds_server(routes_version);
     }
 
-    /// Passes the resources to the xDS server. They are not encoded until the first Envoy connects.
+    /// Passes the resources to the xDS server. To save work, the resources are not encoded as
+    /// protobuf until the first Envoy connects.
     fn send_resources_to_xds_server(&mut self, routes_version: u64) {
         if self.server.status.has_streams() {
             self.resource_builder.enable_protobuf_encoding();
@@ -183,9 +187,9 @@ impl DataPlane for EnvoyPlane {
         if self.published.is_none() {
             self.reload_settings_if_changed().await;
         }
-        // If Envoy is not the main data plane, it gets the routes of all ports, because none are
-        // set aside for the built-in proxy. Endpoints behind tunnels are left out, as Envoy cannot
-        // reach them.
+        // If another data plane is the main one, no ports are set aside for the built-in proxy, so
+        // Envoy gets the routes of all ports. Endpoints that need a tunnel (an encrypted connection
+        // between the built-in proxies of two hosts) are then left out, as Envoy cannot reach them.
         let routes = &match self.is_main_plane {
             true => view.routes.clone(),
             false => Arc::new(view.routes.without_tunnels()),

@@ -35,10 +35,11 @@ pub(super) fn is_grpc_cluster(cluster: &str) -> bool {
     cluster.ends_with("grpc")
 }
 
-/// Returns the ServicePort and route of a cluster such as `web:80:grpc`, or `web_80_grpc`: in stat
-/// names Envoy replaces colons and other punctuation. Returns `None` if the port now belongs to
-/// another service, or if the cluster leads to the built-in proxy, which counts those requests
-/// itself.
+/// Returns the ServicePort and route that belong to an Envoy cluster. The name may be
+/// `web:80:grpc`, or `web_80_grpc` as in Envoy's statistics, where punctuation is replaced.
+///
+/// Returns `None` if the port now belongs to another service. Also returns `None` if the cluster
+/// forwards to the built-in proxy, which counts those requests itself.
 pub(super) fn route_of_cluster<'a>(cluster: &str, routes: &'a Routes) -> Option<(u16, &'a Route)> {
     const CLUSTER_NAME_SEPARATORS: [char; 2] = [':', '_'];
     let of_grpc = cluster.strip_suffix("grpc");

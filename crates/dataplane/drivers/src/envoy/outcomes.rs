@@ -75,7 +75,8 @@ impl EndpointCounterDeltaTracker {
         let (mut outcomes, mut kept) = (CallOutcomesSinceLastRead::default(), HashMap::new());
         for (key, now) in endpoints {
             let (earlier, reported) = match &self.counts {
-                // The first reading only sets the baseline, as its counts may be arbitrarily old.
+                // The counts in the first reading may be arbitrarily old, so do not report them.
+                // Only store them, for comparison with the next reading.
                 None => (now, now.unanswered_request_count()),
                 Some(counts) => {
                     let known = counts.get(&key).copied();

@@ -234,15 +234,16 @@ impl ServiceResourcePresence {
 #[derive(Debug)]
 pub struct ResourceBuilder {
     bind: IpAddr,
-    /// Whether the built-in proxy serves the ports that [need it](Route::needs_builtin) in place of
-    /// Envoy.
+    /// Whether the built-in proxy runs alongside Envoy and serves the ports that Envoy cannot: see
+    /// [`Route::needs_builtin_proxy`].
     has_fallback: bool,
     routes: Arc<Routes>,
     draining: DrainingEndpoints,
     service_settings: Arc<SettingsByService>,
     /// Resolved address of each host name. Empty unless `ENVOY_USE_HOSTNAMES` is set.
     hosts: Arc<HashMap<String, IpAddr>>,
-    /// The set of resources of each service and port that has any.
+    /// Records which xDS resources exist for each service and port. Those without any resource have
+    /// no entry.
     resource_sets: HashMap<PortAndServiceName, ServiceResourcePresence>,
     /// Total number of resources of each type.
     counts: [usize; 3],
@@ -266,7 +267,8 @@ impl ResourceBuilder {
         }
     }
 
-    /// Sets whether the built-in proxy serves the ports that [need it](Route::needs_builtin).
+    /// Sets whether the built-in proxy runs alongside Envoy and serves the ports that Envoy cannot:
+    /// see [`Route::needs_builtin_proxy`].
     #[must_use]
     pub fn with_builtin_proxy_fallback(self, has_fallback: bool) -> Self {
         Self {
@@ -295,8 +297,8 @@ impl ResourceBuilder {
         self.counts[kind.index()]
     }
 
-    /// Applies newer routes and a snapshot that is at least as new. Returns whether resources have
-    /// changed.
+    /// Updates the resources from newer routes. `snapshot` is the catalog, and must be at least as
+    /// new as the routes. Returns whether any resource has changed.
     pub fn update_routes(&mut self, routes: &Arc<Routes>, snapshot: &Arc<Snapshot>) -> bool {
         let mut touched = self.draining.update_from_snapshot(snapshot);
         for (port, _) in routes.by_port.changes_since(&self.routes.by_port) {
@@ -309,7 +311,7 @@ impl ResourceBuilder {
         self.rebuild_services(touched)
     }
 
-    /// Applies new settings of services. Returns whether resources have changed.
+    /// Applies new per-service Envoy settings. Returns whether any resource has changed.
     pub fn update_service_settings(&mut self, service_settings: &Arc<SettingsByService>) -> bool {
         if self.service_settings == *service_settings {
             return false;
@@ -466,10 +468,12 @@ impl ResourceBuilder {
         [cluster, assignment, grpc_cluster, grpc_assignment, listener]
     }
 
-    /// Returns the Envoy endpoints for a port that has moved to the built-in proxy. The only
-    /// endpoint is the built-in proxy, so that Envoy forwards requests on its remaining connections
-    /// there. In `tcp` mode there are no endpoints, since an existing TCP connection never picks
-    /// another one.
+    /// Returns the Envoy endpoints for a port that the built-in proxy has taken over from Envoy.
+    /// The only endpoint is the built-in proxy itself, so requests that arrive on Envoy's remaining
+    /// client connections are forwarded to it.
+    ///
+    /// In `tcp` mode the result is empty, since an established TCP connection never selects an
+    /// endpoint again.
     fn endpoints_forwarding_to_builtin_proxy(
         &self,
         port: u16,
@@ -507,8 +511,8 @@ impl ResourceBuilder {
             endpoints.chain(route.reserve.iter().map(|endpoint| (endpoint, true)))
         });
         let alive = alive.filter(|(endpoint, _)| !draining.contains(endpoint));
-        // If the route has reserve (failover) endpoints, give draining endpoints the same low
-        // priority. At the top priority, Envoy would count them as failed.
+        // If the route has failover endpoints, give draining endpoints the same low priority as
+        // those. At the top priority, Envoy would count the draining endpoints as failed.
         let has_reserve = route.is_some_and(|route| !route.reserve.is_empty());
         let alive = alive.map(|(endpoint, is_reserve)| (endpoint, false, is_reserve));
         let leaving = draining

@@ -48,7 +48,7 @@ struct XdsServerState {
 #[derive(Debug, Default)]
 struct XdsStreamAckState {
     status: XdsStreamStatus,
-    /// The resources version for which the client has acknowledged or rejected every change.
+    /// The latest version of the resources in which the client has ACKed or NACKed every change.
     settled_at: Option<u64>,
     rejected: Vec<Rejection>,
 }

@@ -2,7 +2,7 @@
 //! requests, resources and the time go in, responses come out.
 //!
 //! - At most one response per resource type is outstanding. The next one contains all changes made
-//!   in the meantime, so a slow Envoy needs memory only for the changes that it has not received.
+//!   in the meantime, so a slow Envoy costs memory only for the changes that it has not received.
 //! - Resources are sent in dependency order. A listener waits for its clusters and their endpoints.
 //!   A cluster is removed after its listener. A listener that is replaced by another on the same
 //!   port is removed in the response that adds the new one. No change waits for an ACK for longer
@@ -11,10 +11,10 @@
 //!   identified. Rejected resources are omitted, or keep their previous version, until they change.
 //!   They do not block other resources.
 //! - A listener that Envoy got from an earlier sidecar release keeps that release's
-//!   [encoding](ListenerEncoding), since a change would close its connections. In the
-//!   state-of-the-world protocol, one version string covers all listeners, so the next agent could
-//!   not tell mixed encodings apart. Such an Envoy therefore gets new listeners in the old encoding
-//!   too (without HTTP/1.0 support) until it restarts.
+//!   [encoding](ListenerEncodingVersion), since a change would close its connections.
+//! - A state-of-the-world Envoy that has such listeners gets its new listeners in the old encoding
+//!   too (without HTTP/1.0 support), until it restarts. In that protocol one version string covers
+//!   all listeners, so the next agent could not tell which listener has which encoding.
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
@@ -148,7 +148,7 @@ impl XdsClientSession {
         self.kinds.iter().all(has_nothing_outstanding)
     }
 
-    /// Returns the [`Resources::number`] of the current resources if the client has accepted or
+    /// Returns the [`Resources::version`] of the current resources if the client has accepted or
     /// rejected all of them. Returns `None` while changes are outstanding, or before the client has
     /// subscribed.
     pub fn last_fully_answered_version(&self) -> Option<u64> {
@@ -159,8 +159,8 @@ impl XdsClientSession {
         (is_complete && self.is_all_sent_and_answered()).then_some(resources.version)
     }
 
-    /// Returns for how many resources of this type the agent knows the client's state: either the
-    /// version that the client has, or that it has none.
+    /// Counts the resources of this type whose state at the client is known. For each of them, the
+    /// agent knows which version the client has, or that the client lacks it.
     pub fn known_client_state_count(&self, kind: ResourceType) -> usize {
         self.kinds[kind.index()].client.len()
     }
@@ -288,7 +288,8 @@ impl XdsClientSession {
             if resource.is_none() {
                 continue;
             }
-            // On a new stream, the client may not have reported the versions of its endpoints yet.
+            // The client got this cluster on an earlier stream, but has not yet reported its
+            // endpoints on this one. It may already have them, so record their state as uncertain.
             if !endpoints.is_subscribed
                 && matches!(
                     clusters.client.get(name),
@@ -452,8 +453,8 @@ impl XdsClientSession {
         }
         let is_ready =
             |name: &str| clusters.client_has_and_keeps_resource(name) && endpoints.client_has(name);
-        // If the client has rejected the gRPC cluster, the listener is not blocked for good. It is
-        // sent anyway once it has waited for `DEPENDENCY_ACK_WAIT_MAX`.
+        // A rejected gRPC cluster only delays the listener instead of blocking it: the listener is
+        // sent anyway after `DEPENDENCY_ACK_WAIT_MAX`.
         let grpc = grpc_cluster_name(name);
         let has_grpc = resources.get(ResourceType::Cluster, &grpc).is_some();
         if is_ready(name) && (!has_grpc || is_ready(&grpc)) {

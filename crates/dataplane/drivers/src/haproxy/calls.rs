@@ -175,8 +175,9 @@ impl CallDeltaTracker {
             .is_some_and(|(known, earlier)| known == pid && earlier <= uptime)
     }
 
-    /// Records one read of HAProxy's counters, which started at `began`. With `is_partial`,
-    /// `proxies` omits frontends and backends that have no service and no new calls.
+    /// Records one read of HAProxy's counters, which started at `began`. `is_partial` means that
+    /// `proxies` is incomplete: it leaves out the frontends and backends that have neither a
+    /// service nor new calls.
     pub(super) fn record_reading(
         &mut self,
         process: (u32, Duration),

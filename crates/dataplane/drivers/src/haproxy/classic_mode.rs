@@ -6,12 +6,12 @@
 //! for the hold-down (the minimum time between reloads) and are then applied together. A HAProxy
 //! that has died is restarted.
 //!
-//! Nearby instances that recover get their full weight at once, because each step of a gradual
-//! ramp-up would cost a reload.
+//! The routes normally move traffic back to recovered nearby instances gradually. In this mode such
+//! instances get their full weight at once, because each step would cost a reload.
 //!
-//! With the built-in template, an instance that does not read from its connection for 25 s counts
-//! as lost, like one whose host is dead. With HAProxy 2.2 or custom commands, TCP keepalive times
-//! are not configured, so idle connections to a dead host stay open.
+//! With the built-in template, a connection is dropped if the instance does not read from it for 25
+//! s, just as if its host were dead. With HAProxy 2.2, or with custom reload or verify commands,
+//! TCP keepalive times are not configured, so idle connections to a dead host stay open.
 
 use std::{fmt::Display, path::Path, time::SystemTime};
 
@@ -48,7 +48,7 @@ pub(super) struct ClassicMode {
     /// The configuration that HAProxy runs. It is rendered with a fixed timestamp, so that a new
     /// rendering differs only if something real has changed.
     applied_config: Option<String>,
-    /// Whether the applied configuration reflects the newest view and template.
+    /// Whether the applied configuration reflects the newest routes, catalog and template.
     is_current: bool,
     /// Metadata of the template file at the last check, to detect changes.
     template_fingerprint: Option<FileFingerprint>,
@@ -83,8 +83,8 @@ impl ClassicMode {
             self.restore_backup_and_check_version(&haproxy.process)
                 .await;
         }
-        // Give recovering instances their final weight at once: reloading HAProxy for each step of
-        // the gradual ramp-up would cost more than it helps.
+        // When nearby instances recover, the routes raise their weight gradually. Use the final
+        // weight at once here: reloading HAProxy for each step would cost more than it helps.
         let routes = routes_haproxy_can_serve(&view.routes.with_ramp_up_completed(), haproxy.bind);
         let catalog = TemplateCatalog::new(&view.catalog, &routes);
         self.report_omitted_instances(&catalog);
@@ -106,8 +106,8 @@ impl ClassicMode {
         if ConfigFile::new(&config.config_file).restore_backup() {
             info!("reverted an unconfirmed configuration of an earlier run");
         }
-        // Check the version only with the built-in commands, as configured ones may run another
-        // binary.
+        // Check HAProxy's version only if the agent runs the binary itself. A custom reload or
+        // verify command may run a different binary.
         if config.reload_command.is_none() && config.verify_command.is_none() {
             let version = process.version().await.map(|(number, _)| number);
             self.has_keepalive_times = version >= Some(TCP_KEEPALIVE_MIN_VERSION);

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 use super::socket::SocketError;
 
-/// Reason why HAProxy does not serve the desired state. The agent retries after each of them.
+/// Reason why HAProxy does not serve the desired state. None of these errors is final: the agent
+/// always retries.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HaproxyError {
     /// Another agent controls this HAProxy, so this agent leaves it unchanged. This agent takes

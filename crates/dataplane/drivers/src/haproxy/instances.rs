@@ -1,16 +1,19 @@
 //! The instances that templates see: the catalog combined with the routes.
 //!
-//! The routes decide where a ServicePort's traffic goes, but templates add a restriction: they loop
-//! over a service's instances once for all of its ports. An instance is therefore listed only if it
-//! has exactly the same ports as its service. For the same reason, a failover instance is left out
-//! only if it is a failover instance at every port and another instance is listed.
+//! The routes decide where a ServicePort's traffic goes. A template, however, uses one list of
+//! instances for all ports of a service. That has two consequences:
+//! - An instance is listed only if it has exactly the same ports as its service.
+//! - A failover instance (one that gets traffic only when the others fail) cannot be left out for
+//!   just one port. It is left out only if it is a failover instance at every port and another
+//!   instance is listed.
 //!
 //! Templates print fields unescaped, and fields come from the network. This module is the last step
 //! before they become part of a configuration file. It replaces every character that HAProxy would
 //! not treat as part of a single token with a hyphen, as `sanitizeName` does.
 //!
 //! If a port has several addresses, the first is used. Instances that share an address remain
-//! separate servers. Runtime mode and other data planes merge them and use the largest weight.
+//! separate servers here, whereas runtime mode and the other data planes merge them and use the
+//! largest weight.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +32,7 @@ pub(super) struct TemplateCatalog {
     /// Services by name, each with at least one instance.
     pub(super) services: BTreeMap<String, TemplateService>,
     /// Maps each ServicePort that has no healthy instance to the sanitized name of the service that
-    /// owns the port.
+    /// the port is assigned to.
     pub(super) vacant: BTreeMap<u16, String>,
     /// Live instances that have ports but are hidden from templates.
     pub(super) omitted: Vec<OmittedInstance>,
@@ -76,7 +79,8 @@ pub(super) enum TemplateOmissionReason {
     PortsDiffer {
         /// ServicePorts of the instance.
         has: Vec<u16>,
-        /// ServicePorts of the service, as defined by its oldest routed instance.
+        /// The ServicePorts that the service has in templates. They are those of its oldest
+        /// instance that appears in a route.
         service_has: Vec<u16>,
     },
     /// The ProxyMode is unknown.
@@ -167,8 +171,8 @@ impl TemplateCatalog {
         records: &[&Arc<Service>],
         routed: &RoutingByHostAndInstanceId<'_>,
     ) -> Option<TemplateService> {
-        // The oldest instance with a route defines the service's ports. If none has a route, the
-        // oldest instance does.
+        // A template sees one set of ports per service. Take that set from the oldest instance that
+        // appears in a route, or from the oldest instance of all if none does.
         let seniority = |record: &Arc<Service>| {
             let key = (record.hostname.clone(), record.id.clone());
             let is_unrouted = addresses_and_weight_of(routed, record).addresses.is_empty();

@@ -156,10 +156,10 @@ impl DataPlane for HaproxyPlane {
 
     async fn shut_down(self, leaving: bool) {
         let process = &self.haproxy.process;
-        // If the agent is PID 1 of a container, the agent's exit kills HAProxy, so let HAProxy
-        // drain first. If a supervisor is PID 1, HAProxy outlives the agent and need not drain.
-        // With a custom reload command, HAProxy is not drained either, because the command may have
-        // started it outside this container.
+        // Let HAProxy drain only if the agent is leaving the cluster and is PID 1 of a container,
+        // because the agent's exit then kills HAProxy. Under a supervisor, HAProxy outlives the
+        // agent. A custom reload command rules out draining too, because it may have started
+        // HAProxy outside this container.
         let is_last_chance =
             leaving && std::process::id() == 1 && process.config.reload_command.is_none();
         match self.mode {

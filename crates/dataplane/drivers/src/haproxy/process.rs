@@ -1,9 +1,10 @@
-//! HAProxy's processes in both modes: discovery by the pid file, verification, start and hand-over.
+//! HAProxy's processes in classic and runtime mode: discovery by the pid file, verification, start
+//! and hand-over.
 //!
 //! HAProxy is a daemon that outlives the agent. A pid file outlives its process, and process IDs
 //! are reused. A process therefore counts as HAProxy, and may receive signals, only if its command
-//! line has the agent's files. Only Linux provides this information. On other systems the state is
-//! unknown and no process receives signals.
+//! line names the files that the agent uses for HAProxy. The agent can read command lines only on
+//! Linux. On other systems the state is unknown and no process receives signals.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -39,11 +40,11 @@ impl HaproxyProcess {
         }
     }
 
-    /// Returns the PIDs in the pid file that are running HAProxy processes. In runtime mode that is
-    /// the master.
+    /// Returns those PIDs from the pid file that belong to running HAProxy processes. In runtime
+    /// mode, that is only the master process.
     ///
-    /// Also registers them with the reaper: a reload overwrites the file, so a later read could
-    /// miss a process.
+    /// Also registers the PIDs with the reaper, which collects the processes when they exit. This
+    /// cannot wait, because a reload overwrites the pid file and a later read could miss a process.
     pub(crate) fn pids(&self) -> Vec<Pid> {
         let mut pids = read_pids(&self.config.pid_file);
         pids.retain(|pid| {
@@ -146,8 +147,8 @@ pub(crate) fn path_after_option<'a>(arguments: &'a [String], name: &str) -> Opti
     arguments.get(index + 1).map(Path::new)
 }
 
-/// Whether a process's name matches the file name of `program`. The kernel keeps only 15 bytes of
-/// it.
+/// Whether a process's name matches the file name of `program`. The kernel truncates process names
+/// to 15 bytes.
 fn process_name_matches(pid: Pid, program: &str) -> bool {
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let program = program.rsplit('/').next().unwrap_or_default();

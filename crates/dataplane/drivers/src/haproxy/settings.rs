@@ -60,8 +60,8 @@ pub struct HaproxyConfig {
 }
 
 impl PreallocatedBackendCounts {
-    /// Maximum number of pools of one kind. Each pool uses memory as soon as HAProxy starts, even
-    /// while it is empty.
+    /// Maximum number of pre-allocated backends of one kind (HTTP or TCP). Each uses memory as soon
+    /// as HAProxy starts, even while it is empty.
     pub const MAX: u16 = 8192;
 }
 

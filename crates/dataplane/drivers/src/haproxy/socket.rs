@@ -1,7 +1,8 @@
 //! Client for HAProxy's sockets: a command is one line, and a response ends with the prompt.
 //!
-//! Responses are limited in time and size, and an incomplete response is an error: the caller reads
-//! HAProxy's state back in any case. This module does not interpret responses.
+//! Responses are limited in time and size. An incomplete response is simply an error, because the
+//! caller finds out what happened by reading HAProxy's state back. This module does not interpret
+//! responses.
 
 use std::{io, path::Path, time::Duration};
 
@@ -42,7 +43,8 @@ pub(super) enum SocketError {
 }
 
 impl SocketError {
-    /// Whether the socket has no listener, as opposed to an invalid response.
+    /// Whether the error means that no process listens on the socket. Returns `false` for other
+    /// errors, such as an invalid response.
     pub(super) fn is_not_listening(&self) -> bool {
         use io::ErrorKind::{ConnectionRefused, NotFound};
         matches!(self, Self::Connect(_, error) if matches!(error.kind(), ConnectionRefused | NotFound))

@@ -1,11 +1,10 @@
-//! Detection of a syslog receiver at 127.0.0.1:514. HAProxy sends a datagram there for each
-//! request, which is wasted time without one. The kernel's tables are read, because a probe would
-//! appear in the receiver's log.
+//! Detects whether a syslog receiver listens at 127.0.0.1:514. HAProxy sends a datagram there for
+//! each request, which wastes time if nothing receives it. Detection reads the kernel's socket
+//! tables, because a test message would appear in the receiver's log.
 //!
-//! The agent looks for a receiver every 5 s.
-//!
-//! It reloads HAProxy when one appears or disappears. In runtime mode, logging ends only when
-//! HAProxy has no connections or reloads for another reason. A receiver behind NAT is not detected.
+//! The agent looks for a receiver every 5 s, and reloads HAProxy when one appears or disappears. In
+//! runtime mode, switching logging off waits until HAProxy has no connections or is reloaded for
+//! another reason. A receiver behind NAT is not detected.
 
 use std::{fs, net::Ipv4Addr};
 

@@ -77,8 +77,8 @@ pub(super) struct BpfAttachment {
 }
 
 impl BpfAttachment {
-    /// Attaches the programs, unless an earlier agent already has. `sockets` is the socket map to
-    /// reuse from an attachment that was removed externally.
+    /// Attaches the programs, unless an earlier agent already has. If another process has detached
+    /// the programs, `sockets` is their former socket map, which is then reused.
     pub(super) fn new(
         settings: &KernelPlaneSettings,
         sockets: Option<&MapData>,
@@ -262,7 +262,8 @@ fn load_and_attach_to_cgroup(
     Ok(())
 }
 
-/// Loads programs and maps, and pins the maps in `directory`. A map that is already there is used.
+/// Loads the BPF programs and maps, and pins the maps in `directory`. A map that is already pinned
+/// there is reused.
 fn load_programs(bind: IpAddr, directory: Option<&Path>) -> Result<Ebpf, KernelError> {
     raise_memlock_limit();
     let is_small =

@@ -1,4 +1,4 @@
-//! Keeps the BPF maps of one attachment in sync with the routes.
+//! Keeps the maps of the attached BPF programs in sync with the routes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -60,8 +60,8 @@ struct KernelBalancedRoute {
 
 impl KernelBalancer {
     /// Attaches the BPF programs, and takes over existing endpoints and connections. These come
-    /// from an earlier agent, or from `sockets`, the socket map of an attachment that another
-    /// process removed. Blocks for some milliseconds.
+    /// from an earlier agent, or from `sockets`. That argument is the BPF socket map that was left
+    /// over when another process detached the programs. Blocks for some milliseconds.
     ///
     /// # Errors
     ///
@@ -154,7 +154,7 @@ impl KernelBalancer {
         self.update_masquerade_rules();
     }
 
-    /// TCP services that the built-in proxy serves, with the reason.
+    /// Returns the TCP ports that the kernel leaves to the built-in proxy, each with the reason.
     pub(super) fn ineligibility_reasons_by_port(&self) -> BTreeMap<u16, String> {
         let ineligible = self.ineligible.iter();
         let tcp = ineligible.filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
@@ -254,7 +254,8 @@ impl KernelBalancer {
         })
     }
 
-    /// Replaces the service of a port, and records the endpoints that leave it.
+    /// Replaces or removes the route that the kernel serves at a port. Tracks the endpoints that
+    /// the port loses, so that their connections can be closed once their instances are gone.
     fn replace_port_route(&mut self, port: PortKey, service: Option<KernelBalancedRoute>) {
         if let Some(before) = self.services.remove(&port) {
             let endpoints = before.route.endpoints.iter();

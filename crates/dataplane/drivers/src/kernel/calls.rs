@@ -46,15 +46,15 @@ struct CallMapReader {
     endpoint_totals: CounterDeltas<EndpointKey>,
     /// Each map entry's total at the last reading.
     totals: HashMap<CallMapKey, u64>,
-    /// The routes at the last reading, used to attribute the last calls to a port that has since
-    /// lost its route.
+    /// The routes at the last reading. If a port has lost its route since, they still tell which
+    /// service its last calls went to.
     routes: Routes,
 }
 
 impl CallCounters {
     /// Opens the counter maps that are pinned in `directory`. The counts already in them may be
-    /// arbitrarily old, so they are not reported, and only serve as the baseline for the next
-    /// reading.
+    /// arbitrarily old, so they are never reported. The next reading reports only the increase
+    /// since now.
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
         let mut reader = CallMapReader {
             maps: [

@@ -116,7 +116,7 @@ impl KernelPlane {
         };
     }
 
-    /// Updates the BPF maps from the view, if programs are attached.
+    /// Updates the BPF maps from the routes in `view`, if programs are attached.
     fn update_bpf_maps(&mut self, view: &RoutingView) {
         let (Some(balancer), status) = (&mut self.balancer, &mut self.status) else {
             return;

@@ -36,8 +36,9 @@ pub(super) enum KernelRouteIneligibility {
     /// The ServicePort is one of the agent's own ports, which must stay reachable.
     #[error("the ServicePort is one of the agent's own")]
     Reserved,
-    /// No process accepts connections at a local endpoint. Usually Docker publishes that port
-    /// without its userland proxy, so other containers cannot reach it.
+    /// No process accepts connections at an endpoint on this host. The usual cause is that Docker
+    /// publishes the port with NAT rules only, without its userland proxy. Other containers then
+    /// cannot reach the endpoint.
     #[error(
         "no process accepts connections at an endpoint on this host, so another program may \
          translate its address"
@@ -55,8 +56,8 @@ pub(super) fn unusable_bind_reason(bind: IpAddr) -> Option<&'static str> {
 }
 
 /// Returns the endpoints of a route with their weights. Instances that share an address become one
-/// endpoint with their largest weight. An endpoint whose address is the service's own (`bind` and
-/// `port`) is left out.
+/// endpoint with their largest weight. An endpoint at `bind` and `port` is left out, as that is the
+/// address of the service itself.
 ///
 /// # Errors
 /// The reason why the kernel cannot serve the route.

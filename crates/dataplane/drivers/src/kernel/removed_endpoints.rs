@@ -28,8 +28,8 @@ pub type ServiceEndpoint = (PortKey, SocketAddr);
 /// An instance: its host and its ID.
 type InstanceKey = (String, String);
 
-/// Endpoints that are no longer in a route: lingering ones keep their connections, and dead ones
-/// have them closed.
+/// Endpoints that are no longer in a route. One whose instance may still be running is *lingering*,
+/// and keeps its connections. Any other is *dead*, and its connections are closed.
 #[derive(Debug, Default)]
 pub struct RemovedEndpoints {
     lingering: BTreeMap<ServiceEndpoint, InstanceKey>,
@@ -153,9 +153,9 @@ impl RemovedEndpoints {
         self.lingering.keys().map(|(_, address)| *address)
     }
 
-    /// Returns the IP addresses to probe for reachability. They belong to removed endpoints that
-    /// still keep their connections, and whose host has no running agent. Hosts whose agent is
-    /// expected to return are left out.
+    /// Returns the IP addresses to probe, to find out whether hosts without a running agent are
+    /// still up. Only hosts with a removed endpoint whose connections are being kept open are
+    /// included. A host whose agent is expected to return is not probed.
     pub fn hosts_without_agent(&self, snapshot: &Snapshot) -> BTreeSet<IpAddr> {
         let endpoints = self.lingering.iter();
         let orphaned = endpoints.filter(|(_, (host, _))| {

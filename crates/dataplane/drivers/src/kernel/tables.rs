@@ -49,7 +49,8 @@ pub(super) const MAP_CAPACITIES: [(&str, Option<u32>); 7] = [
     (SOCKET_CALL_KEY_MAP_NAME, None),
 ];
 
-/// How long the round-robin slots of a replaced generation are kept.
+/// How long a service's old round-robin slots stay in the BPF map after an update has replaced
+/// them.
 const OLD_ROUND_ROBIN_SLOTS_TTL: Duration = Duration::from_secs(1);
 /// Map update flags: insert or overwrite, and insert only.
 const BPF_ANY: u64 = 0;
@@ -101,7 +102,7 @@ pub(super) fn open<K: Pod, V: Pod>(path: PathBuf) -> Result<HashMap<MapData, K, 
     Map::from_map_data(MapData::from_pin(path)?)?.try_into()
 }
 
-/// The BPF maps of one attachment, with a copy of the services written to them.
+/// The maps of the attached BPF programs, with an in-memory copy of the services written to them.
 #[derive(Debug)]
 pub(super) struct BpfMaps {
     services: Box<dyn BpfMap<EncodedServiceMapKey, EncodedServiceMapValue>>,
@@ -110,8 +111,8 @@ pub(super) struct BpfMaps {
     written: BTreeMap<PortKey, WrittenServiceMapEntry>,
     /// The highest generation number given to a service's round-robin slots so far.
     generation: u64,
-    /// Replaced generations that await removal: time of replacement, generation, and number of
-    /// slots.
+    /// Replaced sets of round-robin slots that await removal. Each entry holds the time of
+    /// replacement, the generation number that identifies the set, and its number of slots.
     retired: VecDeque<(Instant, u64, usize)>,
 }
 
@@ -227,7 +228,8 @@ impl BpfMaps {
         Ok(true)
     }
 
-    /// Writes a new generation of a service. After an error, the previous one is still in force.
+    /// Writes a service's round-robin slots under a new generation number, and switches the service
+    /// to them. After an error, the previous slots are still in use.
     fn write_service_generation(
         &mut self,
         port: PortKey,
@@ -265,8 +267,9 @@ impl BpfMaps {
         }
     }
 
-    /// Removes the endpoints that a service no longer has. Its old slots are only queued for
-    /// removal, as BPF programs may still read them.
+    /// Cleans up after a service's entry has been replaced: removes the endpoints that the service
+    /// no longer has. The old round-robin slots are only queued for removal, as BPF programs may
+    /// still read them.
     fn clean_up_replaced_service(
         &mut self,
         port: PortKey,
@@ -299,7 +302,7 @@ impl BpfMaps {
         Ok(())
     }
 
-    /// Removes the slots of generations that were replaced at least [`OLD_ROUND_ROBIN_SLOTS_TTL`]
+    /// Removes the round-robin slots that an update replaced at least [`OLD_ROUND_ROBIN_SLOTS_TTL`]
     /// ago.
     pub(super) fn remove_expired_round_robin_slots(
         &mut self,
@@ -364,8 +367,8 @@ fn encode_service(
     is_host_only: bool,
 ) -> EncodedServiceMapValue {
     let slot_count = u32::try_from(slot_count).unwrap_or(u32::MAX);
-    // Start each generation at a different slot. Otherwise a service that changes often would send
-    // most connections to its first endpoint.
+    // Start the round robin at a different slot after each update. Otherwise a service that changes
+    // often would send most connections to its first endpoint.
     let next = generation as u32 % slot_count.max(1);
     let mut value = [0; 24];
     value[..8].copy_from_slice(&generation.to_ne_bytes());

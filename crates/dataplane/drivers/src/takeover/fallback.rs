@@ -46,8 +46,8 @@ fn to_non_listening_route(
     })
 }
 
-/// Wraps the built-in proxy: passes it only its share of the routes, and starts it only when there
-/// is something to serve.
+/// Runs the built-in proxy as a fallback for HAProxy or Envoy. It makes the proxy serve only the
+/// ports that those cannot, and starts it only when there is something to serve.
 #[derive(Debug)]
 pub struct FallbackPlane<P> {
     proxy: P,
@@ -58,9 +58,11 @@ pub struct FallbackPlane<P> {
     is_started: bool,
     /// The newest routes and catalog state; `None` before the first update.
     view: Option<Arc<RoutingView>>,
-    /// The TCP routes of the last update before conversion, used to find the ports that changed.
+    /// The TCP routes of the last update as they arrived, before they were adapted for the built-in
+    /// proxy. Used to find the ports that changed.
     last_input_routes: PortMap<Route>,
-    /// The TCP routes of the last update, as converted and sent to the built-in proxy.
+    /// The TCP routes that were last sent to the built-in proxy. Those that HAProxy or Envoy serves
+    /// were first converted by [`to_non_listening_route`].
     last_sent_routes: PortMap<Route>,
     /// Whether the previous agent's proxy has changed state since the routes were last sent.
     is_outdated: bool,
@@ -87,8 +89,8 @@ impl<P: DataPlane> FallbackPlane<P> {
         }
     }
 
-    /// Sends the newest routes to the built-in proxy, limited to the routes that it has to serve or
-    /// keep track of.
+    /// Sends the newest routes to the built-in proxy. It gets the routes that it has to serve. It
+    /// also gets the TCP routes of HAProxy or Envoy, marked so that it does not bind their ports.
     async fn send_routes(&mut self) -> NextCheckTime {
         let view = self.view.clone()?;
         let predecessor = self.predecessor_rx.borrow_and_update().clone();
@@ -147,8 +149,8 @@ impl<P: DataPlane> DataPlane for FallbackPlane<P> {
         if self.is_started {
             return self.proxy.repair_route_drift().await;
         }
-        // Remove redirect rules left by an earlier proxy: they would blackhole the other data
-        // plane's clients.
+        // Remove the NAT rules with which an earlier built-in proxy redirected ports to itself.
+        // They would send the clients of HAProxy or Envoy to a proxy that is gone.
         #[cfg(target_os = "linux")]
         if self.view.is_some() {
             proxy::nft::remove_abandoned_tables(self.gossip_port);
@@ -200,8 +202,8 @@ pub fn hold_routes_until_builtin_applies(
             source.views_rx.changed().await.ok()?;
             let view = source.views_rx.borrow_and_update().clone();
             let before = views_tx.borrow().routes.clone();
-            // Hold back the very first routes too, as an earlier agent's built-in proxy may still
-            // have the ports bound.
+            // Also delay the very first routes for HAProxy or Envoy, because an earlier agent's
+            // built-in proxy may still have the ports bound.
             let is_first = before.number == 0 && view.routes.number != 0;
             let takes_port = moves_port_to_builtin_proxy(&before, &view.routes);
             if is_first || takes_port {
@@ -230,8 +232,9 @@ pub fn hold_routes_until_builtin_applies(
     (planes, forward)
 }
 
-/// Whether `new` redirects a TCP port to the built-in proxy that HAProxy or Envoy may have been
-/// serving under `old`. If `old` is from before the first routes, that may be any port.
+/// Whether `new` moves a TCP port from HAProxy or Envoy to the built-in proxy, by redirecting the
+/// port's connections. If `old` predates the agent's first routes, HAProxy or Envoy may have been
+/// serving any port, so every redirected port counts.
 fn moves_port_to_builtin_proxy(old: &Routes, new: &Routes) -> bool {
     let was_direct = |port| {
         old.by_port

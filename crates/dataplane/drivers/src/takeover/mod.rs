@@ -87,8 +87,8 @@ pub struct StartupPortTakeover {
 }
 
 impl StartupPortTakeover {
-    /// Runs the takeover steps in the module documentation. `predecessor` finds the built-in proxy
-    /// of an earlier agent.
+    /// Runs the takeover steps that the module documentation lists. `predecessor` resolves to the
+    /// state of the built-in proxy that an earlier agent may have left running.
     pub async fn run(mut self, predecessor: impl Future<Output = PreviousProxy>) -> Option<()> {
         wait_for_routing(&mut self.planes.views_rx).await?;
         let view = self.planes.views_rx.borrow().clone();
@@ -143,9 +143,9 @@ impl StartupPortTakeover {
         }
     }
 
-    /// Hands the ports that the built-in proxy still serves for the previous agent over to HAProxy
-    /// or Envoy. The built-in proxy releases each port once HAProxy or Envoy serves it with routes
-    /// of `routes_version` or newer.
+    /// Hands over to HAProxy or Envoy the ports that the previous agent's built-in proxy had open.
+    /// The built-in proxy releases each port once HAProxy or Envoy serves it with routes of
+    /// `routes_version` or newer.
     ///
     /// There is no timeout: the built-in proxy keeps serving if HAProxy fails, Envoy has not
     /// started, or another process has the port.

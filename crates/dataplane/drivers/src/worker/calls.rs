@@ -26,8 +26,8 @@ const QUEUED_LATE_REPLIES_MAX: usize = 8;
 /// Reads the call counters of a worker process over its control connection.
 #[derive(Debug)]
 pub(super) struct WorkerCallCounters {
-    /// Sends a request for counts to the worker; the value is
-    /// [`CallCounterReadContext::has_host_network`].
+    /// Asks the worker for its call counts. The value says whether any container uses the host's
+    /// network: see [`CallCounterReadContext::has_host_network`].
     requests_tx: mpsc::Sender<bool>,
     replies_rx: tokio::sync::Mutex<mpsc::Receiver<CallCountsSample>>,
     hang: Arc<Mutex<ProblemReporter>>,
@@ -104,7 +104,8 @@ impl PlaneCounters for WorkerCallCounters {
     }
 }
 
-/// Clears the gauges of a late reply, which were valid only when it was sent.
+/// Clears the counts of open and waiting calls in a reply that arrived late. They describe only the
+/// moment at which the worker sent the reply.
 fn without_open_and_waiting_counts(mut sample: CallCountsSample) -> CallCountsSample {
     for calls in &mut sample.calls {
         (calls.open, calls.waiting) = (0, Histogram::default());

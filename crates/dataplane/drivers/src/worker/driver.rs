@@ -196,8 +196,8 @@ impl DataPlane for WorkerPlane {
                     }
                     Some(has_host_network) = connection.requests_rx.recv() => {
                         // Do not send the request here, because writing to the worker is not cancel
-                        // safe. Store the request instead, and ask for an immediate check, during
-                        // which it is sent.
+                        // safe. Store it instead, and ask for the data plane's periodic check to
+                        // run at once. That check sends the request.
                         connection.request = Some(ToWorker::TakeCalls { has_host_network });
                         return Some(Instant::now().into());
                     }
@@ -397,9 +397,9 @@ async fn connect_to_or_start_worker(
             let mut stream = UnixStream::from_std(stream)?;
             let hello = receive_hello(&mut stream).await?;
             if hello.knows_programs {
-                // If this agent lacks the privileges to detach BPF programs, ask the worker to do
-                // it. The worker may still have the privileges of the earlier agent that used the
-                // programs.
+                // If this agent lacks the privileges to detach BPF programs, ask the worker to
+                // detach them. The worker may be able to, because it keeps the privileges of the
+                // earlier agent that started it.
                 let message = if settings.can_detach {
                     ToWorker::KeepPrograms
                 } else {
@@ -453,7 +453,8 @@ async fn receive_hello(stream: &mut UnixStream) -> Result<WorkerHello, WorkerCon
     }
 }
 
-/// Role of a new worker, which decides the meaning of its standard input.
+/// Whether a new worker starts afresh or replaces a running one. This determines what its standard
+/// input is connected to.
 enum WorkerStartMode {
     /// The worker opens the ports itself. Its standard input is its control socket.
     Fresh,

@@ -33,11 +33,13 @@ use super::{
 };
 use proxy::builtin::TunnelAcceptor;
 
-/// Interval between attempts to open or connect to the socket that carries the exclusions. Expired
-/// guest invitations are checked at the same interval.
+/// Interval between attempts to open, or connect to, the socket over which replaced workers learn
+/// about expelled hosts and expired guests. Guest invitations are checked for expiry at the same
+/// interval.
 const RETRY_AND_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long after this worker's start the previous worker may still hold the exclusions socket. If
-/// binding it still fails after that, an unrelated process is assumed to have taken its name.
+/// How long after this worker's start the previous worker may still hold the socket named by
+/// [`revocation_socket_name`]. If binding it still fails after that, an unrelated process is
+/// assumed to have taken the name.
 const PREDECESSOR_SOCKET_RELEASE_WAIT: Duration = Duration::from_secs(5);
 
 fn revocation_socket_name(gossip_port: u16) -> String {
@@ -184,8 +186,8 @@ impl InheritedTunnelPeerTrust {
         !self.0.guests.is_empty()
     }
 
-    /// Removes the peers that are no longer valid at `now`, and returns which kind of peer was
-    /// removed, if any.
+    /// Removes the hosts that have been expelled, and the guests whose invitation is no longer
+    /// valid at `now`. Returns which kind of peer was removed, if any.
     fn remove_revoked_peers(
         &mut self,
         current: &TunnelAuthConfig,
@@ -213,21 +215,22 @@ impl InheritedTunnelPeerTrust {
     }
 }
 
-/// Parameters for finding replaced workers that may have a tunnel to an excluded peer, but cannot
-/// be notified of the exclusion.
+/// Parameters for finding the replaced workers that must be stopped when a host or guest loses its
+/// tunnel access. These workers may have a tunnel to that peer, but cannot be told to close it.
 #[derive(Debug)]
 struct WorkerScanForRevokedTunnels {
     gossip_port: u16,
     /// Ports on which other hosts accept tunnels. A connection to one of them counts as an outgoing
     /// tunnel.
     peer_ports: BTreeSet<u16>,
-    /// Whether replaced workers that support exclusions can connect to this one.
+    /// Whether replaced workers can connect to this one, to learn which hosts and guests have lost
+    /// their tunnel access.
     can_notify: bool,
 }
 
 impl WorkerScanForRevokedTunnels {
-    /// Stops the earlier workers that have tunnels but cannot be notified of the exclusion. Blocks,
-    /// as it scans all processes.
+    /// Stops each replaced worker that has open tunnels but cannot be told that a host or guest has
+    /// lost its access. Blocks, as it scans all processes.
     fn stop_workers_unable_to_revoke_peers(&self) {
         let is_tunnel = |(local, remote): &(u16, u16)| {
             *local == self.gossip_port || self.peer_ports.contains(remote)
@@ -261,8 +264,8 @@ impl WorkerScanForRevokedTunnels {
         }
     }
 
-    /// Whether a NUL-separated command line belongs to one of this agent's workers that cannot be
-    /// notified of exclusions.
+    /// Whether a NUL-separated command line belongs to a worker of this agent that cannot be told
+    /// when a host or guest loses its tunnel access.
     fn is_worker_without_revocation_support(&self, command: &[u8]) -> bool {
         let Some(rest) = command.strip_prefix(b"sidecar\0proxy-worker\0--settings\0") else {
             return false;

@@ -80,7 +80,8 @@ pub struct WorkerGossipPortSharing {
     expects_tunnels: bool,
     /// Whether the connected worker has the listener.
     is_shared: bool,
-    /// This host's tunnel keys. Cleared once routing begins, as the routes then carry them.
+    /// This host's keys for tunnel handshakes. Cleared once the agent has computed its first
+    /// routes, because the worker then gets the keys with each route update.
     keys: Vec<TunnelKey>,
     /// The tunnel keys last sent to the connected worker.
     sent_keys: Vec<TunnelKey>,
@@ -88,7 +89,8 @@ pub struct WorkerGossipPortSharing {
 }
 
 impl WorkerGossipPortSharing {
-    /// Takes the port back from a running worker. Returns the listener, if the worker had it.
+    /// Takes the gossip port back from a running worker, which keeps it open while no agent runs.
+    /// Returns the listening socket, if the worker had it.
     pub async fn reclaim_from_worker(address: SocketAddr) -> (Self, Option<StdTcpListener>) {
         let connection = match StdTcpListener::bind(address).map(drop) {
             // The port is free, so no worker holds it. Do not contact the worker, because a hung
@@ -177,8 +179,8 @@ impl WorkerGossipPortSharing {
         listener: &StdTcpListener,
         tunnel: Option<&TcpStream>,
     ) -> Result<(), Instant> {
-        // The connection is put back only on success, so that after a failure the next attempt
-        // reconnects.
+        // Take the connection out of `self.worker`, and put it back only on success. After a
+        // failure, the next attempt then reconnects.
         let worker = match self.worker.take() {
             Some(worker) => worker,
             None => {
@@ -213,8 +215,8 @@ impl WorkerGossipPortSharing {
         Ok(())
     }
 
-    /// Sends the worker any change in the sharing of the listener, any new tunnel keys, and
-    /// `tunnel`.
+    /// Sends the worker what it lacks: the gossip port's listener or the order to close it, any new
+    /// tunnel keys, and the accepted connection `tunnel`.
     async fn send_listener_keys_and_tunnel(
         &self,
         worker: &UnixStream,

@@ -52,7 +52,8 @@ struct HandoverResponse {
     state: Option<HandoverState>,
 }
 
-/// Requests the state of the worker at the other end of `stream`. Its hello has been read already.
+/// Requests the state of the worker at the other end of `stream`. The worker's first message, its
+/// hello, must already have been read.
 ///
 /// # Errors
 /// If the worker does not respond, or not as expected.
@@ -125,7 +126,8 @@ pub(super) fn report_serving_all_ports(mut stream: &UnixStream) {
     let _ = stream.write_all(&[0]);
 }
 
-/// Blocks until the new worker serves all ports, or has had the time for that.
+/// Blocks until the new worker reports that it serves all ports. A worker of an earlier release
+/// closes the stream instead; this function then waits for [`LEGACY_WORKER_STARTUP_WAIT`].
 pub(super) fn wait_until_successor_serves(mut stream: &UnixStream) {
     if stream.read_exact(&mut [0]).is_err() {
         std::thread::sleep(LEGACY_WORKER_STARTUP_WAIT);
@@ -171,8 +173,8 @@ pub(super) fn report_routes_outdated(mut stream: &UnixStream) {
     let _ = stream.write_all(&[1]);
 }
 
-/// Blocks until this worker's routes are out of date. Returns `false` if the new worker closes the
-/// stream instead, as those of earlier releases do.
+/// Blocks until the new worker reports that this worker's routes are out of date. Returns `false`
+/// if the new worker closes the stream instead, as workers of earlier releases do.
 pub(super) fn wait_until_routes_outdated(mut stream: &UnixStream) -> bool {
     stream.read_exact(&mut [0]).is_ok()
 }

@@ -72,14 +72,15 @@ pub(super) enum FromWorker {
 #[serde(default)]
 pub(super) struct WorkerHello {
     pub(super) build: String,
-    /// The worker's [`Settings`](super::Settings), which the agent only compares with its own. They
-    /// are untyped JSON, because workers of other versions have other fields.
+    /// The worker's [`WorkerSettings`](super::WorkerSettings), which the agent only compares with
+    /// its own. They are untyped JSON, because workers of other versions have other fields.
     pub(super) settings: serde_json::Value,
     /// Whether the worker understands [`ToWorker::KeepPrograms`] and [`ToWorker::DetachPrograms`].
     pub(super) knows_programs: bool,
 }
 
-/// [`Routes::vacant`] as a list, since JSON keys must be strings.
+/// The ServicePorts that have no route ([`Routes::vacant`]), each with the proxy that is
+/// responsible for it. A list rather than a map, since JSON keys must be strings.
 type PortsWithoutRoute = Vec<(PortKey, PortProxyPlacement)>;
 
 fn list_ports_without_route(routes: &Routes) -> PortsWithoutRoute {
@@ -102,8 +103,9 @@ pub(super) struct HandoverState {
     /// after all others. Workers of earlier releases close them.
     pub(super) redirected_udp_ports: Vec<u16>,
     pub(super) vacant: PortsWithoutRoute,
-    /// The private TCP and UDP routes, including their tunnel information. For the sake of older
-    /// workers, `routes` and `udp_routes` hold copies of these routes without that information.
+    /// The TCP and UDP routes with an instance that only the built-in proxy can reach, including
+    /// the information needed for tunnels. For the sake of older workers, `routes` and `udp_routes`
+    /// hold copies of these routes without that information.
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
     pub(super) tunnels: Arc<TunnelProxyConfig>,
     pub(super) named: Arc<ProjectRoutesByService>,
@@ -175,12 +177,14 @@ pub(super) struct RoutesDiff {
     /// services that were removed.
     pub(super) named: ProjectRoutesByService,
     pub(super) unnamed: Vec<String>,
-    /// Scrape targets of the services whose targets changed; empty for a service that has lost all
-    /// of them.
+    /// The new Prometheus scrape targets of each service whose targets have changed. The list is
+    /// empty for a service that has lost all of them.
     pub(super) scrapes: ScrapeTargets,
-    /// The new value of [`Routes::retained_instances`]; `None` if unchanged.
+    /// The instances of services with `OnUnhealthy=close` that may keep their connections, as in
+    /// [`Routes::retained_instances`]; `None` if unchanged.
     pub(super) lasting: Option<Arc<BTreeSet<u64>>>,
-    /// The new [`Routes::former_addresses`]; `None` if unchanged.
+    /// The addresses that instances have moved away from, to which connections must be closed, as
+    /// in [`Routes::former_addresses`]; `None` if unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) former_addresses: Option<Arc<BTreeSet<(u64, IpAddr)>>>,
     /// The new data homes (the hosts that hold stateful services' data), as in [`Routes::homes`];

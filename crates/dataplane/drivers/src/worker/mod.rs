@@ -68,7 +68,7 @@ pub struct WorkerSettings {
     /// Number of proxy threads; by default one per processor.
     #[serde(default)]
     pub threads: Option<NonZeroUsize>,
-    /// Limit of open files of the agent, which a worker inherits at its start.
+    /// The agent's limit of open files, which a worker inherits when it starts.
     #[serde(default)]
     pub open_files: usize,
     /// Whether the agent has the privileges to steer connections, that is, to divert a port's
@@ -80,8 +80,8 @@ pub struct WorkerSettings {
     /// next agent lacks it.
     #[serde(default)]
     pub can_detach: bool,
-    /// Whether the worker still applies [`exclusions`] after it has been replaced. Later workers
-    /// read this from its command line.
+    /// Whether the worker, after it has been replaced, still closes the tunnels of expelled hosts
+    /// and expired guests: see [`exclusions`]. Later workers read this from its command line.
     #[serde(default)]
     pub follows_exclusions: bool,
     /// Options of the built-in proxy.

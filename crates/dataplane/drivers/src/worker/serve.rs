@@ -55,8 +55,8 @@ const EXIT_DELAY_AFTER_PANIC: Duration = Duration::from_millis(100);
 /// Runs a worker until it is stopped, or until it has handed over its ports and its last connection
 /// has closed.
 ///
-/// Standard input is the control socket or, with `takes_over`, a connection to the previous worker.
-/// Standard error is closed once the worker serves.
+/// If `takes_over` is set, standard input is a connection to the previous worker. Otherwise it is
+/// the control socket. The worker closes its standard error to signal that it has started serving.
 ///
 /// # Errors
 /// If the worker cannot start.
@@ -140,8 +140,9 @@ fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
 
 struct Worker {
     session: AgentControlSession,
-    /// Cancelling this token stops the data plane. For a handover, the data plane then returns its
-    /// listeners through `listeners_rx`. It does not return them if the worker is shutting down.
+    /// Cancelling this token stops the data plane. If the reason is a handover to a new worker, the
+    /// data plane returns its listeners through `listeners_rx`. If the reason is a shutdown, it
+    /// does not.
     end: CancellationToken,
     listeners_rx: oneshot::Receiver<ListeningSockets>,
     /// Cancelled once the next worker serves all ports; see [`ListenerHandover::successor_ready`].
@@ -256,7 +257,8 @@ impl Worker {
         let inherited = views_rx.borrow().routes.clone();
         let (end, home_moved) = (self.end.clone(), self.home_moved.clone());
         async move {
-            // The data plane publishes its first status once it has applied the inherited routes.
+            // Wait until this worker has applied the routes that it inherited from the previous
+            // worker. Its data plane publishes its first status at that point.
             drop(status_rx.wait_for(|status| status.process.is_some()).await);
             handover::report_serving_all_ports(&previous);
             let outdated = views_rx.wait_for(|view| {
@@ -312,9 +314,9 @@ impl Worker {
         self.end.cancel();
         // If the data plane has just stopped, there are no listeners to hand over.
         let listeners = self.listeners_rx.await.unwrap_or_default();
-        // Now that the data plane has stopped, start receiving the list of excluded tunnel peers
-        // from the next worker. Starting earlier would be unsafe, as a route update of the data
-        // plane could overwrite the list.
+        // Now that the data plane has stopped, start receiving from the next worker which hosts and
+        // guests may no longer use tunnels. Starting earlier would be unsafe, as a route update of
+        // the data plane could overwrite that list.
         sys::task::spawn(exclusions::receive_peer_revocations(
             self.session.gossip_port,
             self.acceptor,
@@ -398,10 +400,9 @@ impl AgentControlSession {
     /// Executes the agent's commands. Returns `false` when the agent disconnects, and `true` when a
     /// new worker requests the handover.
     ///
-    /// This worker detaches the kernel's BPF programs when it is stopped. It also detaches them
-    /// when it is replaced, except if the agent has asked it to keep them. The reason is that an
-    /// older agent does not know about the programs, and would leave them attached with outdated
-    /// endpoints.
+    /// This worker detaches the kernel's BPF programs when it is stopped. When it is replaced, it
+    /// detaches them unless the agent has sent [`ToWorker::KeepPrograms`]. An older agent does not
+    /// know about the programs, and would otherwise leave them attached with outdated endpoints.
     async fn handle_commands(
         &self,
         from: &mut OwnedReadHalf,
@@ -444,8 +445,8 @@ impl AgentControlSession {
         }
     }
 
-    /// Sends log lines, calls and status changes until the connection is closed or `end` is
-    /// cancelled.
+    /// Sends log lines, call counts and status changes to the agent, until the connection is closed
+    /// or `end` is cancelled.
     async fn send_logs_calls_and_status(
         &self,
         to: &mut OwnedWriteHalf,

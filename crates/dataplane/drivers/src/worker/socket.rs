@@ -54,7 +54,8 @@ pub(super) fn connect(name: &str) -> Result<UnixStream, SocketError> {
         },
     };
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None).map_err(other)?;
-    // With a full backlog the connection fails instead of blocking.
+    // Use non-blocking mode, so that connecting fails instead of blocking if the listener's backlog
+    // is full.
     socket.set_nonblocking(true).map_err(other)?;
     socket
         .connect(&abstract_address(name).map_err(other)?)

@@ -157,7 +157,8 @@ impl KernelError {
         let mut next = Some(error);
         while let Some(cause) = next {
             next = cause.source();
-            // The output of the verifier has hundreds of lines, and differs with each attempt.
+            // Cut off the BPF verifier's output, which has hundreds of lines and differs with each
+            // attempt.
             let mut message = cause.to_string();
             if let Some(start) = message.find(". Verifier output") {
                 tracing::debug!(%cause, "the verifier rejects a program");
@@ -181,8 +182,9 @@ impl KernelError {
     }
 }
 
-/// Returns the limit of locked memory in KiB, if it can explain a failure to load: the kernel is
-/// older than 5.11, and the process has the capabilities to create BPF maps.
+/// Returns the limit of locked memory in KiB, but only if that limit could be why loading failed.
+/// That requires a kernel older than 5.11, and a process that has the capabilities to create BPF
+/// maps.
 pub fn memlock_limit_kib_if_relevant() -> Option<u64> {
     let effective = capabilities(None).ok()?.effective;
     let is_capable = effective.intersects(CapabilitySet::SYS_ADMIN | CapabilitySet::BPF)

@@ -43,8 +43,9 @@ const UNRESPONSIVE_HOST_WAIT_MAX: Duration =
 /// an attempt fails immediately while there is no network route to the host.
 const UNRESPONSIVE_HOST_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Whether a client that has reached no instance can expect one by waiting. Set only for the ports
-/// of stand-ins (containers that represent a project's service on this host).
+/// Whether an instance is likely to become available for a client that has reached none, so that
+/// waiting is worthwhile. Set only for the ports of stand-ins (containers that represent a
+/// project's service on this host).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum ExpectedInstanceAvailability {
     /// No instance is expected, so the client fails immediately.
@@ -82,8 +83,8 @@ pub(super) enum RetryDecision {
 pub(super) struct InstanceWaitTracker {
     /// When the client began to wait for unresponsive hosts.
     host_wait_start: Option<Instant>,
-    /// Whether [`UNRESPONSIVE_HOST_WAIT_MAX`] starts over after the client has waited for a new
-    /// instance.
+    /// Whether a client that has waited for a new instance may then wait the full
+    /// [`UNRESPONSIVE_HOST_WAIT_MAX`] again for an unresponsive host.
     renews_host_wait: bool,
     has_waited_for_instance: bool,
 }
@@ -155,8 +156,9 @@ impl InstanceWaitTracker {
 }
 
 impl RetryDecision {
-    /// Performs the wait that this decision calls for, watching the port's
-    /// [`ExpectedInstanceAvailability`]. Returns whether the client should start its attempts over.
+    /// Waits as this decision requires: for a fixed delay, or until `availability_tx` shows that
+    /// the port has a new instance or expects none. Returns whether the client should try all
+    /// endpoints again.
     pub(super) async fn wait_until_retry_is_due(
         self,
         availability_tx: &watch::Sender<ExpectedInstanceAvailability>,

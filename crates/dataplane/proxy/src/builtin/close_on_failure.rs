@@ -31,8 +31,10 @@ const REQUEST_GRACE_AFTER_ADDRESS_CHANGE: Duration = Duration::from_secs(15);
 /// or to a host that no longer has the service's data.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionCloseSignals {
-    /// A close signal for each instance in [`Routes::retained_instances`], and for each data home
-    /// (host with a stateful service's data) in [`Routes::homes`].
+    /// The signals that close connections, keyed by a hash of the instance or host. There is one
+    /// for each instance in [`Routes::retained_instances`] (those of services with
+    /// `OnUnhealthy=close`). There is also one for each host in [`Routes::homes`] (those that hold
+    /// a stateful service's data).
     signals: Mutex<BTreeMap<u64, CancellationToken>>,
     /// Addresses that instances no longer have: see [`Routes::former_addresses`].
     former_tx: watch::Sender<Arc<BTreeSet<(u64, IpAddr)>>>,
@@ -72,8 +74,9 @@ impl ConnectionCloseSignals {
         }
     }
 
-    /// Closes all tracked connections, except those to the home hosts in `homes`. A replaced proxy
-    /// worker calls this, because it gets no further route updates.
+    /// Closes all connections that have a close signal, except those to the hosts in `homes`, which
+    /// still hold their service's data. A replaced proxy worker calls this, because it gets no
+    /// further route updates.
     pub(super) fn close_all_except_to_homes(&self, homes: Arc<BTreeSet<u64>>) {
         self.close_connections_routes_disallow(&Routes {
             homes,
@@ -81,8 +84,8 @@ impl ConnectionCloseSignals {
         });
     }
 
-    /// Completes when a relayed connection has to close, even if it was opened before the
-    /// `OnUnhealthy` label was set.
+    /// Completes when a relayed connection has to close. This also works for a connection that was
+    /// opened before its service got the label `OnUnhealthy`.
     pub(super) async fn wait_until_must_close(&self, upstream: &Upstream) {
         upstream.got_close_key.cancelled().await;
         self.close_signal_with_grace_period(upstream, Duration::ZERO)
@@ -97,8 +100,8 @@ impl ConnectionCloseSignals {
         self.close_signal_with_grace_period(upstream, REQUEST_GRACE_AFTER_ADDRESS_CHANGE)
     }
 
-    /// Returns the close signal for `upstream`. `grace` is the time for which a former address may
-    /// still be used.
+    /// Returns a future that completes when connections to `upstream` have to close. If its
+    /// instance moves to another address, the connections may stay open for `grace` longer.
     fn close_signal_with_grace_period<'a>(
         &'a self,
         upstream: &'a Upstream,
@@ -118,8 +121,8 @@ impl ConnectionCloseSignals {
         })))
     }
 
-    /// Completes when the instance identified by `token` no longer has the IP address of
-    /// `upstream`, but at the earliest `grace` after that endpoint has left the routes.
+    /// Completes when the instance identified by `token` has moved away from the IP address of
+    /// `upstream`. It never completes earlier than `grace` after `upstream` has left the routes.
     async fn wait_for_address_change(&self, token: u64, upstream: &Upstream, grace: Duration) {
         // First wait until this endpoint has left the routes. Finding its address in the list of
         // former addresses is not enough: that entry may concern only another port of the instance,

@@ -120,7 +120,8 @@ impl PerTypeSubscriptionState {
         changes.any(|(changed, resource)| &**changed == name && resource.is_some() == is_upsert)
     }
 
-    /// Whether the client rejects this version of the resource, and no retry is due.
+    /// Whether the client has rejected this version of the resource. Returns `false` while the
+    /// resource is being retried.
     pub(super) fn is_rejected_by_client(&self, resource: &Resource) -> bool {
         let refused = self.rejected.get(&resource.name);
         refused.is_some_and(|refused| {
@@ -299,9 +300,11 @@ impl PerTypeSubscriptionState {
         let (sets, removals): (Vec<_>, Vec<_>) = changes
             .into_iter()
             .partition(|(_, resource)| resource.is_some());
-        // The client may or may not have applied the removals in the rejected response. Send them
-        // again, which is harmless. If the response contained only removals, however, the client
-        // would reject it again forever, so treat those removals as done.
+        // The client may or may not have applied the removals in the rejected response.
+        // - If the response also added or updated resources, send the removals again, which is
+        //   harmless.
+        // - If it contained only removals, treat them as done. The client would reject the same
+        //   response forever.
         for (name, _) in removals {
             if sets.is_empty() {
                 self.uncertain.remove(&name);

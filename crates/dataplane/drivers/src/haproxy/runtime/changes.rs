@@ -9,17 +9,17 @@ use super::{
 };
 use crate::haproxy::{error::HaproxyError, reconciliation::ReconcileScope, socket::AdminSession};
 
-/// Maximum number of planning rounds per reconciliation. One round may free backend pools that the
-/// next one needs.
+/// Maximum number of times that commands are planned and sent in one reconciliation. Several rounds
+/// may be needed, because one round can free pre-allocated backends that the next one assigns.
 const COMMAND_PLANNING_ROUNDS_MAX: usize = 4;
-/// Maximum number of changed pools that are read back one by one. With more, the whole state is
-/// read.
+/// Maximum number of changed pools (pre-allocated backends) whose state is read back from HAProxy
+/// one by one. If more have changed, HAProxy's whole state is read.
 const SEPARATELY_REREAD_POOLS_MAX: usize = 8;
 /// Maximum number of server deletions that one reconciliation attempts.
 const SERVER_DELETIONS_PER_PASS_MAX: usize = 500;
 
 /// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns
-/// the ServicePorts for which no backend pool was free.
+/// the ServicePorts for which no pre-allocated backend was free.
 pub(super) async fn apply_plan_until_converged(
     session: &mut AdminSession,
     mut plan: plan::AdminCommandPlan,

@@ -1,9 +1,9 @@
 //! Reconciles HAProxy with the desired state.
 //!
 //! HAProxy's own state is the source of truth: the driver reads it back after every change and
-//! checks it once a second. It repairs differences caused by manual changes or restarts. More ports
-//! or pools cannot be added at runtime and need a reload. The new worker takes over the listening
-//! sockets, so that no connection is refused.
+//! checks it once a second. It repairs differences caused by manual changes or restarts. Adding
+//! listening ports or pools (pre-allocated backends) needs a reload. The new worker takes over the
+//! listening sockets, so that no connection is refused.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,7 +66,8 @@ pub(in crate::haproxy) struct RuntimeMode {
     reserved: BTreeSet<u16>,
     lock: Option<fs::File>,
     desired: DesiredBackends,
-    /// The worker's PID and state, if the last pass brought it to the desired state.
+    /// The PID and state of HAProxy's worker process. Set only if the last reconciliation pass
+    /// brought that worker to the desired state.
     observed: Option<(u32, ObservedHaproxyState)>,
     /// Static settings (ports and backend pools) of the most recent HAProxy; `None` until this
     /// agent has seen one.
@@ -240,8 +241,8 @@ impl RuntimeMode {
         }
     }
 
-    /// Finds the layout of a HAProxy that was started by another agent or restarted by another
-    /// program.
+    /// Finds the layout (listening ports and pre-allocated backends) of a running HAProxy that this
+    /// agent did not start. Another agent may have started it, or another program restarted it.
     async fn find_layout_of_running_haproxy(
         &self,
         process: &HaproxyProcess,
@@ -259,8 +260,9 @@ impl RuntimeMode {
         ))
     }
 
-    /// Ensures that HAProxy listens on every wanted port, has a backend pool for each, and logs
-    /// only if a syslog receiver exists. Reloads HAProxy if that would fix a difference.
+    /// Reloads HAProxy if its startup settings are out of date and a reload would correct them.
+    /// HAProxy should listen on every wanted port, have a pre-allocated backend for each, and log
+    /// only if a syslog receiver exists.
     async fn reload_if_layout_outdated(
         &mut self,
         haproxy: &mut HaproxyProcessAndStatus,
@@ -273,9 +275,10 @@ impl RuntimeMode {
         let has_closed = !lock(&self.ports.closed).is_empty();
         let occupies = has_closed || self.reserved.iter().any(|port| layout.listens_on(*port));
         // Switching syslog on or off needs a reload, which closes idle client connections. So
-        // logging is switched off only while HAProxy has no clients. Switching in either direction
-        // is also skipped during the reload backoff, because waiting for the backoff would delay
-        // reporting the routes as served.
+        // logging is switched off only while HAProxy has no clients.
+        //
+        // While reloads are delayed by their backoff, logging is not switched on or off at all.
+        // Waiting for the backoff would delay the report that the routes are served.
         let switches_log = layout.is_silent == haproxy.has_syslog
             && (haproxy.has_syslog || worker.is_idle)
             && self.reloads.next_attempt_time().is_none();
@@ -321,8 +324,8 @@ impl RuntimeMode {
         Ok(layout)
     }
 
-    /// Reloads HAProxy with `layout` and the current services. If that fails, restores the startup
-    /// files for the `old` layout.
+    /// Reloads HAProxy with the current services, and with the ports and backends in `layout`. If
+    /// that fails, writes the startup files again with the `old` ports and backends.
     async fn reload(
         &mut self,
         haproxy: &mut HaproxyProcessAndStatus,
@@ -371,8 +374,8 @@ impl RuntimeMode {
             None => self.starts.schedule_next_attempt(),
         };
         let last = start_files::read_active_layout(&process.config.dir);
-        // If a HAProxy is still running, the new one will replace it. Pass its layout as `old`, so
-        // that its ports do not count as taken by another program.
+        // If a HAProxy is still running, the new one will replace it. Pass the running one's
+        // startup settings as `old`, so that its ports do not count as taken by another program.
         let old = last.as_ref().filter(|_| is_running);
         let mut layout = self.compute_layout(haproxy, old).await?;
         if let Err(error) =
@@ -407,7 +410,7 @@ impl RuntimeMode {
     }
 
     /// Writes HAProxy's startup files so that they contain all desired services. Each service keeps
-    /// the backend pool that it has in `observed`.
+    /// the pre-allocated backend that it has in `observed`.
     fn write_start_files(
         &self,
         process: &HaproxyProcess,
@@ -432,8 +435,8 @@ impl RuntimeMode {
         Ok(())
     }
 
-    /// Stops controlling HAProxy. It keeps running, or drains and exits if the agent leaves the
-    /// cluster.
+    /// Stops controlling HAProxy. If the agent is leaving the cluster, HAProxy finishes its
+    /// connections and exits. Otherwise HAProxy keeps running.
     pub(in crate::haproxy) fn stop_managing_haproxy(
         &mut self,
         process: &HaproxyProcess,

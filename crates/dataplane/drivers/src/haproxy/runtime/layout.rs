@@ -159,9 +159,9 @@ impl StartupLayout {
         })
     }
 
-    /// Returns the layout to assume for a running HAProxy whose real layout is unknown. It has all
-    /// configured ports and pools, so that none of HAProxy's ports is mistaken for another
-    /// program's.
+    /// Returns the layout (listening ports and pre-allocated backends) to assume for a running
+    /// HAProxy whose real layout is unknown. It includes all configured ports and backends, so that
+    /// none of HAProxy's ports is mistaken for another program's.
     pub(super) fn assumed_for_unrecognized_haproxy(settings: &StartupLayoutInputs) -> Self {
         Self {
             open: settings.ports.clone(),
@@ -180,8 +180,8 @@ impl StartupLayout {
         self.open.iter().any(|range| range.contains(&port))
     }
 
-    /// Returns the text for HAProxy's `description_with_layout_hash` setting. It contains a hash of
-    /// this layout, so the agent can tell which layout a running HAProxy has.
+    /// Returns the text for HAProxy's `description` setting. It contains a hash of this layout, so
+    /// the agent can tell which layout a running HAProxy has.
     pub(super) fn description_with_layout_hash(&self) -> String {
         // Leave `is_silent` out of the hash. Earlier releases do not know that field, and must
         // compute the same hash to recognize the layout after a downgrade.

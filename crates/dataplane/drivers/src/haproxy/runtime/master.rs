@@ -30,8 +30,8 @@ impl HaproxyProcess {
         self.pids().first().copied()
     }
 
-    /// Starts HAProxy's master process from the current startup files, and waits until its worker
-    /// reports `layout`.
+    /// Starts HAProxy's master process from the current startup files. Waits until its worker
+    /// reports that it runs with the ports and backends in `layout`.
     pub(super) async fn start_master(&self, layout: &StartupLayout) -> Result<(), HaproxyError> {
         self.check_minimum_version().await?;
         let socket = format!("unix@{MASTER_SOCKET},mode,600");
@@ -39,9 +39,9 @@ impl HaproxyProcess {
         self.wait_for_worker(layout, None, None).await
     }
 
-    /// Reloads HAProxy from the current startup files, and waits until a new worker reports
-    /// `layout`. The ports stay open. The `old` worker finishes its connections, or keeps serving
-    /// if the new one fails.
+    /// Reloads HAProxy from the current startup files, and waits until a new worker reports that it
+    /// runs with the ports and backends in `layout`. The ports stay open. The `old` worker finishes
+    /// its connections, or keeps serving if the new one fails.
     pub(super) async fn reload_and_wait_for_new_worker(
         &self,
         old: u32,

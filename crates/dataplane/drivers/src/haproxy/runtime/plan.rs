@@ -20,7 +20,8 @@ use catalog::ProxyMode;
 use super::super::template::replace_invalid_chars_with_hyphens;
 use routes::{Endpoint, Route, Routes};
 
-/// Map from ServicePort to pool. HAProxy names it by its path relative to the working directory.
+/// Path of the HAProxy map file that assigns each ServicePort to a pool (pre-allocated backend).
+/// HAProxy identifies the map by this path, which is relative to its working directory.
 pub(super) const PORT_MAP_PATH: &str = "current/ports.map";
 /// Maximum length of a server name, in bytes, not counting the numeric suffix that is added to
 /// duplicate names.
@@ -31,8 +32,9 @@ const SERVER_NAME_BYTES_MAX: usize = 120;
 pub(super) enum PoolKind {
     /// HTTP requests, including WebSockets.
     Http,
-    /// gRPC requests to the service of the HTTP pool with the same number. They need a pool of
-    /// their own because they need HTTP/2, which a HAProxy server uses either always or never.
+    /// A pool that serves the gRPC requests of a service. It is paired with the HTTP pool that has
+    /// the same number. gRPC needs a pool of its own because it requires HTTP/2, which a HAProxy
+    /// server uses either always or never.
     Grpc,
     /// TCP streams.
     Tcp,
@@ -57,7 +59,8 @@ pub(super) struct PreallocatedBackend {
 }
 
 impl PreallocatedBackend {
-    /// Returns all pools of a HAProxy with this many of each kind.
+    /// Returns all pre-allocated backends (pools) of a HAProxy that is configured with `http` HTTP
+    /// pools and `tcp` TCP pools.
     pub(super) fn all(http: u16, tcp: u16) -> impl Iterator<Item = Self> {
         let of = |kind, count| (0..count).map(move |number| Self { kind, number });
         let http = of(PoolKind::Http, http).flat_map(Self::self_and_grpc_pool);
@@ -356,8 +359,8 @@ pub(super) fn plan_commands(
     plan
 }
 
-/// Assigns each wanted ServicePort a separate pool: its current one, or else a free one. A pool is
-/// not free while another port's map entry points to it.
+/// Assigns each wanted ServicePort its own pool (pre-allocated backend): its current one, or else a
+/// free one. A pool is not free while HAProxy's port map sends another port to it.
 fn assign_pools_to_ports(
     observed: &ObservedHaproxyState,
     wanted: &DesiredBackends,
@@ -459,8 +462,9 @@ fn strip_numeric_suffix(name: &str) -> &str {
     name.split_once('.').map_or(name, |(base, _)| base)
 }
 
-/// Adds a server with its endpoint's name. A number is appended if the name is in use, by the same
-/// endpoint at another address or by an endpoint with the same sanitized name.
+/// Plans the commands that add a server, named after its endpoint. If the name is already in use, a
+/// number is appended. That happens when the same endpoint had another address, or when two
+/// endpoints have the same sanitized name.
 fn plan_add_server(
     pool: PreallocatedBackend,
     servers: &BTreeMap<String, ObservedServer>,
@@ -484,9 +488,9 @@ fn plan_add_server(
     }
 }
 
-/// Returns the state that HAProxy would have after all commands for reaching `wanted`. The start
-/// files are rendered from this state. `pools` are the pools that the HAProxy started from them
-/// will have.
+/// Returns the state that HAProxy would have after running all commands needed to reach `wanted`.
+/// The agent renders HAProxy's startup files from this state. `pools` lists the pre-allocated
+/// backends that those files will define.
 pub(super) fn predict_state_after_plan(
     observed: &ObservedHaproxyState,
     wanted: &DesiredBackends,
@@ -496,8 +500,8 @@ pub(super) fn predict_state_after_plan(
         pools: pools.map(|pool| (pool, BTreeMap::new())).collect(),
         ..ObservedHaproxyState::default()
     };
-    // Keep each port in its current pool, and keep the names of that pool's servers, provided that
-    // the new HAProxy has the pool too.
+    // If the new HAProxy also has a port's current pool (pre-allocated backend), keep the port in
+    // that pool, and keep the names of the pool's servers.
     for (port, values) in &observed.ports {
         let has = |name: &&String| {
             name.parse()

@@ -56,8 +56,8 @@ impl ListeningPorts {
 }
 
 /// Returns the ports on which HAProxy must not listen, because a container on this host publishes
-/// them or may be about to. A port that has a route is included only once a container is known to
-/// publish it.
+/// them or may be about to. For a port that has a route, the mere possibility is not enough: it is
+/// included only once a container is known to publish it.
 pub(in crate::haproxy) fn ports_reserved_for_containers(view: &RoutingView) -> BTreeSet<u16> {
     let published = view.host.published_ports.iter();
     let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);

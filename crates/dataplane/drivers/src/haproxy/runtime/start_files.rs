@@ -62,7 +62,7 @@ pub(super) fn lock(dir: &Path) -> Result<fs::File, HaproxyError> {
     }
 }
 
-/// Writes new files and replaces the current ones atomically.
+/// Writes new startup files for HAProxy, and replaces the current ones atomically.
 pub(super) fn write(
     dir: &Path,
     layout: &StartupLayout,
@@ -95,7 +95,8 @@ pub(super) fn write(
     fs::rename(&fresh, &link).map_err(file_error(&link))
 }
 
-/// Returns the layout of the current files; `None` if it is missing or invalid.
+/// Returns the layout (listening ports and pre-allocated backends) that is stored with the current
+/// startup files; `None` if it is missing or invalid.
 pub(super) fn read_active_layout(dir: &Path) -> Option<StartupLayout> {
     read_layout_file(&dir.join(ACTIVE_CONFIG_SYMLINK))
 }
@@ -104,9 +105,12 @@ fn read_layout_file(generation: &Path) -> Option<StartupLayout> {
     serde_json::from_slice(&fs::read(generation.join(LAYOUT_FILE)).ok()?).ok()
 }
 
-/// Returns the stored layout that has this `description`. Both alternating configuration
-/// directories are searched, because HAProxy may be running from the inactive one. That happens if
-/// a reload succeeded only after the agent had given up on it.
+/// Returns the stored layout (listening ports and pre-allocated backends) of the HAProxy that
+/// reports this `description`.
+///
+/// New startup files are written to two directories in turn. Both are searched, because HAProxy may
+/// be running from the inactive one. That happens if a reload succeeded only after the agent had
+/// given up on it.
 pub(super) fn find_layout_by_description(dir: &Path, description: &str) -> Option<StartupLayout> {
     let generations = [ACTIVE_CONFIG_SYMLINK]
         .into_iter()

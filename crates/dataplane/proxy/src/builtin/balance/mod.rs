@@ -37,8 +37,8 @@ use self::affinity::{Affinity, RendezvousScore};
 use super::{limits::ProxyLimits, upstream::Upstream};
 use crate::lock;
 
-/// Ejection time after the first failure, during which an endpoint is selected last; doubles with
-/// each failed trial.
+/// How long an endpoint is ejected (selected last) after its first failure. The time doubles
+/// whenever the connection that then tests the endpoint fails too.
 pub(super) const EJECTION_TIME_MIN: Duration = Duration::from_secs(1);
 /// Maximum ejection time before an endpoint is tried again.
 pub(super) const EJECTION_TIME_MAX: Duration = Duration::from_secs(10);
@@ -66,16 +66,17 @@ struct PoolState {
     /// Index in `entries` at which the next search starts: the one after the last selected
     /// endpoint.
     next: usize,
-    /// Stride-scheduling progress of the last selected endpoint. New and returning endpoints start
-    /// at this value.
+    /// The round-robin position (`progress`) of the last selected endpoint. New and returning
+    /// endpoints start at this value.
     progress: u64,
 }
 
 #[derive(Debug)]
 struct PoolEntry {
     endpoint: Arc<Upstream>,
-    /// A copy of [`Upstream::instance_token`], kept here so that the search for a sticky session
-    /// need not dereference `endpoint`.
+    /// The hash that identifies the instance in sticky sessions. It is a copy of
+    /// [`Upstream::instance_token`], so that the search for a session's instance need not
+    /// dereference `endpoint`.
     token: u64,
     weight: u8,
     /// Whether the endpoint is selected only when no other endpoint responds.
@@ -92,8 +93,8 @@ struct EjectionPeriod {
     length: Duration,
 }
 
-/// Identifies the instance behind an endpoint, for sticky sessions and for closing connections.
-/// `token` is 0 unless the route has [`routes::Balancing`] settings.
+/// The hashes that identify the instance behind an endpoint, for sticky sessions and for closing
+/// connections. `token` is 0 unless the route has [`routes::LoadBalancingSettings`].
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct InstanceStickinessAndCloseKeys {
     pub(super) token: u64,
@@ -116,15 +117,15 @@ pub(super) struct SelectedEndpoint {
     endpoint: Arc<Upstream>,
     /// Whether this is the single connection that tests the endpoint after an ejection.
     is_trial: bool,
-    /// Whether this endpoint gets the longer connect timeout: no other endpoint is left, or it
-    /// holds the client's sticky session and is not marked as failed.
+    /// Whether this endpoint gets the longer connect timeout. It does if no other endpoint is left
+    /// to try. It also does if it holds the client's sticky session and has not failed recently.
     uses_long_timeout: bool,
     /// Whether the endpoint was selected because it holds the client's sticky session.
     is_sticky: bool,
 }
 
 impl EndpointPool {
-    /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a reserve
+    /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a failover
     /// endpoint, which is selected only when no other one responds.
     pub(super) fn replace_endpoints(&self, weights: &BTreeMap<Destination, u8>) {
         self.replace_endpoints_and_identities(weights, &|_| {
@@ -382,8 +383,8 @@ impl EndpointPool {
         reserve.map(|entry| entry.endpoint.destination).collect()
     }
 
-    /// Marks all endpoints as removed from the routes and closes their idle connections. They can
-    /// still be selected.
+    /// Marks all endpoints as removed from the routes and closes their idle connections. The
+    /// endpoints stay in this pool and can still be selected.
     pub(super) fn mark_all_endpoints_removed(&self) {
         for upstream in self.upstreams() {
             upstream.mark_removed_from_routes();
@@ -397,7 +398,8 @@ impl EndpointPool {
         }
     }
 
-    /// Closes the idle HTTP/1.1 connections, except those that a client has authenticated.
+    /// Closes the idle HTTP/1.1 connections to the endpoints, except those that a client has
+    /// authenticated with NTLM or Negotiate.
     pub(super) fn close_idle_h1_connections(&self) {
         for upstream in self.upstreams() {
             upstream.h1_pool.close_unauthenticated_connections();
@@ -476,8 +478,8 @@ impl PoolEntry {
         }
     }
 
-    /// Ejects the endpoint, so that it is selected last. A failed `trial` doubles the ejection
-    /// time.
+    /// Ejects the endpoint, so that it is selected last. `trial` means that the failed connection
+    /// was the one testing the endpoint after an earlier ejection; the ejection time then doubles.
     fn eject(&mut self, trial: bool, now: Instant) {
         let length = match self.ejection {
             None => EJECTION_TIME_MIN,
@@ -501,8 +503,9 @@ impl PoolEntry {
             .estimated_latency_under_load(f64::from(self.weight) / max_weight, now)
     }
 
-    /// Sort key for selection: available endpoints first, then reserve endpoints, then ejected
-    /// endpoints by the end of their ejection.
+    /// Sort key for selection. Regular endpoints come first, then failover endpoints, then
+    /// endpoints that are ejected after a failure. Among those, the one whose ejection ends soonest
+    /// comes first.
     fn availability_sort_key(&self, now: Instant) -> (bool, bool, Option<Instant>) {
         let ejected = self.ejected_until(now);
         (ejected.is_some(), self.is_reserve, ejected)

@@ -34,8 +34,9 @@ use crate::builtin::{
     socket_options::HOST_LOSS_MONITORING_START_DELAY, tcp::connection::ConnectedClient,
 };
 
-/// Maximum number of connections to one endpoint that a request tries, if they turn out to be
-/// stale, before it goes to another endpoint.
+/// Maximum number of connections to one endpoint that a request tries. A request tries another
+/// connection when one turns out to be stale (it accepts no more requests). After this many, it
+/// goes to another endpoint.
 const STALE_CONNECTION_ATTEMPTS_MAX: usize = 4;
 
 /// The client's side of an exchange: the receiver of the response.
@@ -141,8 +142,9 @@ impl HttpExchange<'_> {
                 .caller
                 .may_use_selected_endpoint(attempt.port, attempt.shared)
             {
-                // The route has become private, and this client may no longer use it. Send no
-                // response. The client gets a TCP reset, as it would if it opened a new connection.
+                // A route update has restricted who may use the route, and this client is no longer
+                // allowed. Send no response. The client gets a TCP reset, as it would if it opened
+                // a new connection.
                 return self.call.finish();
             }
             let instance = attempt.shared.meters.instance_meter(attempt.upstream());
@@ -154,14 +156,17 @@ impl HttpExchange<'_> {
                     () = attempt.shared.close_signals.abort_signal_for_request(attempt.upstream()) => None,
                     outcome = client.forward_request_once(request, self, &attempt) => Some(outcome),
                 };
-                // `None` means that the close signal aborted the request. Part of the response may
-                // already have been sent, so the client gets a reset instead of an error response.
+                // `None` means that the request was aborted because connections to its instance had
+                // to close. Part of the response may already have been sent, so the client gets a
+                // reset instead of an error response.
                 let Some(outcome) = outcome else {
                     return self.call.fail();
                 };
                 match outcome {
                     Ok(()) => return,
-                    // Only this connection was stale, so retry on the same endpoint.
+                    // The connection was stale (it accepts no more requests). That says nothing
+                    // about the endpoint's health, so retry the same endpoint on another
+                    // connection.
                     Err(AttemptError::Stale)
                         if connections_tried < STALE_CONNECTION_ATTEMPTS_MAX =>
                     {
@@ -232,8 +237,8 @@ impl HttpExchange<'_> {
                 if head.is_pending() && upload.progress.has_given_up.load(Relaxed) {
                     self.call.fail();
                 }
-                // Skip the response timeout while the client is not ready, that is, while it has
-                // yet to receive an informational (1xx) response.
+                // Do not apply the response timeout while an informational (1xx) response is still
+                // being sent to the client.
                 if head.is_ready() || !is_client_ready {
                     return head;
                 }

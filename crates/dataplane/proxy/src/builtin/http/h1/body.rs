@@ -205,7 +205,9 @@ impl BodyRelay {
         Ok(())
     }
 
-    /// Number of body bytes that can be copied without parsing; `None` if that is not worthwhile.
+    /// Returns the number of body bytes that can be copied straight through, without parsing.
+    /// Returns `None` if the body needs parsing or re-framing, or if less than one buffer of it is
+    /// left.
     fn bytes_to_copy_unparsed(&self) -> Option<u64> {
         match self.left {
             RemainingBody::Length(left) if left >= DEFAULT_BUFFER_BYTES as u64 => Some(left),

@@ -131,7 +131,8 @@ impl ReadBuffer {
             adjust_checked_out_count(-1);
         }
         if buffer.len() == DEFAULT_BUFFER_BYTES {
-            // `try_with` fails only while the thread exits, when it needs no spare buffers.
+            // Ignore a failure of `try_with`. It fails only while the thread is exiting, and an
+            // exiting thread needs no spare buffers.
             let _ = BUFFER_POOL.try_with(|spare| {
                 let inputs = &mut spare.borrow_mut().inputs;
                 if inputs.len() < POOLED_BUFFERS_PER_THREAD_MAX {

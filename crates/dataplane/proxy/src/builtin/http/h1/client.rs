@@ -150,9 +150,9 @@ impl<'a> ClientSide for H1Responder<'a> {
             H1Connection::take_from_pool_or_connect(attempt, attempt.begun, self.login.as_ref())
                 .await?;
         if link.login.is_none() {
-            // This endpoint connection is not authenticated, so the client's earlier NTLM or
-            // Negotiate login, if any, no longer applies. Start a new one if this request has such
-            // credentials.
+            // NTLM and Negotiate authenticate a connection, not a request. This endpoint connection
+            // is not authenticated, so any earlier login of the client no longer applies. If this
+            // request has such credentials, reserve the connection for this client.
             *self.login = if self.head.authenticates_connection {
                 Some(link.reserve_for_client_login(attempt.upstream()))
             } else {
@@ -218,9 +218,9 @@ impl<'a> ClientSide for H1Responder<'a> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= progress.sent_bytes() == 0;
         let reuse = if !progress.is_body_send_finished_or_failed() {
-            // Keep the client's connection open even if the proxy wants to close client
-            // connections, since closing it now would abort the upload. It is closed after a later
-            // response instead.
+            // The request body is still being uploaded, and closing the client's connection would
+            // abort it. So keep the connection open even if the proxy wants its clients to
+            // disconnect. It is closed after a later response instead.
             ClientConnectionReuse::AfterUpload
         } else if progress.is_complete() && !self.shared.should_close_after_response(self.port) {
             ClientConnectionReuse::Possible
@@ -417,9 +417,10 @@ impl H1Responder<'_> {
 
 impl RemainingRequestBodyReader<'_> {
     /// Sends the rest of the request body, and then watches for the client to disconnect. Completes
-    /// only with an error. One such error is that the endpoint has left the routes and its host is
-    /// gone. This function has to detect a lost host itself, because the endpoint connection has no
-    /// timeout during an upload.
+    /// only with an error.
+    ///
+    /// It also fails if the endpoint has left the routes and its host is gone. That has to be
+    /// detected here, because the endpoint connection has no timeout during an upload.
     async fn send_and_watch_client(
         &mut self,
         to: &Writer<'_>,
