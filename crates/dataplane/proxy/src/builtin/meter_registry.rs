@@ -34,16 +34,18 @@ use crate::{
     plane::PlaneCounters,
 };
 
-/// Maximum number of per-source meters. Calls from further sources are counted as calls from this
-/// host, in one extra meter per port.
+/// Maximum number of per-client meters. A meter counts the calls from one client to one port.
+/// Beyond this limit, calls from further clients are counted as calls from this host, in one extra
+/// meter per port.
 const PER_CLIENT_CALL_METERS_MAX: usize = 4096;
-/// If two connections from one IP address are at least this far apart, the second gets a new meter,
-/// since it may come from another container. Docker takes longer than this to reassign a
-/// container's address.
+/// Lower bound for the time that Docker takes to give a container's IP address to another
+/// container. If two connections from one address are at least this far apart, they may come from
+/// different containers, so the second gets its own call counters.
 const IP_REASSIGNMENT_TIME_MIN: Duration = Duration::from_millis(100);
-/// Maximum number of replaced source meters that still have open connections.
-/// `RETIRED_CLOSED_METERS_MAX` limits those without. At either limit, a client address keeps its
-/// current meter instead of getting a new one.
+/// A client address gets a new meter (set of call counters) when it may have passed to another
+/// container. This is the maximum number of replaced meters that still have open connections.
+/// `RETIRED_CLOSED_METERS_MAX` limits those without open connections. At either limit, the address
+/// keeps its current meter.
 const RETIRED_OPEN_METERS_MAX: usize = 1024;
 const RETIRED_CLOSED_METERS_MAX: usize = 8192;
 
@@ -54,8 +56,8 @@ pub struct CallMeterRegistry(Arc<CallMeterTables>);
 #[derive(Debug, Default)]
 struct CallMeterTables {
     sources: Mutex<PerClientCallMeterTable>,
-    /// Meters of the instances that have had a call. Each endpoint and each call in progress holds
-    /// a reference to its meter.
+    /// Call counters of each instance that has had a call. Each endpoint and each call in progress
+    /// holds a reference to its instance's counters.
     instances: Mutex<Vec<(InstanceIdentifier, Arc<CallMeter>)>>,
     /// Counters of refused connections, one for each connected stand-in.
     refusals: Mutex<Vec<Weak<Mutex<StandInRefusalCounter>>>>,
@@ -66,11 +68,11 @@ struct CallMeterTables {
 
 #[derive(Debug, Default)]
 struct PerClientCallMeterTable {
-    /// Meters in use, keyed by port and client. A port is identified by its memory address, which
-    /// the entry's `Weak` keeps from being reused.
+    /// The call counters in use, keyed by port and client. A port is identified by its memory
+    /// address. The entry holds a `Weak` to the port, so that address cannot be reused.
     current: HashMap<(usize, CallingClientKey), PerClientCallMeterEntry>,
-    /// Meters that were replaced in `current` but still have open connections. The counts of
-    /// replaced meters without open connections are in `ended`.
+    /// Call counters that were replaced in `current`, but whose connections are still open. If
+    /// replaced counters have no open connections, their final counts go to `ended` instead.
     lingering: Vec<PerClientCallMeterEntry>,
     ended: Vec<CallCountsFromClient>,
 }
@@ -84,7 +86,7 @@ enum CallingClientKey {
 
 #[derive(Debug)]
 struct PerClientCallMeterEntry {
-    /// The source's counters. Each open connection holds a reference to them.
+    /// The counters of this client's calls. Each open connection holds a reference to them.
     meter: Arc<CallMeter>,
     client: CallingClientKey,
     port: Weak<ServedPort>,
@@ -96,7 +98,8 @@ struct PerClientCallMeterEntry {
 }
 
 impl CallMeterRegistry {
-    /// Returns the meter for a new connection or session from `client`.
+    /// Returns the counters in which to record the calls of a new TCP connection or UDP session
+    /// from `client`.
     pub(super) fn meter_for_connection(
         &self,
         port: &Arc<ServedPort>,
@@ -145,8 +148,8 @@ impl CallMeterRegistry {
         refusals
     }
 
-    /// Returns the calls since the last reading, and resets the meters. See
-    /// [`CallCounterReadContext`] for `has_host_network`.
+    /// Returns the calls since the last reading, and resets the counters. `has_host_network` says
+    /// whether any container uses the host network: see [`CallCounterReadContext`].
     pub fn take_call_sample(&self, has_host_network: bool) -> CallCountsSample {
         self.0.has_host_network.store(has_host_network, Relaxed);
         let mut calls = lock(&self.0.sources).take_call_counts();
@@ -222,9 +225,9 @@ impl PerClientCallMeterTable {
         entry.meter.clone()
     }
 
-    /// Removes a source's meter from `current`, so that the source's next connection gets a new
-    /// meter. The old meter keeps the time of its last connection. The agent uses that time to find
-    /// the container that had the source address.
+    /// Removes a client's call counters from `current`, so that its next connection gets new ones.
+    /// The old counters keep the time of their last connection. The agent uses that time to find
+    /// the container that had the client's IP address then.
     fn stop_reusing_client_meter(&mut self, key: (usize, CallingClientKey)) {
         let Some(mut entry) = self.current.remove(&key) else {
             return;
@@ -258,7 +261,7 @@ impl PerClientCallMeterEntry {
         matches!(self.client, CallingClientKey::Address(_)) && gap >= IP_REASSIGNMENT_TIME_MIN
     }
 
-    /// Moves this source's call counts to `all`. Returns whether the source still has open
+    /// Moves this client's call counts to `all`. Returns whether the client still has open
     /// connections, which may add more calls.
     fn drain_call_counts_into(&mut self, all: &mut Vec<CallCountsFromClient>) -> bool {
         let calls = self.take_call_counts();

@@ -45,22 +45,23 @@ const BIND_RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// time to get a response that asks them to reconnect.
 const IDLE_CLIENT_GRACE_AFTER_HANDOVER: Duration = Duration::from_millis(500);
 
-/// Hand-over of listening sockets from one plane to the next, so that the ports are never closed in
-/// between.
+/// Hand-over of listening sockets from one proxy process to the next, so that the ports are never
+/// closed in between.
 #[derive(Debug)]
 pub struct ListenerHandover {
-    /// Listening sockets inherited from the previous plane. Those that the first routes do not use
-    /// are closed.
+    /// Listening sockets inherited from the previous proxy. When the first routes arrive, the
+    /// sockets that they do not need are closed.
     pub inherited: ListeningSockets,
-    /// When this plane stops, it sends its listening sockets to the next plane on this channel. It
+    /// When this proxy stops, it sends its listening sockets to the next proxy on this channel. It
     /// then keeps running until its last connection closes, however long that takes. No sockets are
     /// sent if this host is leaving the cluster.
     pub successor_tx: oneshot::Sender<ListeningSockets>,
-    /// Cancelled when the successor has opened its own sockets for the ports that are steered or
-    /// redirected.
+    /// Cancelled when the next proxy has opened its own sockets for the ports that use BPF steering
+    /// or an nftables redirect.
     pub successor_ready: CancellationToken,
-    /// Cancelled when this plane's last routes are out of date. Idle client connections are then
-    /// closed, so that their next request goes to the successor.
+    /// Cancelled when the last routes that this proxy received are out of date. Idle client
+    /// connections are then closed, so that their next request goes to the proxy that has replaced
+    /// this one.
     pub outdated: CancellationToken,
     /// Cancelled when a stateful service in this plane's routes gets a new home (the host that has
     /// its data).

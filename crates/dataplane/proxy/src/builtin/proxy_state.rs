@@ -112,9 +112,10 @@ impl ProxyState {
         }
     }
 
-    /// Returns the client address to report to an endpoint of `port`. A local process connects from
-    /// the bind address, which is the same on every host. For such a client, this host's cluster
-    /// address is reported instead.
+    /// Returns the client address to report to an endpoint of `port`. A process on this host
+    /// connects from loopback or from the proxy's bind address, which are the same on every host
+    /// and so do not identify it. For such a client, this host's address in the cluster is reported
+    /// instead.
     pub(super) fn forwarded_client_address(&self, client: IpAddr, port: &ServedPort) -> IpAddr {
         // Sockets from stand-in containers are dual-stack, so convert IPv4-mapped addresses.
         let client = client.to_canonical();
@@ -136,8 +137,9 @@ impl ProxyState {
             .connection_affinity(self.forwarded_client_address(client, port))
     }
 
-    /// Returns whether a client's connection should close after the current response: because
-    /// another plane serves the port, or because other clients wait for a permit.
+    /// Returns whether a client's connection should close after the current response. It should if
+    /// this proxy is stopping or no longer serves the port, or if the proxy is at its client limit
+    /// and other clients are waiting.
     pub(super) fn should_close_after_response(&self, port: &ServedPort) -> bool {
         self.retiring.is_cancelled() || port.is_closed() || self.has_clients_waiting_for_permit()
     }
@@ -174,7 +176,8 @@ impl ProxyState {
     }
 }
 
-/// Acquires a client permit. While none is free, signals connections in http and ws mode to close.
+/// Acquires a permit to serve one more client. While the proxy is at its client limit, this waits,
+/// and signals connections in http and ws mode to close so that their permits become free.
 pub(super) async fn acquire_client_permit(
     address: SocketAddr,
     shared: &ProxyState,

@@ -37,8 +37,8 @@ impl TunnelUpstreamsByTag {
             .collect()
     }
 
-    /// Replaces the targets with those in `settings`, and retires the ones that are gone or
-    /// changed.
+    /// Replaces the tunnel targets with those in `settings`. Targets that are gone or have changed
+    /// are marked as removed from the routes.
     pub(super) fn replace_targets_from_settings(&self, settings: &routes::TunnelProxyConfig) {
         let own = settings.targets.iter();
         let own = own.map(|(tag, target)| (*tag, (target.protocol, Destination::from(*target))));

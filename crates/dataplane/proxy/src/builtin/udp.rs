@@ -336,8 +336,8 @@ struct UdpSession {
     client: UdpClient,
     /// Origin of the first datagram.
     origin: ClientAddress,
-    /// Whether `origin` has passed the access check of a private route. Other routes do not check
-    /// clients.
+    /// Whether `origin` has passed the access check of a private route (one restricted to this
+    /// host, its containers and explicitly allowed clients). Other routes do not check clients.
     is_admitted: bool,
     /// The session's current endpoint; `None` after the session has ended.
     target: Mutex<Option<UdpEndpointWithResendQueue>>,
@@ -358,13 +358,14 @@ struct UdpEndpointWithResendQueue {
 }
 
 impl UdpSession {
-    /// Returns the current association with an endpoint; `None` after the session has ended.
+    /// Returns the session's link to its current endpoint; `None` after the session has ended.
     fn endpoint_link(&self) -> Option<Arc<SessionEndpointLink>> {
         Some(lock(&self.target).as_ref()?.association.clone())
     }
 
-    /// Returns whether the client may use the endpoint that was just selected. The route may have
-    /// turned private since its datagram arrived.
+    /// Returns whether the client may use the endpoint that was just selected. Since the client's
+    /// datagram arrived, the route may have become private (restricted to this host, its containers
+    /// and explicitly allowed clients).
     fn may_client_use_selected_endpoint(&self, port: &ServedPort, shared: &ProxyState) -> bool {
         self.is_admitted
             || !port.gate.is_private()
@@ -443,8 +444,8 @@ enum DatagramTransport {
 }
 
 impl SessionEndpointLink {
-    /// Opens an association with the next endpoint that is not in `tried`. Endpoints that turn out
-    /// to be unreachable are added to `tried`.
+    /// Connects a session to the next endpoint that is not in `tried`. Endpoints that turn out to
+    /// be unreachable are added to `tried`.
     fn open(
         client: UdpClient,
         port: &ServedPort,
@@ -620,8 +621,9 @@ impl ReplyRelay {
                 break;
             }
             let has_relay = !self.relay_stop.is_cancelled();
-            // While the port's relay runs and no endpoint has failed, sleep until the idle timeout.
-            // Otherwise wake up periodically.
+            // Normally, sleep until the idle timeout. Wake up periodically in two cases: to notice
+            // that the socket has closed once the port's relay has stopped, and to clear the list
+            // of failed endpoints.
             let delay = match has_relay && tried.is_empty() {
                 true => left,
                 false => left.min(ENDED_SESSION_PRUNE_INTERVAL),

@@ -1,5 +1,5 @@
-//! Additional clients that the operator allows on private routes, such as virtual machines or the
-//! network behind a gateway.
+//! Additional clients, such as virtual machines or the network behind a gateway, that the operator
+//! allows on private routes. By default, those routes accept only this host and its containers.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 

@@ -33,7 +33,8 @@ pub use self::{
 /// The environment variable that lists additional allowed clients.
 pub const PRIVATE_CLIENTS_ENV_VAR: &str = "SIDECAR_PRIVATE_CLIENTS";
 
-/// Decides which clients the private routes of one proxy accept.
+/// Decides which clients may use a proxy's private routes. These routes accept only this host, its
+/// containers, and explicitly allowed clients.
 #[derive(Debug)]
 pub struct ClientAcl {
     allowed_clients: Vec<AllowedClient>,

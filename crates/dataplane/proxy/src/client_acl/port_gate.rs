@@ -1,4 +1,5 @@
-//! Tracks whether the route of one port is private, and which clients were refused at that port.
+//! Tracks whether the route of one port is private (restricted to this host, its containers and
+//! explicitly allowed clients), and which clients were refused at that port.
 
 use std::{
     net::IpAddr,
@@ -26,10 +27,11 @@ pub struct PortAccessControlState {
 }
 
 impl PortAccessControlState {
-    /// Sets whether the port's route is private, and calls `replace_endpoints` to install the
-    /// route's endpoints. The port counts as private for as long as an endpoint of a private route
-    /// can be selected. Callers must therefore check [`Self::is_private`] after selecting an
-    /// endpoint, not before.
+    /// Sets whether the port's route is private, meaning that its clients have to pass access
+    /// control. Calls `replace_endpoints` to install the route's endpoints.
+    ///
+    /// The port counts as private for as long as an endpoint of a private route can be selected.
+    /// Callers must therefore check [`Self::is_private`] after selecting an endpoint, not before.
     pub fn set_privacy_and_replace_endpoints(
         &self,
         is_private: bool,

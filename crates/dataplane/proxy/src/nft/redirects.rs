@@ -214,8 +214,9 @@ impl Redirects {
         }
     }
 
-    /// Returns whether a NAT chain exists: either in this table, or in another one that could take
-    /// this table's ports.
+    /// Returns whether the redirect table is needed because NAT is already in use. That is the case
+    /// if the table itself exists, or if there are ports to protect and another program has NAT
+    /// rules that could take their connections.
     fn has_nat_chains(&self) -> bool {
         let tables = tables_with_chain_type("nat");
         // Keep the redirect table if it already exists. Either a previous proxy left it, and that
@@ -349,8 +350,9 @@ fn delete_stale_conntrack_entries(bind: IpAddr, targets: &RedirectTargets) {
         }
         match targets.get(&(Protocol::Udp, requested.port())) {
             Some(target) => reached != SocketAddr::new(bind, *target),
-            // The port is no longer redirected, so delete only entries from this proxy's former
-            // redirect. Other translations belong to ports that Docker publishes.
+            // The port is no longer redirected, so an entry is stale only if it comes from this
+            // proxy's former redirect. Keep the other NAT entries, which belong to ports that
+            // Docker publishes.
             None => reached.ip() == bind && reached != requested,
         }
     };

@@ -39,7 +39,8 @@ const INPUT_CHAIN: &str = "input";
 /// Minimum time between two searches for the listeners of other programs.
 const LISTENER_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The nftables table that guards the steered ports of one proxy.
+/// The nftables table that refuses the clients of one proxy's BPF-steered ports while the steering
+/// program is not attached.
 #[derive(Debug)]
 pub(super) struct SteeredPortFirewall {
     /// The guard table; `None` if the kernel has rejected it. Steering works without it.

@@ -22,7 +22,7 @@ const PASTA_BINARY_PATHS: [&str; 2] = ["/usr/bin/pasta", "/usr/local/bin/pasta"]
 #[derive(Debug, Default)]
 pub(super) struct PastaPortMarkerSockets {
     by_port: BTreeMap<u16, Option<Socket>>,
-    /// Whether some markers are missing for lack of file descriptors.
+    /// Whether some ports have no marker socket because there are too few file descriptors.
     lacks_descriptors: bool,
 }
 
@@ -40,8 +40,9 @@ impl PastaPortMarkerSockets {
         self.by_port.values().flatten().count()
     }
 
-    /// Binds the missing marker sockets. A bind fails while a server has the port, which is fine:
-    /// that server makes pasta's test bind fail just as a marker would.
+    /// Binds a marker socket to each steered port that has none. A marker makes pasta's test bind
+    /// fail, which pasta takes as a sign that a server is there. Binding a marker fails while a
+    /// real server has the port. That is fine, since the server has the same effect on pasta.
     pub(super) fn bind_missing_markers(&mut self, bind: IpAddr) {
         if !PASTA_BINARY_PATHS
             .iter()

@@ -353,8 +353,8 @@ impl ComposeCli {
         )
     }
 
-    /// Returns the cache key for a query about the project. It ignores the override file's
-    /// comments, which change with each placement but do not affect Compose.
+    /// Returns the cache key for a query about the project. The key ignores the comments in the
+    /// override file, which sidecar rewrites often and which do not affect Compose.
     fn project_cache_key(
         &self,
         kind: &str,

@@ -10,8 +10,9 @@ use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of cache entries. When it is reached, all but the latest entry of each topic are
-/// evicted. One stage of `sidecar up` adds at most five entries.
+/// Maximum number of cache entries. When it is reached, the cache keeps only the latest entry of
+/// each [`PersistedOutputKind`]. `sidecar up` deploys to a host in several stages, and each adds at
+/// most five entries.
 const CACHE_ENTRIES_MAX: usize = 64;
 
 /// Cached Compose output. It can contain the project's secrets, so most entries stay in memory

@@ -80,7 +80,8 @@ pub(crate) enum DataLossOrSplitRisk<'a> {
     LostHome(&'a ServiceMount),
 }
 
-/// The run state of the container that wrote the original data.
+/// Whether the container that wrote the original data is running, and when it last ran. A copy of
+/// that data is up to date only if it was made afterwards.
 #[derive(Debug, Clone, Copy)]
 struct SourceContainerRunState {
     is_running: bool,
@@ -151,7 +152,7 @@ pub(crate) fn find_hazards<'a>(
                 .map(DataLossOrSplitRisk::DataLeftBehind),
         );
     } else if !plan.cluster.is_guest {
-        // A guest skips the remaining checks, since no client in the cluster uses a guest's
+        // These checks are skipped on a guest, since no client in the cluster uses a guest's
         // services.
         match find_data_on_other_hosts(plan, name) {
             Some(from) => hazards.extend(moved_without_data_hazard(plan, name, from)),
@@ -194,17 +195,18 @@ fn moved_without_data_hazard<'a>(
                 .is_some_and(|source| was_mount_source_used(plan, source));
         find_data_copy_defect(original, project.mount_contents(mount), was_used)
     };
-    // Among the mounts that hold a valid copy, find the highest `MountFilesKind`. The result tells
-    // whether real data was copied to this host, or only files that the service never modified.
+    // Find out what was copied to this host: real data, or only files that the service never
+    // modified. `MountFilesKind` is ordered with real data last, so take the maximum over the
+    // mounts that hold a valid copy.
     let copies = service
         .data_mounts()
         .filter(|mount| defect_of(mount).is_none());
     let copied = copies
         .map(|mount| project.mount_contents(mount).files)
         .max();
-    // Decide which mounts may lack a copy. The mounts on the old host cannot be inspected from
-    // here. So if one local mount holds copied data, assume that the other mounts hold
-    // configuration or were empty on the old host too.
+    // Decide which mounts need no valid copy from the old host. That host's mounts cannot be
+    // inspected from here. So if one local mount holds copied data, assume that the mounts without
+    // data hold configuration or were empty on the old host too.
     let is_excused = |mount: &ServiceMount| match project.mount_contents(mount).files {
         _ if mount.role == MountRole::Logs => copied.is_some(),
         MountFilesKind::Missing => mount.is_anonymous() && copied == Some(MountFilesKind::Data),
@@ -258,8 +260,9 @@ fn changed_mount_source_hazard<'a>(
         MountFilesKind::None => {
             is_running && plan.project.services[name].may_save_data_on_exit(name)
         }
-        // Files that the service never modified count as configuration rather than data. Each
-        // release may replace or drop them.
+        // Files that the service never modified count as configuration rather than data, so a
+        // release may replace or drop them. They matter only if the mount switches to a source that
+        // has no files.
         MountFilesKind::Unwritten => to.is_some() && !copy.has_files(),
         MountFilesKind::Data => true,
     };
@@ -283,8 +286,8 @@ fn changed_data_path_hazard<'a>(
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
     for record in &container.records {
         let files = project.scan.contents_of(Some(&record.source)).files;
-        // The symlink's old target cannot be scanned, so only the directory name can show whether
-        // it held logs or data.
+        // Report a mount whose symlink has changed, unless it held only logs. The symlink's old
+        // target cannot be scanned, so only the directory's name can show that.
         let relinked = mount_with_changed_symlink(plan, container, record);
         if let Some(mount) = relinked.filter(|mount| !has_log_directory_name(mount.source.as_ref()))
         {
@@ -342,8 +345,9 @@ pub(crate) fn locate_changed_data_path(
     }
 }
 
-/// Finds a bind mount whose source path contains a symlink, such as `current`, that has changed
-/// since the container started. Applies only if the symlink's previous target is unknown.
+/// Finds a bind mount whose host path contains a symlink, such as `current`, that has been pointed
+/// elsewhere since the container started. This check is only for the case that no earlier run has
+/// recorded where the symlink pointed.
 pub(super) fn mount_with_changed_symlink<'a>(
     plan: &Plan<'a>,
     container: &LocalContainer,
@@ -456,9 +460,10 @@ fn second_writer_hazard<'a>(
     Some(DataLossOrSplitRisk::SecondWriter { container, record })
 }
 
-/// Returns the empty mount if this host is the service's home (the host recorded as holding its
-/// data) but unexpectedly has no data. An empty mount is expected if the previous run placed the
-/// service here, as after `down -v`.
+/// Detects that this host has lost a service's data, and returns the empty mount. That is the case
+/// if this host is the service's home (the host recorded as holding its data) but has no data. It
+/// does not count as a loss if the previous run already placed the service here, since the user may
+/// have run `down -v`.
 fn unexpectedly_empty_home_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
     let has_callers = plan.service_names().any(|other| plan.runs_elsewhere(other));
     let is_unexpected = has_callers

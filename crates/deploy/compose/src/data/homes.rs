@@ -18,9 +18,11 @@ pub(crate) fn is_former_home(plan: &Plan<'_>, name: &str) -> bool {
 }
 
 /// Whether this host has given up the service's data. That is the case if the service's clients
-/// already use another host's data, or if a user has decided that they should. A home that the
-/// cluster recorded automatically at the service's first start does not count as a user's decision.
-/// At that time the cluster did not yet know about data that plain Compose had created.
+/// already use another host's data, or if a user has decided that they should.
+///
+/// The cluster also records a home automatically, at the service's first start. That does not count
+/// as a user's decision, because the cluster did not know at that time about any data that plain
+/// Compose had created.
 pub fn has_handed_over_data(
     plan: &Plan<'_>,
     name: &str,
@@ -63,9 +65,10 @@ pub(crate) fn has_healthy_remote_instance(plan: &Plan<'_>, name: &str) -> bool {
 }
 
 /// Records *forced copies*: stateful services that the user forced to run here while another host
-/// also runs them. Traffic is balanced over both hosts. A service stops being a forced copy when
-/// this host becomes its home. If it remained one, it would still get traffic after the data later
-/// moved away.
+/// also runs them. Traffic is balanced over both hosts.
+///
+/// Once this host becomes the service's home, the service is no longer recorded as a forced copy.
+/// Otherwise this host would keep getting traffic if the data later moved to another host.
 pub fn record_forced_duplicate_services(plan: &mut Plan<'_>) {
     let is_copy = |name: &&str| match plan.home_if_stateful(name) {
         Some(home) if home.host == plan.cluster.hostname => false,

@@ -1,4 +1,5 @@
-//! Locates each service's data on this host, from its containers and the previous placement.
+//! Locates each service's data on this host, from its containers and from the mounts that the
+//! previous run recorded.
 
 use crate::{
     plan::Plan,
@@ -123,8 +124,8 @@ fn guess_former_data_volume(plan: &Plan<'_>, name: &str) -> Option<DataMountReco
 /// written the files in it, so they do not prove that data was copied there.
 pub(super) fn was_mount_source_used(plan: &Plan<'_>, source: &MountSource) -> bool {
     let is_there = |record: &DataMountRecord| record.source == *source;
-    // A container that never ran does not count: some users run `docker compose create` before
-    // copying data.
+    // Detect a container that mounts this source but has never run. That is not a use of the
+    // source: some users run `docker compose create` before they copy data in.
     let is_prepared = plan
         .containers
         .iter()
@@ -217,14 +218,14 @@ pub fn has_files_in_data_mounts(plan: &Plan<'_>, name: &str) -> bool {
     mounts.any(|mount| plan.project.mount_contents(mount).has_files())
 }
 
-/// Stores in the plan's placement which mount sources hold each service's data once the plan is
-/// applied.
+/// Records which volumes and directories will hold each service's data once the plan is applied.
+/// The records go into the plan's placement (the decisions that are stored for the next run).
 pub fn record_mounts_in_placement(plan: &mut Plan<'_>) {
     let (project, mut records) = (plan.project, plan.records.clone());
     records.retain(|record| !record.source.is_anonymous());
     for record in &mut records {
-        // Keep the mount records of a removed service until the cluster forgets which host holds
-        // its data, in case the service returns under a new name.
+        // Keep the mount records of a removed service current for as long as the cluster lists this
+        // host as holding its data, since the service may return under a new name.
         let is_waiting = !project.services.contains_key(&record.service)
             && plan.recorded_home_hostname(&record.service) == Some(&plan.cluster.hostname)
             && !project

@@ -15,7 +15,7 @@ pub(crate) struct ServiceDataOnOtherHosts {
     /// on several hosts.
     pub(super) hosts: BTreeSet<String>,
     /// The state of the service on the remote host. If that host is dead, the service still counts
-    /// as running, because nobody stopped it so that its data could be copied safely.
+    /// as running: it was never stopped cleanly, so its data was not safe to copy.
     pub(super) service: StatefulService,
 }
 
@@ -59,9 +59,10 @@ fn data_host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a 
     {
         return (home != own).then_some(home);
     }
-    // Once a home (the host with the current data) is recorded, the data on all other hosts is
-    // outdated. But the record may name this host, which has not run the service recently. Trust
-    // such a record only if a user chose it and the data is actually here.
+    // Normally a recorded home (the host with the current data) means that the data on all other
+    // hosts is outdated. If the recorded home is this host, the record may be wrong, since the
+    // previous run did not place the service here. In that case, trust it only if a user chose this
+    // home and the data is actually here.
     let is_named = plan
         .home_if_stateful(name)
         .is_some_and(|home| home.reason.is_operator_decision());

@@ -89,8 +89,9 @@ pub(super) fn order_steps<'a>(
                         .iter()
                         .flat_map(|one| likely_traffic_takeover_services(release, changes, one))
                     {
-                        // During `sidecar up`, an earlier stage may have started the backup
-                        // (failover) service.
+                        // `backup` takes over the traffic during this replacement, so it has to be
+                        // healthy first. It may have been started by an earlier step, or already be
+                        // running because an earlier part of the same `sidecar up` started it.
                         let is_up = has_start_step(&steps, backup)
                             || release
                                 .containers_before_deploy(backup)

@@ -56,9 +56,9 @@ pub(crate) struct NetworkSharedWithDirectCallers {
     /// The containers that can call the service without a stand-in. They may resolve its name only
     /// once, as nginx does.
     pub(crate) neighbours: Vec<String>,
-    /// The network's name, or `None` if a new container cannot get the service's old IP addresses
-    /// back. Getting them back requires a bridge network, where Docker assigns the lowest free
-    /// address. The old addresses must also be known for certain.
+    /// The network's name if a new container can get the service's old IP addresses back, and
+    /// `None` otherwise. Two things are required: a bridge network, where Docker assigns the lowest
+    /// free address, and certainty about what the old addresses were.
     pub(crate) bridge: Option<String>,
     pub(crate) subnets: Vec<IpNet>,
     /// The service's IP addresses in this network.
@@ -71,8 +71,8 @@ pub(crate) struct NetworkSharedWithDirectCallers {
     pub(crate) forwarders: Vec<String>,
     /// The IP addresses of the `forwarders`, and of the temporary containers of this deploy.
     pub(crate) temporary_addresses: BTreeSet<IpAddr>,
-    /// Maximum number of forwarder containers for the service. It is limited because each takes an
-    /// IP address that another container may need.
+    /// Maximum number of `forwarders` for the service. The number is limited because each of them
+    /// takes an IP address that another container may need.
     pub(crate) forwarders_max: usize,
 }
 
@@ -83,8 +83,9 @@ impl NetworkSharedWithDirectCallers {
 }
 
 impl DeployChanges {
-    /// Whether an earlier run left unfinished state in the release record, or a container snapshot.
-    /// The last stage of a deploy clears both.
+    /// Whether an earlier deploy was interrupted. It has then left services recorded as unfinished,
+    /// IP addresses that are still to be taken back, or snapshots of old containers. The last part
+    /// of a deploy clears all of these.
     pub fn has_interrupted_deploy_state(&self) -> bool {
         !(self.record.unfinished.is_empty()
             && self.record.pending_addresses.is_empty()

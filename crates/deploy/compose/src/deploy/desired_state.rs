@@ -8,8 +8,9 @@ use super::{
 };
 
 impl ProjectReleaseOnHost<'_> {
-    /// Returns the desired state, without the revision and the hosts, which the caller adds.
-    /// `named` lists the services of a partial deploy.
+    /// Returns what this host should run after the deploy. The caller adds the revision and the
+    /// list of hosts. `named` lists the services to deploy if the user has selected only some, and
+    /// is empty otherwise.
     pub fn desired_state(
         &self,
         steps: &[DeployStep<'_>],
@@ -37,9 +38,9 @@ impl ProjectReleaseOnHost<'_> {
             let is_named = named.iter().any(|other| other == name);
             let is_running = own.clone().any(|container| container.is_running);
             let is_included = match replicas {
-                // In a partial deploy, record zero replicas for a service that the user named but
-                // that does not run here. This overwrites any desired state left by a failed deploy
-                // that placed the service on this host.
+                // In a deploy of only some services, record zero replicas for a service that the
+                // user named but that does not run here. This overwrites any desired state left by
+                // a failed deploy that placed the service on this host.
                 0 if is_partial => is_named && !is_running,
                 0 => has_work && is_running,
                 _ => !is_partial || is_named,

@@ -103,10 +103,10 @@ pub(super) async fn predict_changes(
     Ok(changes)
 }
 
-/// Whether all `containers` are known to be up to date, so that this stage of `sidecar up` can skip
-/// the Compose dry run. The config hashes are enough to tell. An earlier dry run, in the preflight
-/// checks, already compared images, networks and volumes, and the hashes cover everything that can
-/// have changed since.
+/// Whether all `containers` are known to be up to date, so that the Compose dry run can be skipped.
+/// This is possible only during `sidecar up`, whose preflight checks have already done a dry run
+/// that compared images, networks and volumes. Anything that can have changed since then shows in
+/// the config hashes.
 fn are_known_to_be_up_to_date(
     release: &ProjectReleaseOnHost<'_>,
     containers: &[&LocalContainer],

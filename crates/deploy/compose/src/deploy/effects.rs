@@ -67,7 +67,8 @@ pub trait ContainerEngine {
         network: &str,
     ) -> Result<(Self::IpPlaceholder, Vec<IpAddr>), Error>;
     async fn stop_ip_placeholder(&self, placeholder: Self::IpPlaceholder);
-    /// Creates the image for forwarder containers, unless it exists.
+    /// Creates the image for the containers that [`Self::start_forwarder`] starts, unless it
+    /// exists.
     async fn ensure_forwarder_image(&self) -> Result<(), Error>;
     /// Starts a forwarder: a container that takes over a service's temporary IP address and
     /// forwards its connections. It gets the lowest free address of its network.

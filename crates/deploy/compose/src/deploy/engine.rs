@@ -119,9 +119,10 @@ impl ContainerEngine for DockerEngine {
         mut existing: RecreatePolicy,
     ) -> Result<(), Error> {
         if self.hashes_dependencies {
-            // In this Compose version, `--no-deps` would give the containers a different config
-            // hash. So first create them without that flag, using `up --no-start`. This leaves the
-            // dependencies unchanged, since they are already deployed.
+            // This Compose version includes dependencies in the config hash, so containers created
+            // with `--no-deps` would later look outdated. So first create them without that flag,
+            // using `up --no-start`. This leaves the dependencies unchanged, since they are already
+            // deployed.
             self.run_compose_up(&["--no-start"], services, existing)
                 .await?;
             if matches!(
@@ -243,8 +244,9 @@ impl ContainerEngine for DockerEngine {
 
     async fn store_release_record(&self, record: &StateForNextDeploy) -> Result<(), Error> {
         let store = PlacementStore::open(&self.docker, &self.project).await?;
-        // Without a stored placement there is nowhere to put the record. The command has already
-        // warned about that.
+        // The record is stored inside the placement (the record of which services run on this
+        // host). If no placement is stored, skip this record too. The command has already warned
+        // about that.
         let Some(mut body) = store.stored_placement_body().cloned() else {
             return Ok(());
         };

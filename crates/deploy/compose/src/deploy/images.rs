@@ -200,8 +200,8 @@ impl ImagePreparer<'_> {
         Ok(())
     }
 
-    /// Returns the services that allow a pull and whose tag still points to the locally built image
-    /// in `tags`.
+    /// Returns the services whose pulled image is still overwritten by a local build, and that
+    /// allow a pull. `tags` maps each overwritten tag to the ID of the built image.
     async fn services_with_overwritten_tags(&self, tags: &BTreeMap<String, String>) -> Vec<&str> {
         let mut services = Vec::new();
         for name in self
@@ -351,9 +351,11 @@ async fn load_release_record(engine: &DockerEngine) -> Result<StateForNextDeploy
     ))
 }
 
-/// Removes superseded images. If a container still uses one, its removal is tried again after the
-/// next build. Also drops the records of overwritten tags that no longer point to the locally built
-/// image.
+/// Removes the old images that later builds have superseded. If a container still uses one, its
+/// removal is tried again after the next build.
+///
+/// Also updates the list of tags whose pulled image was overwritten by a local build: a tag is
+/// dropped from it once it no longer points to the built image.
 async fn remove_superseded_images(engine: &DockerEngine, record: &mut StateForNextDeploy) {
     let docker = &engine.docker;
     for (tag, id) in std::mem::take(&mut record.overwritten_tags) {

@@ -76,8 +76,9 @@ pub(super) async fn find_shared_networks(
     Ok(shared)
 }
 
-/// Returns how many more forwarder containers fit in a network. Together they may take half of its
-/// free IP addresses.
+/// Returns how many more forwarders fit in a network. A forwarder is a container that takes over a
+/// service's temporary IP address and forwards its connections. Together they may take half of the
+/// network's free IP addresses.
 fn additional_forwarders_max(network: &Network, members: &[&Container]) -> usize {
     let ranges = network
         .ipam_pools()
@@ -141,9 +142,9 @@ fn may_have_stopped_since_deploy(
 ) -> bool {
     let mut containers = release.containers_before_deploy(service).peekable();
     if let Some(pending) = record.pending_addresses.get(service) {
-        // If the service has not got all its old addresses back after an unfinished deploy, count
-        // it as down. A caller that restarted meanwhile may have cached the address of a temporary
-        // container.
+        // An earlier deploy of the service did not finish. Unless the service has all its old IP
+        // addresses back, treat it as having stopped. A caller that restarted meanwhile may have
+        // cached the address of a temporary container.
         let is_held = |address| {
             containers
                 .clone()
@@ -168,9 +169,9 @@ fn may_cache_service_ip(
         return false;
     }
     if label("com.docker.compose.project") == Some(&release.project.name) {
-        // Containers in the project may cache the address of a stand-in. The exception is an
-        // ingress, a stand-in for a local service's published ports, which is called only on those
-        // ports.
+        // The project's own containers may cache the address of a stand-in, since they call it.
+        // That does not apply to a stand-in that only serves the published ports of a local
+        // service, because it is called only on those ports.
         let is_stand_in = release.service_owning_override_entry(service).is_none()
             && release
                 .containers_before_deploy(service)
@@ -178,7 +179,8 @@ fn may_cache_service_ip(
         return (is_stand_in || release.allows_calls_without_stand_in(service))
             && label(SERVICE_LABEL) != Some(service);
     }
-    // If the service has settings for a reverse proxy that reads container settings, assume that
-    // the caller is that proxy. Such a proxy notices address changes itself.
+    // The caller is outside the project. If the service has labels or variables for Traefik, Caddy
+    // or nginx-proxy, assume that the caller is that reverse proxy, which notices address changes
+    // itself.
     !release.service(service).has_proxy_settings()
 }

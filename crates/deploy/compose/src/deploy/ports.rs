@@ -40,7 +40,8 @@ pub(crate) struct RequiredListeningPorts {
 }
 
 impl ReleasePortUsage {
-    /// Returns the ports required of the next release, given its declared and exposed ports.
+    /// Returns the ports on which the next release's containers must listen. `self` describes the
+    /// previous release; `declared` and `exposed` are the ports of the next one.
     pub(crate) fn required_ports(
         &self,
         declared: &Ports,
@@ -62,9 +63,10 @@ impl ReleasePortUsage {
         let kept = &self.open - &dropped;
         let added = &(&(declared - &self.declared) | &(&exposed - &self.exposed)) - &self.open;
         let used = &kept & &(&exposed | &self.called);
-        // If the new release declares additional ports, strictly require only declared ports. A
-        // newly declared port may replace an undeclared one, and the Compose file cannot show that
-        // an undeclared port was removed.
+        // Choose the ports that must all be open. Normally these are the ports that the previous
+        // release used. If the new release adds ports, leave out those that it does not declare: an
+        // added port may replace an undeclared one, and the Compose file cannot show that an
+        // undeclared port was removed.
         let all = if added.is_empty() {
             used.clone()
         } else {

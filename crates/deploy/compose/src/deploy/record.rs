@@ -1,5 +1,6 @@
 //! What earlier deploys on this host recorded for later ones, such as each service's ports and IP
-//! addresses. It is stored together with the placement. Does no I/O.
+//! addresses. It is stored together with the placement (the record of which services run on this
+//! host). Does no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,8 +27,9 @@ pub struct StateForNextDeploy {
     /// The last IP addresses of each service. Docker forgets them when a container stops.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// The IP addresses of a service's old containers. They are kept while temporary containers
-    /// serve, until the replacement is complete or rolled back.
+    /// The IP addresses of each service's old containers, which its new containers are to take
+    /// over. An entry is kept while temporary containers serve in between, until the replacement is
+    /// complete or rolled back.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// For each service, the names of the old containers that had the IP addresses in

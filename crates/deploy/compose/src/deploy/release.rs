@@ -133,7 +133,8 @@ impl<'a> ProjectReleaseOnHost<'a> {
         self.service(name).replicas()
     }
 
-    /// Whether the service itself runs on this host, as opposed to a stand-in or lock container.
+    /// Whether the service itself runs on this host. Returns `false` for the containers that
+    /// sidecar adds: stand-ins, and helpers that acquire a lock for a job.
     pub fn is_real_service_container(&self, name: &str) -> bool {
         self.service(name).label(STAND_IN_LABEL).is_none()
     }
@@ -143,7 +144,8 @@ impl<'a> ProjectReleaseOnHost<'a> {
         self.plan.project.is_job(name)
     }
 
-    /// Returns the name of the helper service that acquires a job's lock before the job starts.
+    /// Returns the name of the helper service that acquires a job's lock before the job starts;
+    /// `None` if the job needs no lock. A job is a service that runs to completion.
     pub fn job_lock_helper_name(&self, job: &str) -> Option<String> {
         self.plan
             .is_job_needing_lock(job)

@@ -47,8 +47,8 @@ pub(super) enum AttemptError {
     /// The connection accepts no more requests and has not processed this one. Another connection
     /// to the same endpoint may work.
     Stale,
-    /// Nothing was sent: the request waited this long for a permit, so the endpoint should be
-    /// selected again.
+    /// Nothing was sent. The request waited this long until the proxy had capacity for another
+    /// connection, so the endpoint should be selected again.
     Delayed(Duration),
     /// The connection ended after part of the request may have been sent.
     Lost,
@@ -151,8 +151,8 @@ pub(super) struct RetryState<'a> {
     lost: Vec<Destination>,
     /// Whether the request has used up its one retry after a lost connection.
     was_repeated: bool,
-    /// Whether the request is being retried on an endpoint from `lost`, because no other endpoint
-    /// is left.
+    /// Whether the request is being retried on an endpoint that has already failed to respond to
+    /// it, because no other endpoint is left.
     is_last_resort: bool,
     wait: InstanceWaitTracker,
     sticky: Option<RequestStickySession>,
@@ -233,15 +233,16 @@ impl<'a> RetryState<'a> {
             .authenticated_upstream
             .take()
             .and_then(SelectedEndpoint::reselect_if_still_routed);
-        // A request with a sticky session may be retried on an endpoint in `lost`. A broken
-        // connection is no reason to leave the instance that has the client's session.
+        // A request with a sticky session may be retried on its endpoint even if that endpoint has
+        // already failed to respond to it. A broken connection is no reason to leave the instance
+        // that has the client's session.
         let sticky = || pool.pick_sticky_endpoint(self.sticky.as_ref()?.affinity, &self.tried);
         let mut selected = bound
             .or_else(sticky)
             .or_else(|| pool.pick_for_request(&excluded, self.now));
         if selected.is_none() && !self.lost.is_empty() {
-            // No untried endpoint is left, so try those in `lost` again. Only a connection to them
-            // broke, and the endpoints themselves may be fine.
+            // No untried endpoint is left, so retry those that got the request but did not respond
+            // (`lost`). Only a connection to them broke, and the endpoints themselves may be fine.
             self.lost.clear();
             self.was_repeated = true;
             self.is_last_resort = true;
@@ -350,8 +351,9 @@ impl<'a> RetryState<'a> {
                 self.tried.push(upstream.destination);
             }
             AttemptError::Delayed(waited) => {
-                // The request only waited for a permit, and the endpoint has not failed. So do not
-                // count the wait against the connect deadline, or as an attempt.
+                // The request only waited for the proxy to have capacity for another connection,
+                // and the endpoint has not failed. So do not count the wait against the connect
+                // deadline, or as an attempt.
                 self.started += waited;
                 self.count -= 1;
                 if self.count > 0 {

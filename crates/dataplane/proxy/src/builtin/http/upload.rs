@@ -27,10 +27,10 @@ use crate::builtin::{limits::ProxyLimits, tcp::copy::CopyError};
 /// For this long after a response, a successful write does not prove that the endpoint is reading
 /// the request body. The data may only be filling socket buffers.
 const SOCKET_BUFFER_FILL_TIME: Duration = Duration::from_millis(250);
-/// If an endpoint still reads this many bytes of the request body once `SOCKET_BUFFER_FILL_TIME`
-/// has passed, the proxy assumes that it wants the whole body. If that endpoint then closes the
-/// connection early, the request counts as failed. Servers that only discard a body read less
-/// before they close: Go's up to 256 KiB, the JDK's 64 KiB.
+/// Threshold for assuming that an endpoint wants the whole request body although it has already
+/// responded. Only bytes that it reads after `SOCKET_BUFFER_FILL_TIME` count. If an endpoint reads
+/// this many and then closes the connection early, the request counts as failed. Servers that only
+/// discard a body read less before they close: Go's up to 256 KiB, the JDK's 64 KiB.
 const BYTES_READ_TO_ASSUME_BODY_WANTED: u64 = 1 << 20;
 
 /// How long an upload may stall after a success response before a warning is logged. The upload is

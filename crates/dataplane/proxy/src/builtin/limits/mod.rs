@@ -24,7 +24,8 @@ pub struct BuiltinProxyOptions {
     /// IP address to which gossip is bound; `None` if it is bound to all addresses.
     #[serde(default)]
     pub gossip_ip: Option<IpAddr>,
-    /// Clients that may use private routes, in addition to this host and its containers.
+    /// Additional clients that may use private routes. By default, a private route accepts only
+    /// this host and its containers.
     #[serde(default)]
     pub private_clients: Vec<AllowedClient>,
     /// Directory of the Unix socket on which stand-in containers pass their ports to the proxy.
@@ -45,9 +46,10 @@ pub struct ProxyLimits {
     pub connect_deadline: Duration,
     /// Time that open connections get to finish at shutdown; 5 s.
     pub drain_deadline: Duration,
-    /// Maximum number of concurrent connections, over all ServicePorts; 65,536, or fewer if the
-    /// process's file descriptors do not suffice: see [`client_capacity`]. One more per ServicePort
-    /// is accepted and waits for a permit; the rest wait in the listener's backlog.
+    /// Maximum number of concurrent connections, over all ServicePorts. It is 65,536, or fewer if
+    /// the process's file descriptors do not suffice: see [`client_capacity`]. At the limit, each
+    /// ServicePort accepts one more connection, which waits until there is capacity. Further
+    /// clients wait in the listen queue.
     pub connections_max: usize,
     /// Time limit from the last byte of a request to the beginning of its response; 60 s by
     /// default, and zero means no limit. The limit does not apply to the rest of the response, or

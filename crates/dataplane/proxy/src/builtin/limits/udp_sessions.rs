@@ -21,8 +21,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{client_capacity::ClientConnectionLimiter, ephemeral_ports::EphemeralPortRange};
 use crate::{builtin::cancel_flag::CancelFlag, lock};
 
-/// UDP sessions may use at most `1 / SESSION_LIMIT_DIVISOR` of the proxy's client permits, and at
-/// most that share of the host's ephemeral ports.
+/// UDP sessions may use at most one in this many of the proxy's client permits (its slots for
+/// concurrent clients), and the same share of the host's ephemeral ports.
 const UDP_RESOURCE_SHARE_DIVISOR: usize = 2;
 /// When the host cannot provide a socket for a new session, one in this many existing sessions is
 /// evicted.
@@ -34,7 +34,7 @@ pub(in crate::builtin) struct UdpSessionLimiter {
     table: Mutex<UdpSessionEvictionIndex>,
 }
 
-/// Slot of one session in the budget. Dropping it frees the slot.
+/// The slot of one UDP session in the [`UdpSessionLimiter`]. Dropping it frees the slot.
 #[derive(Debug)]
 pub(in crate::builtin) struct UdpSessionPermit {
     budget: Arc<UdpSessionLimiter>,
@@ -43,7 +43,8 @@ pub(in crate::builtin) struct UdpSessionPermit {
     usage: Arc<UdpSessionActivityTimes>,
 }
 
-/// Activity of one session. Times are microseconds since the budget was created.
+/// Activity of one UDP session. Times are in microseconds since the [`UdpSessionLimiter`] was
+/// created.
 #[derive(Debug, Default)]
 struct UdpSessionActivityTimes {
     /// Time of the last datagram.
@@ -75,7 +76,9 @@ impl UdpSessionLimiter {
         }
     }
 
-    /// Admits a session for `address`. Returns `None` if TCP connections hold all permits.
+    /// Admits a UDP session for the service port or instance at `address`, and evicts another
+    /// session if there is no room. Returns `None` if TCP connections take up the proxy's whole
+    /// client capacity.
     pub(in crate::builtin) fn admit(
         self: &Arc<Self>,
         address: SocketAddr,
@@ -87,8 +90,9 @@ impl UdpSessionLimiter {
             (capacity.max_clients().min(ports.count) / UDP_RESOURCE_SHARE_DIVISOR).max(1);
         let mut table = lock(&self.table);
         let free = (table.count < count_max).then(|| capacity.permits.clone().try_acquire_owned());
-        // Take the evicted session's permit at once. A permit covers two descriptors, so it does no
-        // harm that the old socket closes a moment later.
+        // If no permit is free, evict a session and take its permit without waiting for its socket
+        // to close. That is safe, because a permit reserves two file descriptors, which covers both
+        // the old socket and the new one.
         let permit = free
             .and_then(Result::ok)
             .or_else(|| table.evict_from_largest_group())?;
@@ -110,8 +114,9 @@ impl UdpSessionLimiter {
         })
     }
 
-    /// Evicts a fraction of the sessions. Called when the host cannot provide a socket although the
-    /// budget is not exhausted, because other processes use the ports or descriptors.
+    /// Evicts a fraction of the sessions. Called when the host cannot provide a socket even though
+    /// the session limit is not reached, which happens if other processes use up the ports or
+    /// descriptors.
     pub(in crate::builtin) fn evict_share_of_sessions(&self) {
         let mut table = lock(&self.table);
         for _ in 0..table.count.div_ceil(EVICTED_SESSION_SHARE_DIVISOR) {
@@ -144,7 +149,8 @@ impl UdpSessionLimiter {
 }
 
 impl UdpSessionEvictionIndex {
-    /// Evicts the oldest session of the largest group, and returns its permit.
+    /// Evicts the longest-idle session of the service port or instance that has the most sessions.
+    /// Returns the evicted session's permit.
     fn evict_from_largest_group(&mut self) -> Option<OwnedSemaphorePermit> {
         let (address, _) = self.groups.iter().max_by_key(|(_, group)| group.len())?;
         self.evict_longest_idle_session(*address, u64::MAX)

@@ -286,13 +286,14 @@ impl ClientAcceptor {
                     return;
                 }
                 Err(error) => handle_accept_error(&error, &self.port, &self.shared).await,
-                // This accepted connection waits here for a client permit. Meanwhile, further
-                // clients wait in the listen queue.
+                // If the proxy is at its client limit, this accepted connection waits here for a
+                // permit. Meanwhile, further clients wait in the listen queue.
                 Ok(client) => tokio::select! {
                     biased;
                     permit = acquire_client_permit(self.port.address, &self.shared) => self.spawn_client_task(client, permit),
-                    // Serve this client even without a permit: it is already accepted, so the next
-                    // proxy cannot take it over.
+                    // The listener is stopping. Serve this client even though that exceeds the
+                    // client limit: its connection is already accepted, so the next proxy cannot
+                    // take it over.
                     () = &mut stopped => return self.spawn_client_task(client, None),
                 },
             }

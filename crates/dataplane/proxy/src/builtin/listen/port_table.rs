@@ -78,7 +78,8 @@ pub(in crate::builtin) struct PortListeners {
 /// Listener of a port on the secondary address, [`PortTable::secondary_bind`].
 #[derive(Debug)]
 enum SecondaryAddressListener {
-    /// The port is closed on the primary address, or the machine lacks the secondary address.
+    /// The proxy does not listen on the secondary address. Either the port is not open on the
+    /// primary address, or the machine does not have the secondary address.
     Absent,
     Open(Box<Listener>),
     /// Another process has bound the port on the secondary address.
@@ -219,16 +220,16 @@ impl PortTable {
                         .insert(*key, (*placement, Instant::now()));
                 }
             }
-            // Close ports that still respond with 503 for their former HTTP service, but now belong
-            // to a tcp-mode service without instances.
+            // A port keeps responding with 503 for a while after its HTTP service has gone. Close
+            // such a port if it now belongs to a service in tcp mode that has no instances.
             gone.extend(
                 self.vacant
                     .keys()
                     .filter(|key| self.entries.contains_key(key)),
             );
         }
-        // Routes numbered 0 are only the empty placeholder that a new proxy starts with, so they do
-        // not count as the first routes.
+        // Check whether these are the first real routes. A new proxy starts with empty placeholder
+        // routes whose version number is 0, and those do not count.
         let is_first = !self.opener.has_synced_kernel && routes.number > 0;
         if is_first || are_vacancies_new || !to_reconcile.is_empty() || !gone.is_empty() {
             changed.extend(&gone);
@@ -293,8 +294,8 @@ impl PortTable {
             return false;
         };
         let is_http = entry.port.mode() != ProxyMode::Tcp;
-        // Clear the endpoints of HTTP and UDP ports only. In tcp mode, connections in the listen
-        // queue still need an endpoint.
+        // Clear the endpoints of HTTP and UDP ports only. A port in tcp mode keeps them, because
+        // the connections that are already in its listen queue still have to be served.
         if is_http || key.0 == Protocol::Udp {
             entry.port.remove_route(Instant::now());
         }
@@ -375,8 +376,8 @@ impl PortTable {
         }
     }
 
-    /// Opens the kind of socket that a port now requires. Returns the port's previous listener if
-    /// it is no longer needed.
+    /// Opens the kind of socket that a port now requires: directly bound, steered by BPF, or
+    /// redirected by nftables. Returns the port's previous listener if it is no longer needed.
     fn reconcile_listener(&mut self, key: PortKey) -> Option<Listener> {
         let entry = self.entries.get_mut(&key)?;
         let wanted = self.opener.interception_mode(entry.placement);
@@ -390,9 +391,9 @@ impl PortTable {
             .listener
             .as_ref()
             .map(|listener| listener.interception);
-        // Keep an existing redirect instead of binding the port directly. A newly started agent may
-        // not know yet that a container needs this port number, and keeping the redirect does no
-        // harm.
+        // If the port has an nftables redirect and should now be bound directly, keep the redirect.
+        // It does no harm, whereas binding might: a newly started agent may not know yet that a
+        // container needs this port number.
         let is_harmless =
             (current, wanted) == (Some(InterceptionMode::Redirected), InterceptionMode::Direct);
         if current == Some(wanted) || is_harmless {

@@ -33,9 +33,9 @@ pub(super) struct ServicePortSocketOpener {
     bind: IpAddr,
     steering: BpfSteeringAttachState,
     pub(super) redirects: Redirects,
-    /// Whether this proxy has configured the kernel for its ports. Until then, the nftables tables
-    /// that a killed proxy left behind stay in place, so that no other process gets the services'
-    /// clients.
+    /// Whether this proxy has set up BPF steering and nftables redirects for its ports. Until it
+    /// has, it keeps any nftables tables that a killed proxy left behind, so that no other process
+    /// gets the services' clients.
     pub(super) has_synced_kernel: bool,
 }
 
@@ -51,7 +51,8 @@ enum BpfSteeringAttachState {
 /// Where the kernel should deliver the traffic of a port.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum PortTrafficDestination {
-    /// Deliver to the socket with this interception mode and local port number.
+    /// Deliver to the socket that is bound to this local port number. The mode says how clients
+    /// reach that socket.
     Socket(InterceptionMode, u16),
     /// There is no socket to deliver to, because the port's service has no instance.
     Vacant,
@@ -67,7 +68,8 @@ impl ServicePortSocketOpener {
         }
     }
 
-    /// Returns the interception mode for a port; `None` if it gets no socket.
+    /// Returns how the clients of a port are to reach its socket: by a direct bind, BPF steering or
+    /// an nftables redirect. Returns `None` if the port gets no socket.
     pub(super) fn interception_mode(
         &mut self,
         placement: PortProxyPlacement,
@@ -126,8 +128,9 @@ impl ServicePortSocketOpener {
         let mut needs_table = false;
         for &(port, placement, receiver) in ports {
             let target = match receiver {
-                // Redirect a steered port to itself. If a container publishes the same port, this
-                // keeps Docker's DNAT rule from taking the connections.
+                // If BPF steers the port's connections, add an nftables redirect from the port to
+                // itself. If a container publishes the same port, this keeps Docker's DNAT rule
+                // from taking the connections.
                 PortTrafficDestination::Socket(InterceptionMode::Steered, _) => {
                     steered.insert(port.1);
                     port.1
@@ -136,8 +139,8 @@ impl ServicePortSocketOpener {
                     needs_table = true;
                     number
                 }
-                // Keep a directly bound UDP port in the targets, so that conntrack entries from an
-                // earlier redirect get cleaned up.
+                // A directly bound UDP port needs no redirect. List it among the redirect targets
+                // anyway, so that conntrack entries from an earlier redirect get cleaned up.
                 PortTrafficDestination::Socket(InterceptionMode::Direct, number)
                     if port.0 == Protocol::Udp =>
                 {

@@ -110,7 +110,8 @@ impl<'a> CallTracker<'a> {
 
     pub(in crate::builtin) fn fail(&mut self) {
         self.record_response_time(Instant::now());
-        // A finished call has already been counted as an error or a success.
+        // Count the error only if the call has not finished yet. A finished call has already been
+        // counted as an error or a success.
         if self.stage == CallResponseStage::Answered {
             for meter in self.meters() {
                 meter.count_failed_call();
@@ -152,7 +153,8 @@ impl<'a> CallTracker<'a> {
         }
     }
 
-    /// Meters of the source and, once there is one, of the instance.
+    /// Returns the counters that this call updates: those of its client, and those of its instance
+    /// once one has been selected.
     fn meters(&self) -> impl Iterator<Item = &CallMeter> {
         std::iter::once(self.source).chain(self.instance.as_deref())
     }

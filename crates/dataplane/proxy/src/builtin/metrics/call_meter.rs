@@ -15,7 +15,7 @@ use crate::{
     lock,
 };
 
-/// The instance that currently has an endpoint's address, with its meter.
+/// The instance that currently has an endpoint's address, with the counters of the calls to it.
 #[derive(Debug)]
 pub(in crate::builtin) struct InstanceWithCallMeter {
     pub(in crate::builtin) name: InstanceIdentifier,

@@ -16,8 +16,9 @@ pub(in crate::builtin) struct StandInRefusalCounter {
     /// Path of the file with the SNMP counters of the stand-in's network namespace. The file is not
     /// kept open, since that would keep the namespace alive.
     path: PathBuf,
-    /// The kernel's count of sent TCP resets at the last reading. `None` unless the stand-in
-    /// refuses all clients, since resets can otherwise have other causes.
+    /// The kernel's count of sent TCP resets at the last reading. It is tracked only while the
+    /// stand-in refuses all clients, because only then is every reset a refused connection.
+    /// Otherwise it is `None`.
     resets: Option<u64>,
     /// Refused connections since the last reading.
     count: u64,

@@ -51,9 +51,11 @@ pub(super) struct ServedPort {
     is_closed: AtomicBool,
     /// Rate-limits the warning about responses that are malformed or exceed a limit.
     rejected_responses: Mutex<FailureStreak>,
-    /// Rate-limits the warning about accepted uploads that make no progress.
+    /// Rate-limits the warning about uploads that stall after the endpoint has already responded
+    /// with a success status.
     stalled_uploads: Mutex<FailureStreak>,
-    /// Rate-limits the warning about accepted uploads whose endpoint closed the connection early.
+    /// Rate-limits the warning about endpoints that respond with a success status, but close the
+    /// connection before the upload is complete.
     incomplete_uploads: Mutex<FailureStreak>,
 }
 
@@ -113,7 +115,7 @@ impl ServedPort {
         }
     }
 
-    /// Logs that an upload makes no progress after `endpoint` has accepted it.
+    /// Logs that an upload has stalled after `endpoint` responded with a success status.
     pub(super) fn log_stalled_upload(&self, endpoint: Destination) {
         if lock(&self.stalled_uploads).record_failure(Instant::now()) {
             tracing::warn!(
@@ -124,7 +126,8 @@ impl ServedPort {
         }
     }
 
-    /// Logs that `endpoint` has closed the connection during an upload that it had accepted.
+    /// Logs that `endpoint` responded with a success status, but closed the connection before the
+    /// upload was complete.
     pub(super) fn log_endpoint_closed_during_upload(&self, endpoint: Destination) {
         if lock(&self.incomplete_uploads).record_failure(Instant::now()) {
             tracing::warn!(
@@ -146,7 +149,8 @@ impl ServedPort {
             *residence = endpoint.residence.max(*residence);
         }
         let mut holders = HashMap::new();
-        // Weight 0 marks reserve endpoints, which are selected only when no other one responds.
+        // Give the route's fallback endpoints (`reserve`) the weight 0, which means that they are
+        // selected only when no other endpoint responds.
         let reserve = route.reserve.iter().map(|endpoint| (endpoint, 0));
         let endpoints = route.endpoints.iter();
         let endpoints = endpoints.map(|endpoint| (endpoint, endpoint.weight));
@@ -182,10 +186,10 @@ impl ServedPort {
         let identity = |destination| {
             let endpoint: &Endpoint = holders[&destination];
             let token = balancing.map(|_| endpoint.stable_instance_hash());
-            // Choose the signal that force-closes the connections to this endpoint. If the route is
-            // set to close connections to unhealthy instances, use the instance's own signal, which
-            // also fires when the service's data moves to another host. Otherwise use the signal
-            // that fires only for such a move.
+            // Choose the signal that force-closes the connections to this endpoint. With
+            // `OnUnhealthy=close`, use the instance's own signal, which fires when the instance
+            // becomes unhealthy or when the service's data moves to another host. Otherwise use the
+            // signal that fires only when the data moves.
             let own = token.filter(|_| balancing.is_some_and(|balancing| balancing.closes));
             InstanceStickinessAndCloseKeys {
                 token: token.unwrap_or(0),
@@ -206,9 +210,9 @@ impl ServedPort {
                     route, endpoint,
                 ));
                 let mut silent = route.silent.iter();
-                // Ignore primary/standby roles for a local container. Their only effect here is to
-                // delay connections after a network outage, and a local container is unaffected by
-                // outages.
+                // If a service has a primary and a standby, connections to it are delayed after a
+                // network outage, since the two may have swapped roles. Skip that delay for a
+                // container on this host, which no outage can cut off.
                 let has_roles = has_roles && upstream.destination.address_ownership.is_none();
                 let is_silent = silent.any(|other| other.hostname == endpoint.hostname);
                 upstream.reachability.set_host_silence_and_role_flags(

@@ -19,8 +19,8 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct StandInServices {
-    /// The current routes of all project services. Changes only while `by_name` is locked, so that
-    /// no new port gets an old route.
+    /// The current routes of all services of Compose projects. They are changed only while
+    /// `by_name` is locked, so that a port created at the same moment cannot get an outdated route.
     routes_tx: watch::Sender<Arc<ProjectRoutesByService>>,
     scrapes_tx: watch::Sender<Arc<ScrapeTargets>>,
     by_name: Mutex<BTreeMap<String, StandInService>>,
@@ -70,7 +70,7 @@ impl StandInServices {
         }
     }
 
-    /// Returns whether the routes contain any service of a project.
+    /// Returns whether the routes contain any service that belongs to a Compose project.
     pub(super) fn has_compose_project_routes(&self) -> bool {
         !self.routes_tx.borrow().is_empty()
     }
@@ -84,8 +84,9 @@ impl StandInServices {
             let mut by_name = lock(&self.by_name);
             let service = by_name.entry(name.clone()).or_default();
             service.stand_ins += 1;
-            // A stand-in created earlier may not list the services that share its network name, so
-            // an empty list does not replace the known one.
+            // `partners` lists the other services that have this service's name in a Docker
+            // network. A stand-in that was created earlier may not list them, so do not replace the
+            // known list with an empty one.
             if !partners.is_empty() {
                 service.partners = partners;
             }
@@ -136,9 +137,9 @@ impl StandInServices {
 }
 
 impl StandInRegistration {
-    /// Returns whether `serves` is true for any other service that has the same network name as
-    /// this one. Checks the `partners` of both services, since only the newer stand-in may list the
-    /// other service.
+    /// Returns whether `serves` is true for any other service that has the same name as this one in
+    /// a Docker network. Each service lists such services in its `partners`. The lists of both
+    /// services are checked, since a stand-in may not list a service that was added after it.
     pub(super) fn any_other_same_name_service_matches(
         &self,
         routes: &ProjectRoutesByService,

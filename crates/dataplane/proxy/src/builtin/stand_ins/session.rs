@@ -118,8 +118,9 @@ pub(super) async fn serve(
         if session.channel.has_peer_closed() {
             // The stand-in was killed. With plain Compose on one host, killing a service's
             // container closes all connections to the service. Do the same here, including the
-            // connections through the service's other stand-ins. A normal stop leaves those other
-            // connections open, because every move of a service stops a stand-in.
+            // connections through the service's other stand-ins. A normal stop must leave those
+            // other connections open, because a stand-in is stopped whenever a service moves
+            // between hosts.
             session.service.interruption.notify_waiters();
             session.connection_group.close_after(Duration::ZERO).await;
         } else {
@@ -224,8 +225,9 @@ impl StandInSession {
             if self.can_close {
                 self.close_ports_after_instance_wait(&service, &routes, now)
                     .await?;
-                // Make new clients block in `connect` only if the stand-in reports `can_close`.
-                // Older stand-ins would not undo that socket setting when this proxy exits.
+                // While a port is paused, make new clients block in `connect`. This is done only
+                // for a stand-in that reports `can_close`, because older ones would not undo the
+                // socket setting when this proxy exits.
                 self.ports
                     .iter_mut()
                     .for_each(StandInPort::stall_new_connects_while_paused);
@@ -237,8 +239,9 @@ impl StandInSession {
             }
             wait_end = (service.availability == ServiceAvailability::Down)
                 .then(|| wait_end.unwrap_or(now + STAND_IN_ACCEPT_QUEUE_WAIT_MAX));
-            // Send `Routed` if the service has an instance, or `Down` once the wait has timed out.
-            // Otherwise the stand-in keeps its current health status.
+            // Tell the stand-in which health status to report: `Routed` if the service has an
+            // instance, or `Down` once the wait for an instance has timed out. In between, send
+            // nothing, so that the stand-in keeps its current status.
             let verdict = match service.availability {
                 ServiceAvailability::Routed => Some(Message::Routed),
                 _ => wait_end.filter(|end| *end <= now).map(|_| Message::Down),
@@ -259,8 +262,9 @@ impl StandInSession {
         }
     }
 
-    /// Returns whether the stand-in refuses all clients because the service is down, and no other
-    /// service of that name can take them.
+    /// Returns whether every TCP client of this stand-in fails. That is the case if the service is
+    /// down, all its TCP ports are closed, and clients cannot fall back to another service with the
+    /// same name in the Docker network.
     fn is_down_with_no_same_name_fallback(
         &self,
         service: &ProjectServiceRoutes,
@@ -285,8 +289,9 @@ impl StandInSession {
             .get(&self.service.name)
             .cloned();
         let targets = targets.unwrap_or_default();
-        // Also check the service's own ports, since routes inherited from a proxy of version 0.4.0
-        // have no scrape targets.
+        // The scrape port must not collide with a port of the service, so look up the service's
+        // routes too. The scrape targets alone are not enough, since routes inherited from a proxy
+        // of version 0.4.0 have none.
         let service = self
             .service
             .routes_rx
@@ -321,11 +326,13 @@ impl StandInSession {
         true
     }
 
-    /// Closes the ports on which clients have waited too long for an instance. A port that the
-    /// service announces stays open if it can respond with 503, or if it is a UDP port.
+    /// Closes the ports on which clients have waited too long for an instance. A port that still
+    /// has a route stays open if it is a UDP port, or if it is an HTTP port and can respond with
+    /// 503.
     ///
-    /// If two services share a network name, a refused client tries the other service's address. So
-    /// a port that the other service serves is closed at once, without the wait.
+    /// One rule overrides both the wait and that exception. Two services may share a name in a
+    /// Docker network, and a client that one refuses then tries the other's address. So a TCP port
+    /// is closed at once if only the other service has an instance for it.
     async fn close_ports_after_instance_wait(
         &mut self,
         service: &ProjectServiceRoutes,
@@ -357,7 +364,8 @@ impl StandInSession {
                 listener::close_listeners([listener]).await;
             }
             self.channel.send(&Message::Close(key), None).await?;
-            // A stand-in that was at its port limit has capacity again, so retry the failed ports.
+            // Retry the ports that failed to open. The stand-in may have rejected them because it
+            // had too many open ports, and one has just been closed.
             self.failed.clear();
         }
         self.service.remove_unused_ports();

@@ -43,14 +43,15 @@ use crate::{
 #[derive(Debug, Clone, Copy)]
 pub(in crate::builtin) struct ConnectedClient {
     pub(in crate::builtin) address: SocketAddr,
-    /// Whether the client has passed the access check of a private route. Other routes have no such
-    /// check.
+    /// Whether the client has passed the access check of a private route (one restricted to this
+    /// host, its containers and explicitly allowed clients). Other routes have no such check.
     pub(in crate::builtin) is_admitted: bool,
 }
 
 impl ConnectedClient {
-    /// Returns whether the client may use the endpoint that was just selected. The route may have
-    /// turned private since the connection was accepted.
+    /// Returns whether the client may use the endpoint that was just selected. Since the connection
+    /// was accepted, the route may have become private (restricted to this host, its containers and
+    /// explicitly allowed clients).
     pub(in crate::builtin) fn may_use_selected_endpoint(
         self,
         port: &ServedPort,
@@ -66,7 +67,8 @@ impl ConnectedClient {
     }
 }
 
-/// Returns whether the private route of `port` admits a client, and records the rejection if not.
+/// Returns whether a client may use `port`, and records the rejection if not. Call this if the
+/// port's route is private: restricted to this host, its containers and explicitly allowed clients.
 pub(in crate::builtin) fn check_private_route_access(
     origin: ClientAddress,
     port: &ServedPort,
@@ -188,8 +190,8 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
     while start.elapsed() < limits.connect_deadline
         && let Some(selected) = port.pick_endpoint(affinity, &tried)
     {
-        // Check access after each selection, so that no retry reaches an instance that has become
-        // private meanwhile.
+        // Check access after each selection. The route may have been restricted to local clients in
+        // the meantime, and a retry must not get around that.
         if !caller.may_use_selected_endpoint(port, shared) {
             return Err(ConnectFailure { last_tried: None });
         }

@@ -58,13 +58,13 @@ struct DatagramStream {
     next_number: AtomicU32,
     /// Whether this stream accepts no new sessions, so that they have to open another stream.
     is_retired: AtomicBool,
-    /// Notified whenever a session sends a datagram, which triggers the check for a blackholed
-    /// stream.
+    /// Notified whenever a session sends a datagram. That triggers a check of whether a firewall is
+    /// silently dropping this stream's packets.
     sent: Notify,
 }
 
-/// The stream's handle to one session. Dropping it without cancelling `refused` makes the session
-/// restart on another stream.
+/// The handle through which a tunnel stream passes replies to one UDP session. If it is dropped
+/// while `refused` is not cancelled, the session restarts on another stream.
 #[derive(Debug, Clone)]
 struct UdpSessionReplySender {
     replies_tx: mpsc::Sender<Vec<u8>>,

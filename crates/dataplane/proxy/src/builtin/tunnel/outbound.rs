@@ -122,7 +122,8 @@ impl TunnelManager {
                         // Check for dropped packets only on a connection from the pool. A firewall
                         // can lose its state for an idle connection, but not for a new one.
                         true = self.is_blackholed(&channel, &pool), if was_idle => {
-                            // Reset the connection, so that the request cannot arrive late.
+                            // Reset the connection, so that the stream request just sent on it
+                            // cannot still reach the server later.
                             channel.force_close();
                             Err(ErrorKind::ConnectionReset.into())
                         }
@@ -137,8 +138,8 @@ impl TunnelManager {
             }
             match requested {
                 Ok((channel, response_code)) => {
-                    // Create the stream even after a rejection: dropping it returns its connection
-                    // to the pool.
+                    // Create the `TunnelStream` even if the server has rejected the request,
+                    // because dropping that value is what returns the connection to the pool.
                     let stream = TunnelStream { channel, pool };
                     return match error_for_stream_response(response_code) {
                         Some(error) => Err(error),
@@ -339,10 +340,10 @@ impl Drop for TunnelStream {
         if self.channel.is_aborted() {
             return;
         }
-        // After a long stream, the server may still be forwarding data to a slow instance, which
-        // would delay the next request on this connection. So open an extra, empty stream before
-        // pooling the connection. The server ends that stream only when it has finished the long
-        // one.
+        // If this stream has sent a lot of data, the server may still be forwarding it to a slow
+        // instance, which would delay the next request on this connection. So open an extra, empty
+        // stream, and pool the connection only after the server has ended that stream too. The
+        // server does so only once it has forwarded all the data.
         let is_long = self.channel.sent_bytes() > SERVER_SEND_BUFFER_BYTES_MIN;
         let mut release = ConnectionReturningToPool {
             channel: self.channel.clone(),

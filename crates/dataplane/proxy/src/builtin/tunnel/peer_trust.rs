@@ -59,8 +59,8 @@ impl TunnelManager {
             {
                 return PeerTrust::Expelled;
             }
-            // Allow the connection for now, since it carries no data until its key proofs are
-            // checked.
+            // The peer has not yet proved that it has a gossip key. Allow the connection for now,
+            // since it carries no data until that proof is checked.
             PeerIdentity::Unproven(_) => true,
             PeerIdentity::Host(host, proofs) => keyring.accepts_key_proofs(*host, &lock(proofs)),
             PeerIdentity::Guest(guest) if self.key_for_guest(*guest).is_none() => {
@@ -304,10 +304,10 @@ impl TunnelManager {
     /// Sets the peer identity of those `channels` whose peer has no host key. They get the identity
     /// `proved`, which the host at their address has just proved on a new connection.
     fn set_identity_of_keyless_peers(&self, channels: &[Arc<TlsChannel>], proved: &PeerIdentity) {
-        // Accept a host key as the identity of older connections, since their host may have been
-        // upgraded from a proxy without one. Do not accept it once any host has been expelled: the
-        // older connections could belong to the expelled host, and the new one to another host at
-        // the same address.
+        // If `proved` is a host key, it normally applies to the older connections too, since their
+        // host may have been upgraded from a proxy without a host key. That is unsafe once any host
+        // has been expelled from the cluster: the older connections could belong to the expelled
+        // host, and the new one to another host at the same address.
         let has_expelled = !lock(&self.settings).trust.expelled.is_empty();
         if has_expelled && matches!(proved, PeerIdentity::Host(..)) {
             return;

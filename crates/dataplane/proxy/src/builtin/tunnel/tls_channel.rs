@@ -80,7 +80,7 @@ pub(in crate::builtin) struct TunnelPeer {
 pub(super) enum PeerIdentity {
     /// The key pair derived from a gossip key, which all hosts share.
     Shared(Fingerprint),
-    /// The peer's host key, while its key proofs have not arrived yet.
+    /// The peer's host key. The peer has not yet proved that it also has a gossip key.
     Unproven(Fingerprint),
     /// The peer's host key, with the key proofs from that host's latest connection. The proofs show
     /// that it has a gossip key.
@@ -324,7 +324,8 @@ impl TlsChannel {
         lock(&self.state).frames.is_last
     }
 
-    /// Returns whether the connection is open, is not retired, and has nothing to read.
+    /// Returns whether the connection can carry another stream: it is open, has nothing to read,
+    /// and has not been marked as not reusable.
     pub(in crate::builtin) fn is_reusable(&self) -> bool {
         is_would_block(&self.try_read(&mut [0])) && !self.is_marked_not_reusable()
     }

@@ -152,7 +152,8 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
             request = timeout(idle_timeout, channel.read_array()) => request??.map(OpenStreamRequest::decode),
         };
         drop(idle);
-        // A retired connection, such as one whose key is no longer valid, gets no further stream.
+        // Accept no further stream on a connection that is marked as not reusable, for example
+        // because its key is no longer valid.
         if channel.is_marked_not_reusable() {
             return Ok(());
         }

@@ -92,9 +92,9 @@ impl IdleConnection {
             stream,
             expires_at: now + idle_limit,
             safe_until: now + safe_idle_limit,
-            // Keep the frequent keep-alive probes on an authenticated connection, so that a dead
-            // peer is noticed. Such a connection is used for non-retryable requests however long it
-            // has been idle.
+            // Keep the frequent keep-alive probes on a connection that a client has authenticated,
+            // so that a dead peer is noticed. That matters because such a connection gets requests
+            // that cannot be retried, no matter how long it has been idle.
             relax_keepalive_at: Some(
                 now + login.map_or(IDLE_TIME_TO_RESET_KEEPALIVE, |_| idle_limit),
             ),

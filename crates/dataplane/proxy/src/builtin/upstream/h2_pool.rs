@@ -36,13 +36,14 @@ const ORPHANED_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(1);
 pub(in crate::builtin) struct H2ClientPoolOwner {
     /// Locked while a connection is opened, so that the client's other requests use the same one.
     pub(in crate::builtin) connect_lock: tokio::sync::Mutex<()>,
-    /// Locked while a request uses the one HTTP/1.1 endpoint connection that every client may have
-    /// without an additional permit.
+    /// Every HTTP/2 client may have one HTTP/1.1 connection to an endpoint that does not count
+    /// against the proxy's connection limit. This is locked while a request uses that connection.
     own_permit: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Permit for an HTTP/1.1 connection to an endpoint. It is either the one that every HTTP/2 client
-/// has, or an additional one from the proxy's capacity.
+/// Permission for an HTTP/2 client to use an HTTP/1.1 connection to an endpoint. Every such client
+/// may have one connection (`Left`). Each additional one counts against the proxy's connection
+/// limit (`Right`).
 pub(in crate::builtin) type H1ConnectionPermit =
     Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
 

@@ -67,7 +67,8 @@ pub(super) struct Upstream {
     /// Key of the signal that closes the connections to this endpoint when its instance fails or
     /// its data moves; 0 if there is none. See [`Self::connection_close_signal_key`].
     close_key: AtomicU64,
-    /// Fires when the endpoint first gets a [`Self::connection_close_signal_key`].
+    /// Fires when the endpoint first gets a signal for force-closing its connections: see
+    /// [`Self::connection_close_signal_key`].
     pub(super) got_close_key: CancelFlag,
     latency: LatencyAverage,
     created: Instant,
@@ -158,8 +159,9 @@ impl Upstream {
         self.instance_token.load(Relaxed)
     }
 
-    /// Returns the key of the endpoint's close signal in [`super::close_on_failure`], if it has
-    /// one.
+    /// Returns the key of the signal that force-closes this endpoint's connections when its
+    /// instance fails or its data moves; `None` if it has no such signal. See
+    /// [`super::close_on_failure`].
     pub(super) fn connection_close_signal_key(&self) -> Option<u64> {
         Some(self.close_key.load(Relaxed)).filter(|token| *token != 0)
     }

@@ -23,9 +23,10 @@ use crate::lock;
 const GAP_BETWEEN_OUTAGES_MIN: Duration = Duration::from_secs(60);
 /// A connect that takes this long has probably hit a network interruption.
 pub(in crate::builtin) const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_millis(500);
-/// Time that a host needs after an outage to sync its service records with its peers and to run a
-/// health check again. Until then it may not know that its primary has become a standby, so clients
-/// of services with such roles may not connect.
+/// How long clients may not connect to a host that has come back after an outage. This applies only
+/// to services with a primary and a standby. The host needs this time to sync its service records
+/// with its peers and to run a health check again. Until then, it may not know that its primary has
+/// become a standby.
 const CONNECT_DELAY_AFTER_HOST_RETURNS: Duration = Duration::from_secs(3);
 
 /// Reachability of the host of one endpoint.

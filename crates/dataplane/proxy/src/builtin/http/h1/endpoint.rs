@@ -116,8 +116,9 @@ impl<C: ClientSide> EndpointSide<C> for H1EndpointAttempt<'_> {
             match ready!(self.from.poll_fill_buffer(cx, false)) {
                 Ok(1..) => {}
                 Err(error) if is_host_unreachable(&error) => break AttemptError::HostLost,
-                // If the endpoint closes after the client's half-close was forwarded, the client is
-                // to blame and the request does not count as lost.
+                // The client half-closed its connection, and the proxy forwarded that EOF. The
+                // endpoint has presumably closed in response, so attribute the failure to the
+                // client rather than to the endpoint.
                 _ if self.progress.is_half_closed.load(Relaxed) => {
                     break ProxyError::ClientGone.into();
                 }

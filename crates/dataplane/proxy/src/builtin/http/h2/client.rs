@@ -349,9 +349,11 @@ impl H2Responder<'_> {
         }
     }
 
-    /// Acquires a permit for an HTTP/1.1 connection.
+    /// Waits until the proxy's connection limit allows this request an HTTP/1.1 connection to an
+    /// endpoint, and takes the permit for it.
     ///
     /// # Errors
+    ///
     /// [`AttemptError::Delayed`] if the request had to wait, so that the endpoint is selected
     /// again; the permit is kept. `ClientGone` if the client has cancelled the request.
     async fn acquire_h1_connection_permit(

@@ -57,8 +57,9 @@ pub(super) async fn forward_over_http2(
         progress.record_upload_result(sent)
     });
     let mut upload = RequestBodyUpload::new(sending, &progress);
-    // The block ends the `wait_for_host_loss_failover` future as soon as the response head arrives.
-    // That future may hold the lock of the host probe, which other requests wait for.
+    // Use a block, so that the `wait_for_host_loss_failover` future is dropped as soon as the
+    // response head arrives. That future may hold the lock for probing the endpoint's host, and
+    // other requests may be waiting for that lock.
     let (head, body) = {
         let received_bytes = attempt.upstream().received_bytes.load(Relaxed);
         let host_loss = pin!(wait_for_host_loss_failover(attempt, received_bytes));

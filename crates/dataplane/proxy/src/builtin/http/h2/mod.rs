@@ -49,9 +49,9 @@ const STREAM_WINDOW_BYTES_MIN: u32 = 64 << 10;
 /// Maximum number of streams on a connection that get the full window. With more, all windows
 /// shrink.
 const STREAMS_BEFORE_WINDOWS_SHRINK: usize = 16;
-/// Flow-control window of a connection, in bytes. Slow receivers can hold at most 48 MiB of it: the
-/// sum of the initial windows of [`STREAMS_PER_CONNECTION_MAX`] streams opened one after the other.
-/// The remainder is always free for the other streams.
+/// Flow-control window of a connection, in bytes. It is large enough that stalled streams cannot
+/// block the others. If [`STREAMS_PER_CONNECTION_MAX`] streams are opened one after the other,
+/// their initial windows add up to 48 MiB, so slow receivers can hold no more than that.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Maximum memory overhead, in bytes, that one connection may spend on buffering small DATA frames
 /// until the proxy merges them.
