@@ -52,8 +52,8 @@ impl Invocation {
         matches!(self.services, ServiceSelection::Previous)
     }
 
-    /// Returns the deploy stage that `sidecar up` requested, or `None` for a command typed on this
-    /// host.
+    /// Returns the part of a deploy that `sidecar up` asked this host to run, or `None` for a
+    /// command typed on this host.
     pub fn stage(&self) -> Option<&DeployStage> {
         match &self.services {
             ServiceSelection::Stage(stage) => Some(stage),

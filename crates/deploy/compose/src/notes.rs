@@ -139,7 +139,7 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     notes.chain(notes_for_unchanged_placement(plan)).collect()
 }
 
-/// Returns the notes that can arise even when the placement is unchanged.
+/// Returns the notes that can arise even when this host runs the same services as before.
 pub fn notes_for_unchanged_placement(plan: &Plan<'_>) -> Vec<String> {
     let modes = plan
         .local

@@ -1,5 +1,5 @@
-//! The options of `sidecar compose`, `deploy` and `up`, and the stages into which `up` divides a
-//! deploy.
+//! The options of `sidecar compose`, `deploy` and `up`. Also defines the *stages* into which `up`
+//! divides a deploy: batches of steps that it asks one host to run.
 
 use std::{collections::BTreeSet, num::NonZeroUsize, time::Duration};
 
@@ -42,8 +42,8 @@ pub struct DeployStage {
     /// on the command line.
     pub subjects: Vec<String>,
     /// The IDs of containers that must restart, either because a dependency restarts or because of
-    /// `--recreate`. The host cannot compute this list, because a stage sees only part of the
-    /// deploy.
+    /// `--recreate`. The host cannot compute this list, because `sidecar up` sends it only one part
+    /// of the deploy at a time.
     pub restarted: Vec<String>,
     /// The services for which the user was already told that the old container stops before the new
     /// one starts.
@@ -57,8 +57,8 @@ pub struct DeployStage {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_tracked: bool,
     /// The IDs of the containers that the preflight checks found outdated. The host fills this in.
-    /// `None` after a failed stage, because its rollback may have restored containers that are not
-    /// in the list.
+    /// It is `None` once an earlier part of the deploy has failed on this host, because the
+    /// rollback may have restored containers that are not in the list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outdated: Option<BTreeSet<String>>,
 }

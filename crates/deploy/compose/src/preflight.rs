@@ -77,7 +77,7 @@ fn check_agent_has_key_and_is_ready(plan: &Plan<'_>) -> Option<FailedCheck> {
             );
         let check = FailedCheck::new(PreflightCheckCode::NoGossipKey, NO_CHECK_SUBJECTS, problem);
         // A missing key is not an error during `sidecar up`, which gives the hosts a cluster key
-        // before its first stage.
+        // before it deploys anything.
         return plan.stage.is_none().then_some(check);
     }
     (!status.ready).then(|| {

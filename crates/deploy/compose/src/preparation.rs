@@ -342,10 +342,10 @@ impl PlanInputs {
         let (mut plan, mut report) = self.plan_and_check(invocation)?;
         let (options, console) = (&invocation.options, self.console);
         if plan.stage.is_some() {
-            // `sidecar up` has already checked the final placement and printed the warnings.
-            // Between two stages, services that share files may be on different hosts for a while,
-            // so drop a failed `Separation` check. Keep it only if the user has overridden it, so
-            // that the override is recorded.
+            // `sidecar up` has already checked where the services will finally run, and printed the
+            // warnings. Partway through the deploy, services that share files may be on different
+            // hosts for a while, so drop a failed `Separation` check. Keep it only if the user has
+            // overridden it, so that the override is recorded.
             report.failed_checks.retain(|FailedCheck { id, .. }| {
                 id.code != PreflightCheckCode::Separation
                     || options.force
@@ -552,9 +552,9 @@ pub async fn require_same_daemon(
     Ok(())
 }
 
-/// Prints the failed checks that the user did not override in an earlier deploy. If there are any,
-/// returns an error, except when `--force` overrides them now. Records the overridden checks in the
-/// placement.
+/// Fails if a preflight check has failed and is not overridden, either by `--force` in this run or
+/// in an earlier deploy. Prints the failed checks that no earlier deploy overrode, and records the
+/// overridden ones for later deploys.
 fn require_checks_passed_or_forced(
     plan: &mut Plan<'_>,
     failed_checks: Vec<FailedCheck>,

@@ -17,14 +17,14 @@ use api_types::PreDeployBehaviour;
 /// Longest time that a container is assumed to need for starting up. An exit after a longer run is
 /// not a failed start.
 const CONTAINER_STARTUP_TIME_MAX: Duration = Duration::from_secs(40);
-/// A container counts as running longer than it did before its last exit only once its uptime
-/// exceeds the earlier duration by 25% plus this margin.
+/// A margin for deciding that a restarted container has outlasted its previous run. Its uptime must
+/// exceed the duration of that run by 25% plus this margin.
 const OUTLAST_EARLIER_RUN_MARGIN: Duration = Duration::from_secs(2);
-/// The minimum time for which a container with a port must run before it exits to count as having
+/// If a container with a port exits sooner than this after its start, it is assumed not to have
 /// served its clients.
 const SERVING_UPTIME_MIN: Duration = Duration::from_secs(5);
-/// A container's run counts as unusually short only if its run before the deploy was more than this
-/// many times as long. The factor is large because batch durations vary.
+/// A run of a container counts as unusually short only if the service's runs before the deploy
+/// lasted more than this many times as long. The factor is large because batch durations vary.
 const UNUSUALLY_SHORT_RUN_FACTOR: u32 = 4;
 
 /// How a service ran on a host before a deploy.
@@ -102,8 +102,8 @@ impl PreDeployBaseline {
             )
     }
 
-    /// Derives a new baseline from a container that is not failing. `self` is the baseline of the
-    /// previous deploy.
+    /// Derives how a service runs now from one of its containers that is not failing. `self`
+    /// describes how the service ran before the previous deploy.
     pub(super) fn updated_from_container(&self, container: &DeployedContainer) -> Self {
         let recycling = |run_time: Duration| Self {
             behaviour: PreDeployBehaviour::Recycling,

@@ -63,8 +63,9 @@ impl ServiceDeployRecord {
     ) -> Option<DesiredStateMismatch> {
         let (old, mut new): (Vec<&DeployedContainer>, Vec<_>) =
             containers.iter().partition(|own| self.is_outdated(own));
-        // During a deploy, accept a service that may finish as done even without `has_finished`,
-        // since the agent may not have seen the exit event yet.
+        // A service that is allowed to exit normally counts as done only once `has_finished` is
+        // set. During a deploy, do not require that, since the agent may not have seen the exit
+        // event yet.
         let is_done = self.goal.may_finish && (self.has_finished || is_deploying);
         // Surplus stopped containers are harmless if enough others are running.
         new.sort_by_key(|container| container.is_stopped());

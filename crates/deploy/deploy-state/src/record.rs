@@ -1,5 +1,6 @@
-//! A host's record of its last deploy of a project. The revision is stored here because a container
-//! label would force every deploy to recreate every container.
+//! A host's record of its last deploy of a project. The deployed version (commit and checksum) is
+//! stored here, because putting it in a container label would force every deploy to recreate every
+//! container.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +51,8 @@ pub(super) struct ServiceDeployRecord {
     pub(super) progress: DeployProgress,
     pub(super) was_serving: bool,
     pub(super) baseline: PreDeployBaseline,
-    /// Whether no deploy of the service has succeeded since `baseline` was recorded.
+    /// Whether no deploy of the service has succeeded since its pre-deploy behaviour was recorded
+    /// in `baseline`.
     pub(super) is_unproven: bool,
     /// The images with which the service passed its checks. Any other image was started by plain
     /// Compose, and has no known revision.
@@ -95,8 +97,8 @@ impl ServiceDeployRecord {
         containers: &[&DeployedContainer],
     ) -> PreDeployBaseline {
         let is_replaced = !desired.outdated.is_empty();
-        // If this deploy retries a failed one, keep the old baseline. Otherwise the failure would
-        // count as the service's normal behaviour.
+        // If this deploy retries a failed one, keep the record of how the service ran before the
+        // first attempt. Otherwise the failure would count as the service's normal behaviour.
         if self.is_unproven && !is_replaced && !revision.differs_from(&self.revision) {
             return self.baseline.clone();
         }

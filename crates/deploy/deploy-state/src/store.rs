@@ -106,7 +106,7 @@ impl DeployStore {
         project: &str,
         events: Vec<DeployEvent>,
     ) -> Option<bool> {
-        // Only `Began` needs the restart history, to compute the baselines.
+        // Only `Began` needs the restart history, to record how each service ran before the deploy.
         let history = match events.first() {
             Some(DeployEvent::Began(_)) => RestartHistoryLookback::Complete,
             _ => RestartHistoryLookback::None,

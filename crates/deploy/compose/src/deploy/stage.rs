@@ -1,17 +1,19 @@
-//! Restricts a host's steps to the stage that `sidecar up` requested. Does no I/O.
+//! Restricts a host's steps to one *stage*: the part of a deploy that `sidecar up` asks the host to
+//! run now. Does no I/O.
 
 use super::release::{DeployStep, ProjectReleaseOnHost};
 use crate::options::{DeployStage, DeployStageKind};
 
 impl<'a> ProjectReleaseOnHost<'a> {
-    /// Returns the local service that an entry of the override file belongs to: the entry itself,
-    /// or the service behind an ingress.
+    /// Returns the local service that an entry of the override file belongs to. This is the entry
+    /// itself or, for a stand-in that publishes a service's ports, that service.
     pub fn service_owning_override_entry(&self, name: &str) -> Option<&'a str> {
         let mut here = self.plan.local.iter().chain(&self.plan.tools).copied();
         here.find(|owner| *owner == name || self.plan.ingress_name(owner) == name)
     }
 
-    /// Keeps only those steps of a service that belong to the stage.
+    /// Keeps only those steps of a service that belong to `stage`, the part of the deploy that
+    /// `sidecar up` asks this host to run now.
     pub(super) fn restrict_to_stage(
         &self,
         stage: &DeployStage,

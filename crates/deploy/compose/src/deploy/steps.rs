@@ -52,7 +52,8 @@ impl<'a> ProjectReleaseOnHost<'a> {
             self.services()
                 .filter(|name| self.is_job(name) && self.replica_count(name) > 0),
         );
-        // In a stage, `sidecar up` has already decided which jobs run, so treat all jobs as due.
+        // If `sidecar up` drives the deploy, it has already decided which jobs run, so treat all
+        // jobs as due.
         let are_due = has_changes
             || changes.stage.is_some()
             || jobs.iter().any(|job| self.must_run_job(job, changes));
@@ -117,10 +118,12 @@ impl<'a> ProjectReleaseOnHost<'a> {
         }
     }
 
-    /// Whether a job has to run even if no other service changes. It has to if no up-to-date
-    /// container of the job has succeeded since data last moved between hosts. It also has to if it
-    /// has bind mounts, because the mounted files may have changed. Bind mounts are ignored if a
-    /// label holds a checksum of their files.
+    /// Whether a job has to run even if no other service changes. It has to in either of these
+    /// cases:
+    ///
+    /// - No up-to-date container of the job has succeeded since data last moved between hosts.
+    /// - The job has bind mounts, whose files may have changed, and no label with a checksum of
+    ///   those files that would reveal a change.
     fn must_run_job(&self, job: &'a str, changes: &DeployChanges) -> bool {
         let has_succeeded = |container: &LocalContainer| {
             container.has_succeeded()
@@ -297,9 +300,9 @@ impl<'a> ProjectReleaseOnHost<'a> {
         Some(ingress)
     }
 
-    /// Returns the service's ingress if this deploy changes it: the ingress takes over the
-    /// published ports, hands them back, or is outdated. The service and its ingress are then
-    /// rolled back together.
+    /// Returns the service's ingress (the stand-in that publishes its ports) if this deploy changes
+    /// it. That is the case if the ingress takes over the published ports, hands them back, or is
+    /// outdated. The service and its ingress are then rolled back together.
     fn ingress_changed_by_deploy(&self, name: &str, changes: &DeployChanges) -> Option<&'a str> {
         let ingress = self.ingress_of(name)?;
         let is_wanted = self.replica_count(ingress) > 0;
@@ -313,8 +316,9 @@ impl<'a> ProjectReleaseOnHost<'a> {
         (takes_ports || goes || changes.record.unfinished.contains_key(ingress)).then_some(ingress)
     }
 
-    /// Returns the service, followed by its *companions*, which are replaced with it: a changed
-    /// ingress, and the services that share its namespaces or volumes, directly or indirectly.
+    /// Returns the service, followed by its *companions*, which are replaced with it. These are the
+    /// stand-in that publishes its ports, if that changes, and the services that share its
+    /// namespaces or volumes, directly or indirectly.
     fn services_replaced_with(&self, name: &'a str, changes: &DeployChanges) -> Vec<&'a str> {
         let mut services = vec![name];
         services.extend(self.ingress_changed_by_deploy(name, changes));
@@ -364,7 +368,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
     }
 
     /// Returns the services that would run nowhere after this deploy: they now run only on this
-    /// host, and the new placement leaves them out.
+    /// host, and the deploy removes them from it.
     pub fn services_losing_last_host(&self) -> Vec<&'a str> {
         let (plan, names) = (self.plan, self.plan.service_names());
         let is_abandoned = |name: &&'a str| {

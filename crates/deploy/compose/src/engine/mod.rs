@@ -1,5 +1,5 @@
-//! A project's resources in this host's Docker daemon: containers, networks, volumes, the stored
-//! placement and the stand-in image.
+//! A project's resources in this host's Docker daemon: containers, networks, volumes, the record of
+//! which services run here, and the stand-in image.
 
 pub mod forwarder;
 pub mod image;

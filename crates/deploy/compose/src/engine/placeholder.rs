@@ -22,7 +22,8 @@ pub struct AddressPlaceholder {
 }
 
 impl AddressPlaceholder {
-    /// Starts a placeholder in `network`, and waits until it runs.
+    /// Starts a placeholder container, which occupies an IP address in `network`, and waits until
+    /// it runs.
     pub(crate) async fn start(network: &str) -> Result<Self, String> {
         let mut command = piped_command(&[
             "docker",

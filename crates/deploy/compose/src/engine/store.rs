@@ -24,7 +24,8 @@ use crate::{
     project::{LocalContainer, MountSource, Project, SavedContainerMetadata},
 };
 
-/// Reads and writes one project's stored placement, which is kept in the labels of a volume.
+/// Reads and writes one project's placement: the record of which services run on this host. It is
+/// kept in the labels of a Docker volume.
 #[derive(Debug)]
 pub struct PlacementStore {
     docker: DockerClient,
@@ -51,8 +52,8 @@ impl PlacementStore {
         self.latest.is_none()
     }
 
-    /// Returns the stored placement. A newer format version is an error, so that it is never
-    /// overwritten.
+    /// Returns the stored record of which services run on this host. A record in a newer format is
+    /// an error, so that it is never overwritten.
     pub fn placement(&self) -> Result<Option<Placement>, Error> {
         let Some(StoredProjectPlacement { head, body }) = &self.latest else {
             return Ok(None);
@@ -78,8 +79,8 @@ impl PlacementStore {
         self.latest.as_ref()?.body.as_ref()
     }
 
-    /// Stores the placement of a plan. The release records that `sidecar deploy` stored in the same
-    /// volume are preserved.
+    /// Stores which services run on this host, and the plan's other decisions. The state that
+    /// `sidecar deploy` keeps in the same volume for its next run is preserved.
     pub async fn save(&self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Error> {
         self.replace_stored_placement(
             &plan.project.name,
@@ -110,7 +111,8 @@ impl PlacementStore {
         body
     }
 
-    /// Stores the placement of a project without containers, and drops the record of its deploys.
+    /// Stores `placement` (which services belong on this host) for a project that has no containers
+    /// left. The state that `sidecar deploy` kept for its next run is dropped.
     pub async fn store_without_deploy_records(&self, placement: &Placement) -> Result<(), Error> {
         let earlier = self.stored_placement_body().cloned().unwrap_or_default();
         let body = ProjectPlacementLabelBody {
@@ -251,11 +253,12 @@ pub(crate) fn data_inventory_entries(placement: &Placement) -> Vec<StatefulServi
     services.collect()
 }
 
-/// Returns the placement of the previous run. Does no I/O.
+/// Returns the placement of the previous run: which services it put on this host, and its other
+/// decisions. Does no I/O.
 ///
-/// The placement stored in Docker is preferred, since the one in the override file may come from an
+/// The copy stored in Docker is preferred, since the one in the override file may come from an
 /// earlier release directory or another host. Version 0.4.0 writes only the file. If the file is
-/// gone, the containers may still show the placement.
+/// gone, the placement may still be inferred from the containers.
 pub fn last_placement(
     in_file: Option<Placement>,
     stored: Option<Placement>,
@@ -274,8 +277,8 @@ pub fn last_placement(
     Some(placement)
 }
 
-/// Infers the placement from the containers, but only if all of them were created with the override
-/// file.
+/// Infers from the containers which services the previous run put on this host. This works only if
+/// all containers were created with the override file.
 fn placement_from_containers(
     project: &Project,
     containers: &[LocalContainer],

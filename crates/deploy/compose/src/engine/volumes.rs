@@ -154,8 +154,9 @@ fn is_source_still_mounted(
         })
 }
 
-/// Returns the data mounts of other projects' containers that may use a volume or directory which a
-/// `chosen` service is about to start mounting. Each mount comes with its container's name.
+/// Returns the data mounts of other projects' containers that may conflict with the `chosen`
+/// services, because they use a volume or directory that one of those services is about to start
+/// mounting. Each mount comes with its container's name.
 async fn mounts_of_other_projects(
     docker: &DockerClient,
     project: &Project,

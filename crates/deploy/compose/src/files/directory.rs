@@ -51,9 +51,9 @@ pub struct UploadRecord {
     /// directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) copy_states: BTreeMap<String, FailedMoveCopyState>,
-    /// Fingerprints of data copies, as recorded by version 0.7.0. These copies include ones that a
-    /// container had modified. This version never adds an entry, because version 0.7.0 would delete
-    /// any copy listed here.
+    /// Fingerprints that version 0.7.0 recorded for data copied here by unfinished moves. That
+    /// version also listed copies that a container had modified. This version never adds an entry,
+    /// because version 0.7.0 would delete any copy listed here.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) fingerprints: BTreeMap<String, String>,
     /// Cached Compose output that the next deploy may reuse, keyed by a checksum of its inputs.

@@ -1,5 +1,5 @@
-//! The variables that `sidecar up` forwards from the user's shell. A host stores them in its
-//! private record.
+//! The variables that `sidecar up` forwards from the user's shell. A host stores them in its record
+//! of uploads, which other users cannot read.
 
 use std::{
     collections::BTreeMap,

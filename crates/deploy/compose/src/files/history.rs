@@ -37,9 +37,9 @@ pub struct PastDeploy {
     pub image_variables: BTreeMap<String, String>,
     /// The images of the stateful services.
     pub stateful_images: BTreeMap<String, String>,
-    /// Whether the deploy reused the stored value of an `image:` variable that was set while
-    /// another commit was deployed. If so, the values in `image_variables` do not belong to this
-    /// deploy's commit.
+    /// Whether the deploy may have run images of another commit. This happens if a variable in
+    /// `image:` was unset, and the deploy reused a value that was stored with another commit. The
+    /// values in `image_variables` then do not belong to this deploy's commit.
     pub is_mismatched: bool,
 }
 

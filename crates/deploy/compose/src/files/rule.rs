@@ -22,7 +22,8 @@ pub(super) struct UploadPathFacts<'a> {
     pub(super) new: Option<&'a ManifestEntry>,
     pub(super) old: Option<&'a ManifestEntry>,
     pub(super) found: Option<&'a FileContentIdAndMode>,
-    /// Whether an earlier run uploaded the `found` content, or was allowed to replace it.
+    /// Whether an earlier run uploaded the content that the host has now (`found`), or was allowed
+    /// to replace that content.
     pub(super) was_sent: bool,
     pub(super) is_included: bool,
     pub(super) database_use: SqliteJournalActivity,
@@ -182,8 +183,9 @@ impl UploadPathFacts<'_> {
         )
     }
 
-    /// Returns the content and mode that the file should have after the upload. The file keeps the
-    /// permissions that it has on the host, except when the release changes them.
+    /// Returns the content and mode that the file should have after the upload. If the release
+    /// changes the file's permissions, the new ones apply. Otherwise the file keeps those that it
+    /// has on the host.
     fn content_to_write(&self) -> Option<FileContentIdAndMode> {
         let mut wanted = self.new?.content.clone();
         let is_changed = self.old.is_some_and(|old| old.content.mode != wanted.mode);

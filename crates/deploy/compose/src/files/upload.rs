@@ -97,8 +97,8 @@ impl Upload {
                     manifest.entries.insert(position, earlier.clone());
                 }
                 (Err(_), None) if stays => {}
-                // Git cannot restore included files, so keep them if an older sidecar.yaml does not
-                // list them.
+                // A deploy of an older commit may have a `sidecar.yaml` whose `include` no longer
+                // lists this file. Keep the file on the host, because Git could not restore it.
                 (Err(_), _)
                     if old.is_under_include_path(&path)
                         && !manifest.is_under_include_path(&path) => {}
@@ -270,8 +270,8 @@ impl Upload {
         }
     }
 
-    /// Decides what to do with each file, and returns the conflicts. `chosen` are the services
-    /// placed on the host, and `running` those that run there now.
+    /// Decides what to do with each file, and returns the conflicts. `chosen` are the services that
+    /// the host runs after the deploy, and `running` those that run there now.
     pub fn plan_file_changes(
         &mut self,
         mounts: &[MountInProjectDirectory],
@@ -703,8 +703,9 @@ fn parent_became_symlink(root: &Path, path: &str, last_deploy: Option<SystemTime
     parents.any(|parent| parent.is_symlink() && parent.modified().ok() > last_deploy)
 }
 
-/// Updates the manifest for a file's action: drops a withheld file, and keeps the original sender
-/// of an unchanged secret.
+/// Updates the manifest according to what the upload does with a file. A file that is not written
+/// to the host is dropped from the manifest. An unchanged secret stays attributed to the checkout
+/// that first uploaded it.
 fn update_manifest_for_action(
     manifest: &mut Manifest,
     facts: &UploadPathFacts<'_>,

@@ -215,9 +215,10 @@ fn delegate_ports_to_ingress(settings: &mut OverrideEntry, plan: &Plan<'_>, name
             }
         }
     }
-    // Depend on the ingress, so that `up SERVICE` starts it too, and `stop` stops it after the last
-    // response. A published port can move between the service and the ingress in either direction,
-    // because `up` removes all outdated containers before it starts any.
+    // Depend on the ingress (the stand-in that publishes the service's ports), so that `up SERVICE`
+    // starts it too, and `stop` stops it after the last response. A published port can move between
+    // the service and the ingress in either direction, because `up` removes all outdated containers
+    // before it starts any.
     if plan.has_ingress(name) || plan.has_ingress_container(name) {
         settings.start_after(&plan.ingress_name(name));
     }
@@ -351,7 +352,8 @@ fn remote_service_stand_in_entry(
     settings
 }
 
-/// Settings for a stand-in that runs alongside its service, used only by linked callers.
+/// Settings for the extra stand-in that runs in addition to a service's own container. Only
+/// containers with a link to this stand-in use it.
 fn stand_in_beside_service_entry(
     mut settings: OverrideEntry,
     plan: &Plan<'_>,
@@ -369,10 +371,10 @@ fn stand_in_beside_service_entry(
     let args = &mut settings.entrypoint;
     let retained = plan.container_kept_by_plan(&plan.stand_in_beside_service_name(name));
     match retained.filter(|container| !container.entrypoint.is_empty()) {
-        // Keep the existing container's arguments, so that Compose does not recreate it. Outdated
-        // arguments do no harm: the stand-in opens more ports when the proxy asks for them, and if
-        // a new service shares the hostname, the new service's stand-in names this service in a
-        // `partner` argument.
+        // Keep the existing container's arguments, so that Compose does not recreate it. An
+        // outdated list of ports does no harm, because the stand-in opens more ports when the proxy
+        // asks for them. Neither does a missing `partner` argument for a new service with the same
+        // hostname, because the new service's stand-in names this service instead.
         Some(kept) => {
             args.truncate(ENTRYPOINT_ARGS_BEFORE_PORTS);
             args.extend(

@@ -42,8 +42,9 @@ enum RecreateScope {
     None,
 }
 
-/// Decides which containers are recreated with the current settings. `hashes` are Compose's config
-/// hashes for an override file in which every container keeps its settings.
+/// Decides which containers are recreated so that they get the current settings. `hashes` are the
+/// config hashes that Compose computes if every container keeps its existing links and inferred
+/// settings.
 pub fn plan_container_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
     plan.hashes.clone_from(hashes);
     let services = &plan.project.services;
@@ -187,8 +188,8 @@ fn stale_settings_issues<'a>(
     issues
 }
 
-/// Returns the service with the label `SidecarDirect`, if any, whose stand-in is the target of the
-/// link from `host` to `target`.
+/// Checks whether a link, which points the hostname `host` at the network alias `target`, leads to
+/// the stand-in of a local service with the label `SidecarDirect`. If so, returns that service.
 fn direct_service_behind_link<'a>(
     plan: &Plan<'a>,
     host: &str,
@@ -284,8 +285,8 @@ fn call_routing_issue(
     if link.is_some() || !has_better_link || !plan.local.contains(callee) {
         return None;
     }
-    // The caller needs a link to a stand-in, because only a stand-in follows a service's data to
-    // another host and balances calls over hosts.
+    // The caller needs a link to the callee's stand-in. Only a stand-in keeps reaching a service
+    // that moves to another host with its data, and only a stand-in balances calls over hosts.
     let recreate = if is_dependent || project.services[callee].is_stateful() {
         RecreateScope::WithoutData
     } else {
@@ -303,9 +304,9 @@ fn call_routing_issue(
     })
 }
 
-/// Whether `up` replaces the container to which `link` resolves for `callee`, so that the caller's
-/// cached address becomes invalid. A new version of a local service does not count, because plain
-/// Compose has the same effect.
+/// Whether `up` invalidates the IP address that a caller may have cached for `callee`, by replacing
+/// the container behind that address. `link` is the caller's link for `callee`, if it has one. A
+/// new version of a local service does not count, because plain Compose has the same effect.
 fn invalidates_callers_cached_ip(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
     let adjacent_stand_in =
         link.and_then(|_| plan.newest_container(&plan.stand_in_beside_service_name(callee)));

@@ -27,8 +27,9 @@ pub fn mark_stand_ins_for_recreation(plan: &mut Plan<'_>, is_requested: bool) {
     }
 }
 
-/// Returns the retained stand-ins and lock containers that have an older binary, or that Docker
-/// would kill before their callers on shutdown.
+/// Returns the outdated stand-ins and job lock containers that the plan does not recreate. A
+/// container is outdated if it has an older binary, or if its grace period is so short that Docker
+/// would kill it before its callers on shutdown.
 pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
     let needed = grace_period_for_new_stand_ins(plan);
     let is_outdated = |container: &&LocalContainer| {

@@ -1,5 +1,5 @@
-//! Detects differences between a host's placement and the services that Compose starts or has
-//! started. Does no I/O.
+//! Detects differences between the services that are assigned to a host and those that Compose
+//! starts or has started there. Does no I/O.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -57,9 +57,10 @@ pub fn unplaced_profile_services_warning(plan: &Plan<'_>) -> Option<Problem> {
     })
 }
 
-/// Whether plain Compose started this container although the last placement does not put its
-/// service on this host, and another host runs the service and has its data. A stand-in may replace
-/// such a container without `--force`.
+/// Whether this container is a second copy of a stateful service that plain Compose started by
+/// mistake. That is the case if the last deploy did not assign the service to this host, and
+/// another host runs the service and has its data. A stand-in may replace such a container without
+/// `--force`.
 pub fn is_unplanned_stateful_container(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     let (name, previous) = (&container.service, &plan.previous);
     let has_home = || {
@@ -158,8 +159,10 @@ pub fn user_passes_override_file(
         return false;
     }
     let Some(newest) = containers.iter().max_by_key(|container| &container.created) else {
-        // Only the placement stored in the override file counts here. If the Compose files were
-        // given with `-f`, version 0.4.0 always relied on the user to pass the override file too.
+        // There is no container to judge by, so use what the previous run recorded in the override
+        // file itself, not the copy in Docker. Version 0.4.0 did not record the answer. But if the
+        // Compose files were given with `-f`, it always relied on the user to pass the override
+        // file too.
         return target.previous.as_ref().is_some_and(|own| {
             own.is_passed
                 || (own.is_from_version_0_4_0() && files.selection == ComposeFileSelection::Flags)

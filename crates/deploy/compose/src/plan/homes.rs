@@ -97,8 +97,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Whether another host's inventory shows that the host has data of this service, or is meant
-    /// to run the service.
+    /// Whether another host's list of services and volumes shows that the host has data of this
+    /// service, or is meant to run the service.
     pub(crate) fn inventory_has_or_places_service(
         &self,
         name: &str,
@@ -108,8 +108,9 @@ impl<'a> Plan<'a> {
             || self.find_data_entry_in_inventory(name, inventory).is_some()
     }
 
-    /// Returns an inventory's entry for a service, under its current name or one that the Compose
-    /// file no longer has.
+    /// Looks up a service's data in another host's list of services and volumes. The entry may be
+    /// under the service's current name, or under an earlier name that the Compose file no longer
+    /// has.
     pub(crate) fn find_data_entry_in_inventory(
         &self,
         name: &str,

@@ -12,18 +12,20 @@ use discovery::{
 use crate::plan::Plan;
 
 impl Plan<'_> {
-    /// Whether an ingress publishes the ports of a service on this host.
+    /// Whether a service has an ingress on this host: a stand-in that publishes the service's ports
+    /// in its place.
     pub fn has_ingress(&self, name: &str) -> bool {
         self.can_have_ingress(name) && self.asks_for_ingress(name)
     }
 
-    /// Whether the label `SidecarIngress` would give a service an ingress on this host.
+    /// Whether the label `SidecarIngress` would take effect for a service on this host, so that a
+    /// stand-in (the *ingress*) would publish the service's ports.
     pub(crate) fn can_have_ingress(&self, name: &str) -> bool {
         self.publishes_ports_on_member(name) && self.reason_against_ingress(name).is_none()
     }
 
-    /// Whether this host has an ingress container for the service, even one that is no longer
-    /// wanted.
+    /// Whether this host has an ingress container (a stand-in that publishes ports) for the
+    /// service, even one that is no longer wanted.
     pub fn has_ingress_container(&self, name: &str) -> bool {
         self.newest_container(&self.ingress_name(name))
             .is_some_and(|container| container.is_stand_in)
@@ -45,8 +47,8 @@ impl Plan<'_> {
                 .is_some_and(|service| !service.ports.is_empty() && !service.has_no_replicas())
     }
 
-    /// Returns the reason, if any, why an ingress could not forward all of a service's published
-    /// ports.
+    /// Returns the reason, if any, why a stand-in could not publish and forward all of a service's
+    /// published ports.
     pub(crate) fn reason_against_ingress(&self, name: &str) -> Option<String> {
         let (project, service) = (self.project, &self.project.services[name]);
         let count =

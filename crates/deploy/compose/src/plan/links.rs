@@ -101,9 +101,9 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
     aliases
 }
 
-/// Whether links point to the stand-in that replaces a remote service, rather than to a separate
-/// stand-in beside it. That is the case on a guest machine, and for a stand-in from version 0.4.0,
-/// whose address callers may have cached.
+/// Whether links to a remote service point to the stand-in that replaces the service, rather than
+/// to an extra stand-in with a name of its own. That is the case on a guest. It is also the case
+/// for a stand-in from version 0.4.0, whose address callers may have cached.
 pub(crate) fn links_target_remote_service_stand_in(plan: &Plan<'_>, name: &str) -> bool {
     let has_target = plan
         .container_kept_by_plan(name)

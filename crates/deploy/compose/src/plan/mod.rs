@@ -90,13 +90,14 @@ pub struct Plan<'a> {
     pub records: Vec<DataMountRecord>,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
-    /// Services that a later stage moves here with their data. Until then, this host only starts
-    /// stand-ins for the services that they call.
+    /// Services that a later part of the deploy moves here with their data. Until then, this host
+    /// only starts stand-ins for the services that they call.
     arriving: BTreeSet<&'a str>,
     /// *Tools*: services in a Compose profile that are meant for `docker compose run`, such as a
     /// backup command. They are not replaced by stand-ins.
     pub tools: BTreeSet<&'a str>,
-    /// Tools that must run on another service's host, each mapped to that service.
+    /// The one-off commands, such as backups, that must run on another service's host. Each is
+    /// mapped to that service.
     pub remote_tools: BTreeMap<&'a str, &'a str>,
     /// Services that get an extra stand-in container, through which the callers on this host
     /// connect to them.
@@ -112,7 +113,8 @@ pub struct Plan<'a> {
     pub placement: Placement,
     /// The previous placement; empty on the first run.
     pub previous: Placement,
-    /// The deploy stage that `sidecar up` requested; `None` for a command typed on this host.
+    /// The part of a deploy that `sidecar up` asked this host to run; `None` for a command typed on
+    /// this host.
     pub stage: Option<DeployStage>,
     /// The services for which a move left an unfinished copy of data on this host.
     pub(crate) unfinished_copies: Vec<&'a str>,
@@ -254,7 +256,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Whether a service itself runs on this host, as a local service or as a tool.
+    /// Whether a service itself runs on this host, either as a regular service or as a one-off
+    /// command for `docker compose run`.
     pub(crate) fn runs_here(&self, name: &str) -> bool {
         self.local.contains(name) || self.tools.contains(name)
     }
@@ -279,9 +282,9 @@ impl<'a> Plan<'a> {
             || (self.cluster.is_guest && self.local.contains(name))
     }
 
-    /// Whether a service is a cluster job that one of this guest's services depends on. It is
-    /// skipped, so that a migration from a laptop's branch cannot change the cluster's database by
-    /// accident.
+    /// Whether this host is a guest and skips the job `name`, although a local service depends on
+    /// it. A guest skips the cluster's jobs, so that a migration from a laptop's branch cannot
+    /// change the cluster's database by accident.
     pub fn is_job_skipped_on_guest(&self, name: &str) -> bool {
         let mut local = self
             .local
@@ -408,9 +411,9 @@ impl<'a> Plan<'a> {
         let is_dependency = self
             .services_calling_via_stand_ins()
             .any(|caller| project.services[caller].depends_on.contains_key(name));
-        // A host that runs none of the project's services gets stand-ins for all of them. The
-        // exception is a host whose first service is about to move to it: that host only keeps the
-        // stand-ins that it already has.
+        // A host that runs none of the project's services gets stand-ins for all of them. However,
+        // if its first service is about to move to it, the host only keeps the stand-ins that it
+        // already has.
         let serves_all = self.local.is_empty()
             && (self.arriving.is_empty() || self.previous.stand_ins.contains_key(name));
         let has_foreign_callers =

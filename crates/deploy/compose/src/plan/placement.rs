@@ -49,8 +49,9 @@ pub struct Placement {
     /// The services that are replaced by a stand-in on this host, each with that stand-in's
     /// settings.
     pub stand_ins: BTreeMap<String, PersistedStandInSettings>,
-    /// The inferred settings of the local services and tools. They are stored because inspecting a
-    /// container cannot tell them apart from the settings of its image.
+    /// The settings that sidecar inferred for the services that run here, including one-off
+    /// commands. They are stored because inspecting a container cannot tell them apart from the
+    /// settings of its image.
     pub(crate) guesses: BTreeMap<String, InferredServiceSettings>,
     /// The stateful services that the user chose to run here as a second copy, although another
     /// host runs them too.
@@ -58,9 +59,9 @@ pub struct Placement {
     /// The Compose profiles that the user has given with `--profile`. `None` if version 0.4.0 wrote
     /// the placement.
     pub profiles: Option<BTreeSet<String>>,
-    /// The services in active profiles that version 0.4.0 set up as one-off tools on this host,
-    /// because the user had not selected them. They remain tools until the user selects them
-    /// explicitly.
+    /// The services in active profiles that version 0.4.0 set up on this host as one-off commands
+    /// for `docker compose run`, because the user had not selected them. They keep that role until
+    /// the user selects them explicitly.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_tools: BTreeSet<String>,
     /// Services that the user has given the proxy mode `http`.
@@ -69,9 +70,9 @@ pub struct Placement {
     /// Whether the user passes the override file explicitly to each Compose command, judging by the
     /// most recent containers.
     pub is_passed: bool,
-    /// Whether the current containers were created with the override file because `COMPOSE_FILE`
-    /// listed it or `sidecar deploy` passed it. Such containers do not show whether the user's next
-    /// Compose command will pass the file.
+    /// Whether the current containers were created with the override file without the user passing
+    /// it: either `COMPOSE_FILE` listed it, or `sidecar deploy` passed it. Such containers do not
+    /// show whether the user's next Compose command will pass the file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_listed: bool,
     /// Services that the user selected, but that the Compose file no longer has, as after a
@@ -88,8 +89,8 @@ pub struct Placement {
     /// Failed checks that the user has overridden.
     #[serde(skip_serializing_if = "BTreeSet::is_empty", rename = "overruled")]
     pub(crate) overridden: BTreeSet<PreflightCheckId>,
-    /// The failed checks that the user has overridden, each identified by a sentence. Version 0.4.0
-    /// reads and writes only this form.
+    /// The failed checks that the user has overridden, in the only form that version 0.4.0 reads
+    /// and writes: each check is identified by a sentence that describes it.
     #[serde(rename = "insisted")]
     pub(crate) overridden_sentences: BTreeSet<String>,
 }
@@ -114,17 +115,18 @@ pub struct PersistedStandInSettings {
 #[serde(default)]
 pub(crate) struct InferredServiceSettings {
     /// The ports that the service does not declare but that others use; see
-    /// `Project::implied_ports`.
+    /// `Project::undeclared_referenced_ports`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) ports: Vec<String>,
-    /// Whether the service looks like a worker without a health check; see `Project::is_worker`.
+    /// Whether the service looks like a background worker without a health check; see
+    /// `Project::is_worker_without_healthcheck`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_worker: bool,
 }
 
 impl Placement {
-    /// Parses the placement from an override file. Returns `None` if sidecar did not write the
-    /// file.
+    /// Parses the previous deploy's decisions from the header of an override file. Returns `None`
+    /// if sidecar did not write the file.
     pub fn from_override_file(text: &str) -> Option<Self> {
         let placement = text
             .lines()

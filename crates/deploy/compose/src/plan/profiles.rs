@@ -91,7 +91,8 @@ impl<'a> Plan<'a> {
     /// keeps that status, because Compose replaces only the containers of active services.
     fn was_part_of_running_project(&self, name: &str) -> bool {
         let stand_in = self.previous.stand_ins.get(name);
-        // A running container with link aliases does not count, because it may be a one-off tool.
+        // A running container with network aliases for links does not count. Sidecar also gives
+        // those aliases to services that are only meant for `docker compose run`.
         let has_container = self.newest_container(name).is_some_and(|container| {
             container.is_running
                 && (container.is_stand_in
@@ -133,8 +134,8 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether another service's settings contain this service's address. Always false for a
-    /// service that already has a real container here: it stays a local tool, because there may be
-    /// no other host that runs it.
+    /// service that already has a real container here. Such a service must remain a one-off command
+    /// on this host, because there may be no other host that runs it.
     fn is_used_as_address_by_others(&self, name: &str) -> bool {
         let (project, hosts) = (self.project, self.project.host_names(name));
         let mut others = project.callees(name).map(|other| &project.services[other]);

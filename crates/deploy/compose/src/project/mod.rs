@@ -273,8 +273,8 @@ impl Project {
         self.looks_like_worker_of_shared_image(name) && !self.services[name].has_health_check()
     }
 
-    /// Whether a service shares its image with another service but overrides the command, and
-    /// nothing calls it. That is typical of a worker.
+    /// Whether a service looks like a background worker: it shares its image with another service
+    /// but overrides the command, and nothing calls it.
     fn looks_like_worker_of_shared_image(&self, name: &str) -> bool {
         self.shares_image_with_other_service(name)
             && !self.services[name].command.is_null()
@@ -487,8 +487,8 @@ impl Project {
             .volumes
             .get(&one.source)
             .is_some_and(Volume::is_on_network_storage);
-        // A mount of source code does not count as sharing the data directories below it, because
-        // its service does not use that data.
+        // A mount of source code may contain another service's data directory. That does not count
+        // as sharing, because the service that mounts the code does not use that data.
         let contains =
             |outer: &ServiceMount, inner: &ServiceMount| !outer.is_source && outer.contains(inner);
         !is_remote && (one.source == other.source || contains(one, other) || contains(other, one))

@@ -111,8 +111,8 @@ impl ServiceMount {
         Path::new(&self.target) == Path::new(path)
     }
 
-    /// Whether the name of `source` suggests that this mount would have used it under another
-    /// project name or in another project directory.
+    /// Whether `source` may be the volume or directory that this mount used under another project
+    /// name or in another project directory, judging by its name.
     pub(crate) fn has_similar_source_name(&self, source: &MountSource) -> bool {
         match source {
             MountSource::Volume(name) => name.ends_with(&format!("_{}", self.source)),

@@ -1,6 +1,7 @@
 //! The facts that `sidecar down` saves about a container, so that the data checks of the next
-//! deploy can treat the container as merely stopped. The facts are stored with the placement, which
-//! other versions read too, so JSON keys may be added but never changed or removed.
+//! deploy can treat the container as merely stopped. The facts are stored with the host's list of
+//! services. Other versions of sidecar read them too, so JSON keys may be added but never changed
+//! or removed.
 
 use std::collections::BTreeMap;
 

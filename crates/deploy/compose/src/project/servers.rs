@@ -20,8 +20,8 @@ pub(crate) struct RemovedService<'a> {
     /// The container path at which the service stored its data.
     pub(crate) path: &'a str,
     pub(crate) image: Option<&'a str>,
-    /// Whether the removed service is still in a host's placement or still has a container. Both
-    /// are typical while a service is being renamed.
+    /// Whether the removed service is still assigned to a host or still has a container. Both are
+    /// typical while a service is being renamed.
     pub(crate) is_recent: bool,
 }
 

@@ -22,8 +22,8 @@ pub enum MountSource {
     Path(PathBuf),
 }
 
-/// A record that a service uses a mount source for data. The record is derived from a container,
-/// and stored in the placement so that it survives the container's removal by `down`.
+/// A record that a service uses a mount source for data. It is derived from a container, and stored
+/// with the host's list of services, so that it survives when `down` removes the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataMountRecord {
     pub service: String,
@@ -74,7 +74,8 @@ pub struct MountScanResults {
     pub(crate) similar_containers: Vec<String>,
 }
 
-/// Adds a mount record, or marks a matching former record as current again.
+/// Adds `record` to `records`. If the same mount is already recorded, marks it as in use again
+/// instead.
 pub(crate) fn upsert_record(records: &mut Vec<DataMountRecord>, record: &DataMountRecord) {
     match records.iter_mut().find(|known| known.is_same_mount(record)) {
         Some(known) => known.is_former = false,

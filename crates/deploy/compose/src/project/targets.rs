@@ -4,7 +4,8 @@
 /// project run under another name stays separate even with the same override file.
 pub(crate) const PROJECT_NAME_PLACEHOLDER: &str = "${COMPOSE_PROJECT_NAME}";
 
-/// Returns the hostname and target of a container's link, or `None` for a user-defined link.
+/// Parses a container link that sidecar generated. Returns its hostname, and the network alias that
+/// it points to, without the project suffix. Returns `None` for a user-defined link.
 pub(crate) fn parse_generated_link(link: &str, project: &str) -> Option<(String, String)> {
     let (alias, name) = split_link(link);
     Some((

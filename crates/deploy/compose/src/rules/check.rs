@@ -7,8 +7,8 @@ use sys::text::format_list_up_to;
 
 use crate::options::DeployOptions;
 
-/// Maximum number of hosts or services in the sentence by which version 0.4.0 identifies an
-/// overridden check.
+/// Version 0.4.0 identifies an overridden check by a sentence that describes it. This is the
+/// maximum number of hosts or services that such a sentence lists.
 const LEGACY_SENTENCE_NAMES_MAX: usize = 8;
 
 /// A failed preflight check: a reason to refuse a plan, or to warn about it. It is serialised as a
@@ -23,7 +23,8 @@ pub struct FailedCheck {
     pub problem: Problem,
 }
 
-/// Identifies a check. If the code or the subjects change, the user has to override it again.
+/// Identifies a failed check by its kind (`code`) and the things that it concerns (`subjects`). If
+/// either changes, the user has to override the check again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PreflightCheckId {
     pub code: PreflightCheckCode,

@@ -50,24 +50,24 @@ pub enum DataMoveMode {
     No,
     /// The user has passed `--move-data`.
     Requested,
-    /// `sidecar up` has already approved the move. A host that runs a stage sees only one step of
-    /// the move, and so does not check the move again.
+    /// `sidecar up` has already approved the move. Each host sees only one step of the move at a
+    /// time, and so does not check the move again.
     Planned,
 }
 
 #[derive(Debug, Default)]
 pub struct DataPlacementDecision {
     pub failed_checks: Vec<FailedCheck>,
-    /// The indices of the hosts that hold the service's data before and after the run. This is also
-    /// set for a forced move, which copies nothing but must still leave only one home.
+    /// The indices of the service's old and new home (the host that holds its data). This is also
+    /// set for a move with `--force`, which copies nothing but must still leave only one home.
     pub change_of_home: Option<(usize, usize)>,
-    /// A conflict between the hosts' data and the new placement, if there is one. It is always
-    /// `None` if the decision is based on a single host's facts.
+    /// The reason, if any, why the service cannot run on the requested hosts, given where its data
+    /// is. It is always `None` if the decision is based on a single host's facts.
     pub conflict: Option<DataPlacementConflict>,
 }
 
-/// A placement that would separate a service from its data, or split that data across hosts. Hosts
-/// are identified by index.
+/// A way in which the requested hosts would separate a service from its data, or split that data
+/// across hosts. Hosts are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DataPlacementConflict {
     /// The service would move to another host and leave its data behind.
@@ -119,8 +119,8 @@ pub fn decide_data_placement(
                 .then_some(DataPlacementConflict::OtherHost { from, to }),
         },
         // Copies on several hosts are acceptable if the target host has one of them and no host
-        // reports an error. No host does so once the user has abandoned the other copies with
-        // `--force`.
+        // reports an error. The hosts stop reporting errors once the user has abandoned the other
+        // copies with `--force`.
         (_, [to]) if holders.contains(to) && risks.iter().all(FailedCheck::is_warning) => {
             report(risks)
         }

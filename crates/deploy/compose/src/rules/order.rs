@@ -30,7 +30,8 @@ pub struct PendingServiceAction<'a> {
 /// How the deploy order treats a call between services that `depends_on` does not declare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UndeclaredCallDeployOrder {
-    /// Undeclared calls only break ties. `sidecar deploy` uses this mode.
+    /// Calls that `depends_on` does not declare only decide between services that could otherwise
+    /// be deployed in either order. `sidecar deploy` uses this mode.
     Advisory,
     /// A callee gets the new version on all hosts before its caller gets it on any. `sidecar up`
     /// uses this mode.

@@ -68,8 +68,8 @@ pub enum VolumeKeepReason<'a> {
     UsedBy(&'a str),
 }
 
-/// Decides whether to delete a volume. `files` are the readable versions of the project: the
-/// checkout's and the deployed one.
+/// Decides whether to delete a volume. `files` holds the volume declarations of the checkout's
+/// Compose files and of the deployed ones, as far as they are readable.
 pub fn decide_volume_deletion<'a>(
     project: &str,
     volume: VolumeFacts<'a>,

@@ -32,14 +32,15 @@ const LISTED_FAILED_SERVICES_MAX: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
 pub enum VerificationScope<'a> {
-    /// Between two steps: no service that has passed may crash. Health and error rates are ignored,
-    /// as they may depend on a later step.
+    /// Used between two deploy steps. No service that has already passed its checks may crash.
+    /// Health and error rates are ignored, as they may depend on a later step.
     Crashes,
-    /// Before a host retires the old containers of these services: the new ones on the other hosts
-    /// must work.
+    /// Used before a host stops the old containers of these services. Their new containers on the
+    /// other hosts must work.
     Peers(&'a [&'a str]),
-    /// Before services are removed from their old hosts: all passed or unchanged services must
-    /// work, except those that were already failing.
+    /// Used before services are removed from their old hosts. Every service that is unchanged or
+    /// has passed its checks must work. Services that were already failing before the deploy are
+    /// exempt.
     Placed,
     /// Before a deploy reports success: all services in the deploy must work.
     All,

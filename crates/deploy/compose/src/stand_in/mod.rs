@@ -48,7 +48,8 @@ pub(crate) const SKIPPED_JOB_SUBCOMMAND: &str = "stand-in-job";
 pub(crate) const JOB_LOCK_SUBCOMMAND: &str = "stand-in-lock";
 /// The subcommand of a container that reserves an IP address during a deploy.
 pub(crate) const PLACEHOLDER_COMMAND: &str = "stand-in-placeholder";
-/// The subcommand of a container that forwards a temporary IP address after a deploy.
+/// The subcommand of a container that takes over the IP address of a deploy's temporary container,
+/// and forwards connections from that address to the service.
 pub(crate) const FORWARDER_SUBCOMMAND: &str = "stand-in-forwarder";
 /// The path, relative to the working directory, at which the container mounts the directory with
 /// the proxy's socket.
@@ -184,8 +185,8 @@ struct StandIn<'a> {
     former_channels: Vec<StandInChannel>,
     /// How long the stand-in has been without a proxy.
     waited: Duration,
-    /// Whether the service is routable, as last reported by a proxy. The value is kept while
-    /// clients wait for the next proxy.
+    /// Whether the service is routable, as last reported by a proxy. The value is kept while no
+    /// proxy is connected and clients wait for one.
     is_routed_tx: watch::Sender<bool>,
     last_line: String,
 }

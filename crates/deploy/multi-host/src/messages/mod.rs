@@ -85,8 +85,8 @@ pub enum Request {
     Join(String),
     /// Installs the files, and runs a stage of a deploy.
     Release(StageRequest),
-    /// Ends a deploy that has succeeded on all hosts. The host runs the given stage only if it
-    /// still has files to install or an outdated override file.
+    /// Ends a deploy that has succeeded on all hosts. The host runs the deploy steps in the request
+    /// only if it still has files to install or an outdated override file.
     Finish(StageRequest),
     /// Measures a mount. Returns a [`DiskUsage`].
     Measure(DataMount),
@@ -134,7 +134,8 @@ pub enum Request {
         revision: ProjectRevision,
         hosts: Vec<String>,
     },
-    /// Returns a [`ServiceStatus`](deploy_state::ServiceStatus) for each service.
+    /// Compares the host's containers with its desired state, and returns a
+    /// [`ServiceStatus`](deploy_state::ServiceStatus) for each service.
     Compare,
     /// Returns the last log lines of the container with this ID, with secrets masked.
     LastLines(String),
@@ -142,8 +143,8 @@ pub enum Request {
     Digest(DataMount),
     /// Returns the [`ImageVariableHistory`] of these variables.
     ImageHistory(Vec<String>),
-    /// Records a run that has passed its last check. `is_complete` means that it covered all hosts
-    /// and services.
+    /// Records a successful deploy in the host's history. `is_complete` means that the deploy
+    /// covered all hosts and services.
     RecordSuccess {
         deploy: PastDeploy,
         is_complete: bool,
@@ -192,10 +193,11 @@ pub struct HostDescription {
     /// Whether only the project's volumes are left on the host, as after a plain `docker compose
     /// down`. If so, the project may have run in a directory other than `directory`.
     pub was_taken_down: bool,
-    /// Another directory that has the project's name and a Compose file. Set only if the project
-    /// has neither containers nor a placement.
+    /// Another directory that has the project's name and a Compose file. Set only if the host has
+    /// no containers of the project, and no record of an earlier deploy's services.
     pub unused_directory: Option<String>,
-    /// The services in the host's last placement, or else those that plain Compose runs there.
+    /// The services that the last deploy assigned to this host. If sidecar has not deployed here,
+    /// these are the services that plain Compose runs here.
     pub services: Vec<String>,
     /// The containers of all projects on the host, without stand-ins.
     pub containers: Vec<Container>,
@@ -263,8 +265,8 @@ pub struct Service {
     /// Whether plain Compose would start the service.
     pub is_active: bool,
     pub is_job: bool,
-    /// Whether this host would run the service: it is placed here, or is a job that a placed
-    /// service depends on.
+    /// Whether this host would run the service: it is assigned to this host, or is a job that an
+    /// assigned service depends on.
     pub is_local: bool,
     pub is_built: bool,
     pub image: Option<String>,
@@ -404,8 +406,9 @@ pub struct DiskUsage {
     pub last_write: Option<i64>,
     /// A shell command for the host that moves the files to a backup directory.
     pub backup_command: Option<String>,
-    /// The planned backup of the files at this mount source, if a rolled-back move left a modified
-    /// copy there. The host makes the backup before it receives a new copy.
+    /// The planned backup of the files at this mount source. Set if an earlier data move was rolled
+    /// back and left a modified copy there. The host makes the backup before it receives a new
+    /// copy.
     pub backup: Option<PlannedBackup>,
 }
 
@@ -434,16 +437,16 @@ pub struct ImageVariableHistory {
 #[serde(default)]
 pub struct RemainingHostDeployWork {
     pub actions: Vec<(String, ServiceDeployAction)>,
-    /// Whether the host has work besides `actions`, such as updating its placement or stand-ins, or
-    /// removing orphans.
+    /// Whether the host has work besides `actions`, such as updating its stored list of services or
+    /// its stand-ins, or removing services that are no longer in the Compose file.
     pub has_more: bool,
     /// Whether the override file has to be rewritten even if no container changes.
     pub is_override_outdated: bool,
     /// The services that are no longer in the Compose file, and that this deploy removes.
     pub orphans: Vec<String>,
     /// The IDs of containers that must restart, either because a dependency restarts or because of
-    /// `--recreate`. The laptop passes this list to each stage, because a stage sees only part of
-    /// the deploy.
+    /// `--recreate`. The laptop sends this list back with each batch of deploy steps, because the
+    /// host cannot compute it from a single batch.
     pub restarted: Vec<String>,
     pub warnings: Vec<Problem>,
     /// Informational messages that need no action.

@@ -15,7 +15,7 @@ use super::schedule::RunStep;
 #[derive(Debug)]
 pub struct AlreadyFailingServices {
     services: BTreeSet<String>,
-    /// The already failing services that have failed again in this deploy.
+    /// The services that were failing before the deploy, and have failed again during it.
     given_up: BTreeSet<String>,
 }
 
@@ -82,8 +82,9 @@ impl AlreadyFailingServices {
         true
     }
 
-    /// Whether to skip a step because an already failing service has failed again. That service's
-    /// later steps are skipped, and so are all removals, as after any failure.
+    /// Whether to skip a step because a service that was failing before the deploy has failed
+    /// again. That service's later steps are skipped. So are all steps that remove services from
+    /// hosts, as after any failure.
     pub fn should_skip_step_after_failure(&self, step: &RunStep) -> bool {
         let removes = stages_of_step(step).any(|stage| stage.kind == DeployStageKind::Remove);
         (removes && !self.given_up.is_empty())
@@ -103,8 +104,8 @@ fn step_services(step: &RunStep) -> impl Iterator<Item = &String> {
     stages_of_step(step).flat_map(|stage| &stage.subjects)
 }
 
-/// Returns a step with only those services of `stages` that `is_kept` accepts, or `None` if there
-/// are none.
+/// Builds a deploy step from `stages` (each host's batch of work), with only the services that
+/// `is_kept` accepts. Returns `None` if there are none.
 fn filter_stages(
     stages: &[(usize, DeployStage)],
     is_kept: impl Fn(&String) -> bool,

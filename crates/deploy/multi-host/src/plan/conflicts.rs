@@ -1,4 +1,5 @@
-//! The message for each [`DataPlacementConflict`] between the placement of a service and its data.
+//! The error message for each [`DataPlacementConflict`], which arises if the hosts that should run
+//! a service do not match the hosts that have its data.
 
 use std::path::Path;
 

@@ -69,7 +69,7 @@ pub fn plan_data_transfers(
     }
 }
 
-/// Returns the moves of stateful services, and adds to the `failed` checks.
+/// Returns the data moves that stateful services need, and appends any failed checks to `failed`.
 fn plan_stateful_moves(
     mounts: &DataMountClassesByHost<'_>,
     options: &UpOptions,

@@ -63,7 +63,8 @@ pub struct Host {
     /// The files whose content this run has uploaded to the host.
     pub received: Vec<String>,
     pub work: RemainingHostDeployWork,
-    /// The result of the last comparison with the host's desired state.
+    /// The status of each service, from the last time that the host compared its containers with
+    /// its desired state.
     pub statuses: Vec<ServiceStatus>,
     pub teardown: TeardownPlan,
 }
@@ -142,8 +143,8 @@ impl Host {
             .map_or(&[], |service| &service.data_mounts)
     }
 
-    /// The services that leave this host in this run. Services removed from the project are
-    /// orphans, and not included.
+    /// Returns the services that leave this host in this run but remain in the project. Services
+    /// that were removed from the Compose file are not included.
     pub fn services_leaving_host(&self) -> impl Iterator<Item = &String> {
         self.description
             .services

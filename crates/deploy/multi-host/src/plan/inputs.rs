@@ -103,8 +103,9 @@ pub(super) fn plan_read_only_mount_copies(
             let Some((from, old)) = find_other_host_with_mount_files(hosts, to, new) else {
                 continue;
             };
-            // Ignore a writer with `data: false`. Its files do not move to this host with it, so
-            // the service that reads them still needs a copy.
+            // Ignore a service that writes these files but has `data: false` in `sidecar.yaml`. Its
+            // files do not move to this host with it, so the service that reads them still needs a
+            // copy.
             let is_disposable = |writer: &str| {
                 host.will_run(writer)
                     && host.service_data_presence(writer) == ServiceDataPresence::None

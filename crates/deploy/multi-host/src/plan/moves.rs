@@ -314,8 +314,8 @@ fn suggest_fixes_for_duplicate_data(
 }
 
 impl MountTransfer {
-    /// Whether this transfer already copies the files of the mount from `source` to `target`,
-    /// because it has the same target or contains that mount.
+    /// Whether this transfer makes a separate copy from `source` to `target` unnecessary. It does
+    /// if it has the same target, or copies a directory that contains that mount.
     pub(super) fn also_copies_mount(&self, source: &DataMount, target: &DataMount) -> bool {
         let nested = nested_source_path(&self.target, target);
         self.target.source == target.source

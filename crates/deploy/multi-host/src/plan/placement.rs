@@ -12,8 +12,9 @@ use crate::{
     project::{SidecarYamlSettings, settings::unknown_name_message},
 };
 
-/// Sets the list of services that each host runs after this deploy. A service stays on its current
-/// hosts if the command names specific services, or if all of the service's new hosts are skipped.
+/// Sets the list of services that each host runs after this deploy. Normally `sidecar.yaml`
+/// decides. But a service also stays on its current hosts in two cases: if the command deploys only
+/// specific services, or if it skips every host that `sidecar.yaml` lists the service under.
 pub fn assign_placements(hosts: &mut [Host], settings: &SidecarYamlSettings, options: &UpOptions) {
     let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
     let stays = |name: &&String| {
@@ -237,9 +238,10 @@ pub fn hosts_outside_run_warning(hosts: &[Host], project: &str) -> Option<Proble
     })
 }
 
-/// Reports stateful services that would start without data. If the old server is gone and the other
-/// hosts never joined it, its replacement looks like a first deploy. Only the command's flags then
-/// show that the user expects existing data.
+/// Reports stateful services that would start without data although the user seems to expect some.
+/// If the old server is gone and the other hosts never joined it, deploying to its replacement
+/// looks like a first deploy. The only sign of existing data is then that the command skips a host
+/// or has `--move-data`.
 pub fn check_stateful_services_have_data(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
     let is_new =
         |host: &Host| host.description.members.len() <= 1 && host.description.services.is_empty();

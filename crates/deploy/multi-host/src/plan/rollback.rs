@@ -12,8 +12,8 @@ use super::{facts::Host, moves::DataMove, schedule::RunStep};
 pub struct FailedRun<'a> {
     pub completed: &'a [RunStep],
     /// The step that failed, or `None` if a check between two steps failed. The kind of step
-    /// matters for the rollback: a failed stage has already stored its list of services on the
-    /// host, whereas a failed data move undoes itself.
+    /// matters for the rollback. A failed step that deploys services has already stored its list of
+    /// services on the host, whereas a failed data move undoes itself.
     pub failed: Option<&'a RunStep>,
 }
 
@@ -42,8 +42,9 @@ impl<'a> FailedRun<'a> {
             .collect()
     }
 
-    /// Returns the stage that restores a host's services and stand-ins after the `reverted` moves,
-    /// or `None` if nothing has to change.
+    /// Returns the deploy work that `host` must do once the `reverted` data moves are rolled back,
+    /// so that it has the right services and stand-ins again. Returns `None` if nothing has to
+    /// change.
     pub fn stage_after_reverted_moves(
         &self,
         hosts: &[Host],

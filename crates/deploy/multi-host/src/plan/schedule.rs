@@ -35,7 +35,7 @@ use crate::messages::{ProtocolRevision, Service};
 pub enum RunStep {
     Copy(ReadOnlyMountCopy),
     Move(DataMove),
-    /// Stages that run in parallel, each on the host with this index.
+    /// Batches of deploy work that run in parallel, each paired with the index of its host.
     Release(Vec<(usize, DeployStage)>),
 }
 
@@ -91,8 +91,9 @@ pub fn schedule_steps(hosts: &[Host], moves: &[DataMove], options: &UpOptions) -
             scheduler.schedule_moved_service_checks(&open);
         }
     }
-    // Schedule the moves that no task has triggered. This happens if a forced move returns a
-    // service to a host on which it still runs, so that there is nothing to start.
+    // Schedule the data moves that are still pending because no service start depended on them.
+    // This happens if a forced move returns a service to a host on which it still runs, so that
+    // there is nothing to start.
     scheduler.steps.extend(
         scheduler
             .pending_moves
@@ -252,8 +253,8 @@ impl<'a> Scheduler<'a> {
         self.steps.push(RunStep::Move(planned.clone()));
     }
 
-    /// Adds a stage that starts only the stand-ins on a move's new host, if no earlier stage has
-    /// started them. No stage is added for a host with an old copy of the data, because the move
+    /// Adds a step that starts only the stand-ins on a data move's new host, if no earlier step has
+    /// started them. No step is added for a host with an old copy of the data, because the move
     /// must first decide which copy is current.
     fn schedule_stand_ins_on_new_host(&mut self, planned: &DataMove) {
         let host = &self.hosts[planned.to];
@@ -277,8 +278,8 @@ impl<'a> Scheduler<'a> {
             .any(|active| contains_name(&active.services, name))
     }
 
-    /// Schedules the health checks of the services that moved with their data, once the starts of
-    /// all of them are scheduled.
+    /// Schedules the health checks of the services that moved with their data. Does nothing while
+    /// `open`, the work not yet scheduled, still includes one of those services.
     fn schedule_moved_service_checks(&mut self, open: &[HostServiceAction<'a>]) {
         let is_moved = |task: &HostServiceAction<'a>| self.is_stopped_for_move(&task.service.name);
         if open.iter().any(is_moved) {
@@ -309,8 +310,8 @@ impl<'a> Scheduler<'a> {
         self.unchecked
             .extend(tasks.extract_if(.., |task| task.action == ServiceDeployAction::Check));
 
-        // Schedule replacements before starts. Only a replacement can be rolled back, so a service
-        // should start on additional hosts only after its release has passed as a replacement.
+        // Replace a service's running containers before starting it on additional hosts. Only a
+        // replacement can be rolled back, so the new version should pass its checks there first.
         for action in [
             ServiceDeployAction::Run,
             ServiceDeployAction::Replace,
@@ -361,9 +362,11 @@ impl<'a> Scheduler<'a> {
             .extend((!stages.is_empty()).then_some(RunStep::Release(stages)));
     }
 
-    /// Builds a stage for the host at `index`. A service that leaves the host stays in that host's
-    /// list of services until the last stage. The exception is a stateful service, which is listed
-    /// only on the host that has its data.
+    /// Builds one stage (a batch of deploy work) for the host at `index`, including the list of
+    /// services that the host has at that point.
+    ///
+    /// A stateful service is listed only on the host that has its data. Any other service that
+    /// leaves the host stays in the list until the last stage.
     fn build_stage(
         &self,
         index: usize,

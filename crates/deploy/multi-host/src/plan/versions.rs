@@ -22,7 +22,7 @@ const UNKNOWN_VALUE_PLACEHOLDER: &str = "…";
 /// How a run relates to earlier deploys.
 #[derive(Debug, Default)]
 pub struct VersionComparison {
-    /// A warning that this deploy reuses images that were deployed with another commit, if it does.
+    /// A warning, set if this deploy reuses images that were deployed with another commit.
     pub mismatch: Option<Problem>,
     /// How to return to the last working deploy if the run fails.
     pub last_working: Option<RollbackAdvice>,
@@ -106,7 +106,8 @@ impl<'a> VersionComparisonInputs<'a> {
         self.image_variables[variable].contains(&service.name)
     }
 
-    /// The image variables of the deployed services, with the values that they get in this run.
+    /// Returns the variables that the deployed services use in `image:`, with the values that they
+    /// get in this run.
     fn image_variable_values(&self) -> impl Iterator<Item = (&'a String, &'a String)> {
         let used = self.image_variables.keys().filter(|name| {
             self.services()

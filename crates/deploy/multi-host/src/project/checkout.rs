@@ -322,8 +322,8 @@ impl Checkout {
         path == self.settings.file_name || (path.contains("compose.") && is_override())
     }
 
-    /// Whether a Git-ignored path must be uploaded because the project refers to it. This applies
-    /// in a repository that tracks no files yet.
+    /// Whether a Git-ignored path must be uploaded because the project refers to it. The question
+    /// only arises in a repository that tracks no files yet.
     fn is_ignored_path_required(&self, ignored: &str) -> bool {
         let ComposeReferences { binds, builds, .. } = &self.references;
         let mounted = binds

@@ -101,8 +101,9 @@ struct ComposeFileReader<'a> {
 }
 
 impl ComposeReferences {
-    /// Reads the project's Compose files. `is_sent` says whether an override file with a default
-    /// name is uploaded to the hosts.
+    /// Reads the project's Compose files, and collects what they refer to. Compose also reads a
+    /// file such as `compose.override.yaml` by default, so `is_sent` says whether such a file is
+    /// uploaded to the hosts.
     pub fn find(
         root: &Path,
         settings: &SidecarYamlSettings,
@@ -434,8 +435,8 @@ impl ComposeFileReader<'_> {
     }
 
     /// Records the variables and files that `value` refers to. The search is recursive, since YAML
-    /// anchors can be anywhere, and the parser limits its depth. `optional` is the name of the
-    /// enclosing service if that service has `profiles`.
+    /// anchors can be anywhere. The YAML parser limits the nesting, which bounds the recursion.
+    /// `optional` is the name of the enclosing service if that service has `profiles`.
     fn collect_references(&mut self, value: &Value, base: &str, optional: Option<&str>) {
         variables::variable_names(value.as_str().unwrap_or_default())
             .for_each(|name| self.record_variable_use(name, optional));

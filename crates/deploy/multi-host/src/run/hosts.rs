@@ -48,7 +48,8 @@ pub struct Hosts {
     /// The hosts' sessions, in the same order as `facts`.
     pub(super) sessions: Vec<Session>,
     pub problems: Vec<Problem>,
-    /// The problems already printed, so that the check after a join does not repeat its warnings.
+    /// The problems already printed. The preflight checks run again after hosts join the cluster,
+    /// and should not repeat their warnings.
     printed: Vec<Problem>,
     /// The project directory of each host, by SSH destination. Hosts that were dropped after a
     /// failure stay in this map.

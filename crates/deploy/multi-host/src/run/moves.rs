@@ -1,4 +1,5 @@
-//! The requests of a move: storage queries, the copy, and the rollback.
+//! Carries out data moves from the laptop: queries the hosts' storage, copies the data, and rolls a
+//! move back.
 
 use std::time::Instant;
 

@@ -42,7 +42,8 @@ pub(super) struct PlannedDataTransfers {
 }
 
 impl PlannedDataTransfers {
-    /// Orders the run's steps. The copies come first, since they cause no downtime.
+    /// Orders the run's steps. Copies of read-only files between hosts come first, since they cause
+    /// no downtime.
     pub(super) fn into_run_steps(self, hosts: &[Host], options: &UpOptions) -> Vec<RunStep> {
         let copies = self.copies.into_iter().map(RunStep::Copy);
         copies
@@ -115,8 +116,9 @@ pub(super) fn run_preflight_checks(
         problems.extend(unlisted.clone());
     }
     if options.deploy.force && options.deploy.move_data && unlisted.is_some() {
-        // A host with version 0.6.0 cannot be checked again after it joins. It would apply
-        // `--force` to data on other members that it only learns about by joining.
+        // A host with version 0.6.0 cannot repeat its preflight checks after it joins the cluster.
+        // It only learns about other members' data by joining, so `--force` would override data
+        // checks that the user has never seen.
         for host in joining.joiners.iter().filter_map(|host| facts.get(*host)) {
             problems.extend(
                 host.version_error_if_below_v0_7("joining with both --force and --move-data"),
@@ -139,8 +141,8 @@ pub(super) fn run_preflight_checks(
     };
     let failed_checks = comparison.compare_mounts_on_all_hosts(hosts);
     if !wrong_names.is_empty() {
-        // Stop here, or the data checks would complain about a placement that the user did not
-        // intend.
+        // Stop here, or the data checks would complain about an assignment of services to hosts
+        // that the user did not intend.
         hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
     }
     let transfers = plan_and_check_data_transfers(

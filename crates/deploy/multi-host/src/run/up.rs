@@ -175,7 +175,8 @@ pub fn run(
         send_final_stage_requests(hosts, options)?;
     }
     if !failing.is_empty() {
-        // Give the other services their full timeout, so that the final summary can report on them.
+        // Some services were already failing before the deploy. Give the others their full timeout
+        // to become stable, so that the final summary can report on them.
         verify::wait_until_services_stable(hosts, VerificationScope::Placed, options)?;
     }
     let outcome = deferred.map_or_else(

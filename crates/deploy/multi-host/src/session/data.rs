@@ -102,12 +102,12 @@ pub(super) async fn receive_copy(
     mount: DataMount,
     inbox: &SessionInput,
 ) -> Result<ReceivedMountData, Error> {
-    // Install first, since the project's files may include a symlink that changes where the mount
-    // points.
+    // Write the uploaded files to the project directory first, since they may include a symlink
+    // that changes where the mount points.
     deployment.install_uploaded_files()?;
     let docker = &machine.docker;
     let mut path = mount_host_path(docker, &mount).await?;
-    // Measure again, since builds and other stages have run since the preflight check.
+    // Measure again, since builds and other deploy steps have run since the preflight check.
     let mut existing = measure_mount(deployment, &mount, &path)?;
     if existing.backup.is_some()
         && let Some(last_write) = existing.last_write

@@ -32,7 +32,7 @@ struct DepartingService {
     /// The service's containers that were running before the move stopped them.
     containers: Vec<LocalContainer>,
     /// Whether the service is stateful. This is false if only a configuration file moves with the
-    /// service, in which case the cluster records no home for it.
+    /// service. In that case the cluster records no home for the service.
     is_stateful: bool,
     home: DataHomeMoveState,
 }

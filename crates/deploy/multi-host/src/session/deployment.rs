@@ -37,8 +37,8 @@ use crate::{
     transport::{Frame, SessionInput},
 };
 
-/// The input of the child process that checks or runs a stage. A successful stage returns the
-/// updated cache of Compose output.
+/// The input of a child process that runs the preflight checks or one batch of deploy steps. After
+/// a successful batch, the process returns the updated cache of Compose output.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StageProcessRequest {
     pub request: StageRequest,
@@ -51,8 +51,8 @@ pub(super) struct HostDeployment {
     /// The child process that ran the preflight checks. It stays alive to build the images.
     preflight_child: Option<Child>,
     pub(super) upload: Upload,
-    /// The path of the project directory's preview, with the uploaded files, in the scratch
-    /// directory.
+    /// The path of a preview that shows the project directory as it will be after the upload. The
+    /// preview is inside the scratch directory.
     view: PathBuf,
     /// The login user's home directory.
     pub(super) home: PathBuf,
@@ -61,9 +61,9 @@ pub(super) struct HostDeployment {
     is_override_outdated: bool,
     pub(super) compose_cache: OutputCache,
     /// The IDs of the containers to replace; see
-    /// [`Stage::outdated`](compose::options::Stage::outdated).
+    /// [`DeployStage::outdated`](compose::options::DeployStage::outdated).
     outdated: Option<BTreeSet<String>>,
-    /// The state of the host and the cluster just before the check.
+    /// The state of the host and the cluster just before the preflight checks.
     preflight_snapshot: Option<ProjectStateSnapshot>,
     /// Whether the preflight checks found nothing to do on this host, and this session has changed
     /// nothing since.
@@ -358,8 +358,8 @@ impl HostDeployment {
         Ok(())
     }
 
-    /// Whether the final stage can be skipped: the preflight checks found nothing to do, and
-    /// neither the host nor the cluster has changed since.
+    /// Whether the last batch of deploy steps can be skipped on this host. It can if the preflight
+    /// checks found nothing to do, and neither the host nor the cluster has changed since.
     async fn can_skip_final_stage(&self, machine: &SessionContext<impl MemberAgent>) -> bool {
         self.is_settled
             && self.preflight_snapshot.is_some()
@@ -373,7 +373,8 @@ impl HostDeployment {
         inbox: &SessionInput,
     ) -> Result<(), Error> {
         self.begin_deploy_for_legacy_client(machine, request).await;
-        // Run a last stage, so that the override file is regenerated from the new files.
+        // Run the last part of a deploy once more, so that the override file is regenerated from
+        // the new files.
         if self.upload.has_unwritten_changes() || self.is_override_outdated {
             let mut last = request.clone();
             last.stage.kind = DeployStageKind::Remove;
@@ -397,7 +398,8 @@ impl HostDeployment {
         Ok(())
     }
 
-    /// Tells the agent that the deploy has passed its last check.
+    /// Tells the agent that the deploy has succeeded, including the final verification of all
+    /// services.
     pub(super) async fn report_success(
         &self,
         machine: &SessionContext<impl MemberAgent>,

@@ -124,9 +124,10 @@ fn format_port_binding(port: &docker::PublishedPort) -> Option<String> {
     ))
 }
 
-/// Returns the project's directory on this host. `present` is the recorded directory of the first
-/// Compose file. That recorded path may refer to another machine, for example if the project was
-/// deployed through `DOCKER_HOST`.
+/// Returns the project's directory on this host. It is derived from `present`, the recorded
+/// directory of the first Compose file. The default directory is used if there is no such record,
+/// or if the recorded path does not exist here. The path may refer to another machine, for example
+/// if the project was deployed through `DOCKER_HOST`.
 fn project_directory(options: &SessionOptions, present: Option<&str>) -> Result<PathBuf, Error> {
     let Some(present) = present
         .map(Path::new)

@@ -78,7 +78,8 @@ impl HostTeardown {
                 .warnings
                 .push(Problem::warning("down", what).with_cause(error));
         }
-        // The project prefix also matches services that are no longer in the Compose file.
+        // Match by the `PROJECT/` prefix too, in order to find services that are no longer in the
+        // Compose file.
         let is_own = |name: &String| {
             services.contains(name)
                 || name
@@ -141,8 +142,8 @@ impl HostTeardown {
         Ok(())
     }
 
-    /// Reduces the stored placement after `down --volumes` to what a later `up` needs to find the
-    /// project's directory and its bind mounts.
+    /// After `down --volumes`, trims the host's stored record of the project's services. It keeps
+    /// only what a later `up` needs to find the project's directory and its bind mounts.
     async fn shrink_placement_after_teardown(
         &self,
         docker: &DockerClient,
@@ -171,8 +172,9 @@ impl HostTeardown {
         let is_default = |directory: &String| {
             Path::new(directory).starts_with(default_project_directory(options))
         };
-        // Keep the stored placement while the project has a volume. Without it, other hosts would
-        // mistake that volume for the current data of a project run by plain Compose.
+        // Keep the host's stored record of the project's services while the project has a volume.
+        // Without that record, other hosts would mistake the volume for the current data of a
+        // project run by plain Compose.
         let has_volume = remaining
             .iter()
             .any(|volume| volume.label(PROJECT_LABEL) == Some(&options.project));

@@ -25,8 +25,9 @@ use crate::{
 const PLACEHOLDER_CONTAINERS_MAX: usize = 32;
 
 impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
-    /// Runs `task`, which replaces the containers of `services`, with placeholders in place so that
-    /// the new containers get the old IP addresses.
+    /// Runs `task`, which replaces the containers of `services`, in such a way that the new
+    /// containers get the old IP addresses. Docker assigns the lowest free address, so placeholder
+    /// containers occupy the lower free addresses while `task` runs.
     pub(super) async fn with_container_ips_preserved(
         &self,
         services: &[&str],
@@ -51,7 +52,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         outcome
     }
 
-    /// Stores the IP addresses of these containers in the release record, by service.
+    /// Records the IP addresses of these containers, by service, in the state that is stored for
+    /// the next deploy.
     pub(super) fn record_container_ips(&self, containers: &[LocalContainer]) {
         let mut present = BTreeMap::<_, Vec<IpAddr>>::new();
         for container in containers {
@@ -99,8 +101,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .min(self.release.replica_count(name).saturating_sub(permanent))
     }
 
-    /// Returns, by network, the services' IP addresses that direct callers may have cached. Static
-    /// addresses need no placeholders and are left out.
+    /// Returns, by network, the services' IP addresses that may be cached by containers which call
+    /// them without a stand-in. Static addresses are left out, because a new container gets those
+    /// anyway.
     fn caller_cached_ips_by_network(
         &self,
         services: &[&str],

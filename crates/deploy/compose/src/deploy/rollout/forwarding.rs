@@ -31,9 +31,11 @@ enum AddressForwardingOutcome {
 }
 
 impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
-    /// Runs `replacement`, which uses temporary containers, and then forwards their IP addresses to
-    /// the service. The caller must keep the lower free addresses occupied with placeholder
-    /// containers meanwhile.
+    /// Runs `replacement`, which serves from temporary containers for a while. Then forwards the IP
+    /// addresses of those containers to the service.
+    ///
+    /// Docker gives a new container the lowest free address. So until this returns, the caller must
+    /// keep the lower free addresses occupied with placeholder containers.
     pub(super) async fn with_address_forwarding(
         &self,
         name: &str,
@@ -69,8 +71,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         outcome
     }
 
-    /// Records the containers' IP addresses as temporary ones. An address that the service already
-    /// had before the deploy is not recorded.
+    /// Records the IP addresses of these temporary containers, so that they can be forwarded to the
+    /// service once the containers are removed. An address that the service already had before the
+    /// deploy is not recorded.
     pub(super) fn record_temporary_addresses(&self, containers: &[LocalContainer]) {
         for network in &mut self.deploy_changes_mut().shared_networks {
             let own = containers

@@ -51,8 +51,8 @@ enum HealthIssue {
 }
 
 impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
-    /// Waits until containers are healthy and stay healthy for the watch period. The restart counts
-    /// in `containers` are the baseline for detecting crashes.
+    /// Waits until containers are healthy, and then watches for a while that they stay healthy.
+    /// Crashes are detected by comparing with the restart counts in `containers`.
     pub(super) async fn wait_until_stable(
         &self,
         containers: &[LocalContainer],
@@ -317,9 +317,10 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         }
     }
 
-    /// Whether a container must pass the agent's health check for the deploy to succeed. It need
-    /// not if it has neither a user-defined check nor a required port. The agent's default check
-    /// probes the exposed ports, which a worker may merely have inherited from its image.
+    /// Whether a container must pass the agent's health check for the deploy to succeed. It must if
+    /// it has a user-defined check, or a port on which it is required to listen. Other containers
+    /// are exempt, because the agent's default check probes the exposed ports, which a worker may
+    /// merely have inherited from its image.
     pub(super) fn must_pass_agent_check(&self, container: &LocalContainer) -> bool {
         self.release.has_user_health_check(container) || !self.required_ports(container).is_empty()
     }

@@ -48,8 +48,8 @@ pub struct Rollout<'a, E, A> {
     pub engine: &'a E,
     pub agent: &'a A,
     pub progress: &'a dyn ProgressReporter,
-    /// The outdated containers, the release record and the snapshots. The steps update them as they
-    /// run.
+    /// The outdated containers, the state to store for the next deploy, and the snapshots of old
+    /// containers. The steps update them as they run.
     pub changes: RefCell<DeployChanges>,
     /// Set by Ctrl-C. The next wait then returns an error, which rolls back the current step.
     pub is_interrupted: &'a Cell<bool>,
@@ -190,8 +190,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         Ok(())
     }
 
-    /// Scales a service down to `kept` containers, preferring to keep running, up-to-date ones at
-    /// cached addresses.
+    /// Scales a service down to `kept` containers. It prefers to keep containers that are running
+    /// and up to date, and among those, the ones whose IP address a caller may have cached.
     async fn scale_down(&self, service: &str, kept: usize) -> Result<(), Error> {
         let mut containers = self.engine.containers(service).await?;
         containers.sort_by_key(|container| {

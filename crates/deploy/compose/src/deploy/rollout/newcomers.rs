@@ -18,7 +18,8 @@ use crate::{
 };
 
 impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
-    /// Returns the services that this stage starts here while another host serves them.
+    /// Returns the services that the current part of the deploy starts on this host while another
+    /// host serves them.
     pub(super) fn services_moving_to_this_host(&self) -> Vec<&'a str> {
         let (release, changes) = (self.release, self.deploy_changes());
         let Some(stage) = changes

@@ -1,4 +1,5 @@
-//! Maintains the [`StateForNextDeploy`]. Each step is recorded before it touches a container.
+//! Maintains the [`StateForNextDeploy`], which includes the old containers that a rollback restores
+//! (the *predecessors*). Each step is recorded before it touches a container.
 
 use std::{cell::RefMut, net::SocketAddr};
 
@@ -154,8 +155,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     /// Records a service's old containers as its predecessors: the containers that a rollback
-    /// restores. If an unfinished deploy has already recorded predecessors, those are kept, except
-    /// when other healthy containers have replaced them since.
+    /// restores.
+    ///
+    /// An unfinished deploy may already have recorded predecessors. That record is overwritten only
+    /// if other healthy containers have replaced them since.
     async fn record_containers_for_rollback(&self, name: &str) -> Result<(), Error> {
         let mut old = self.engine.containers(name).await?;
         old.retain(|container| container.is_up() && self.is_marked_for_replacement(container));
@@ -272,7 +275,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             ));
         }
         let declared = self.release.declared_ports(name);
-        // A worker often inherits `EXPOSE` from the image that it shares with a server.
+        // Decide on which ports the container is meant to listen. Exposed ports count only if none
+        // are declared and the container listens on some port, because a worker often inherits
+        // `EXPOSE` from an image that it shares with a server.
         let meant = if declared.is_empty() && !open.is_empty() {
             &container.exposed
         } else {
@@ -301,8 +306,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         ports.open = open;
     }
 
-    /// Removes the pending entries from the release record after the last step. Any entry that is
-    /// still pending then belongs to a service that left this host.
+    /// Removes the services that have left this host from the state that is stored for the next
+    /// deploy. This happens only after the last step, when any entry that is still pending must
+    /// belong to such a service.
     pub(super) fn clear_records_of_departed_services(&self) {
         if self
             .deploy_changes()
@@ -321,8 +327,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .retain(|name, _| self.release.plan.runs_here(name));
     }
 
-    /// Stores the release record, and then deletes the snapshots of containers that a rollback no
-    /// longer needs.
+    /// Stores the state for the next deploy, and then deletes the snapshots of containers that a
+    /// rollback no longer needs.
     pub(super) async fn save_record_and_prune_snapshots(&self) -> Result<(), Error> {
         let record = self.release_record_mut().clone();
         self.engine.store_release_record(&record).await?;

@@ -213,7 +213,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     /// Starts `count` more containers of a service. Their version has already passed its checks, so
-    /// they are not watched for the usual watch period.
+    /// the deploy skips the usual period of watching that they stay healthy.
     async fn scale_up(
         &self,
         name: &str,
@@ -304,8 +304,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     /// Tells the user that a service will stop before it is replaced, unless the command already
-    /// said so. This only happens in a stage of `sidecar up`, which may discover such a service
-    /// after the deploy has begun.
+    /// said so. The notice is only needed under `sidecar up`, where a host may discover such a
+    /// service after the deploy has begun.
     fn print_stop_first_notice(&self, replacement: &ServiceReplacement<'_>) {
         let Some(stage) = &self.release.plan.stage else {
             return;

@@ -302,8 +302,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         Ok(returns.then(|| format!("rolled back: {name} is running again")))
     }
 
-    /// Returns the predecessors that can be restored, in the order of `services`, which is the
-    /// reverse of the stop order.
+    /// Returns the old containers that a rollback can restore, because they still exist or have a
+    /// snapshot. They are in the order of `services`, which is the reverse of the stop order.
     fn restorable_old_containers(
         &self,
         services: &[&str],

@@ -42,7 +42,8 @@ const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Time added to the expected duration of a drain to get its expiry time. The agent ends a drain
 /// when it expires, in case this command is killed before it can do so.
 const DRAIN_EXPIRY_MARGIN: Duration = Duration::from_secs(30);
-/// Interval at which traffic holds and deploy locks are renewed, so that they do not expire.
+/// Interval at which a deploy renews its locks, and its requests to withhold traffic from new
+/// instances. Both expire unless they are renewed.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
@@ -170,8 +171,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     /// Runs `task`, and withholds traffic from the instances that it starts until it succeeds. A
-    /// release that crashes at startup then loses no requests. If `task` fails, traffic stays
-    /// withheld until these instances are drained, and the hold then expires.
+    /// release that crashes at startup then loses no requests.
+    ///
+    /// If `task` fails, the request to withhold traffic is not withdrawn. It protects the callers
+    /// until the failed instances are drained, and then expires by itself.
     pub(super) async fn with_traffic_withheld<T>(
         &self,
         services: &[&str],
@@ -316,8 +319,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .await)
     }
 
-    /// Turns the error that some hosts did not confirm a route into a warning. Use this only when
-    /// no old container is still serving.
+    /// If `routed` failed because some hosts did not confirm that they route to a new container,
+    /// prints that as a warning and returns success. Use this only when no old container is still
+    /// serving.
     pub(super) fn downgrade_unrouted_error_to_warning(
         &self,
         routed: Result<(), Error>,
@@ -375,8 +379,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         self.poll_until_some(CONTAINER_POLL_INTERVAL, granted).await
     }
 
-    /// Whether the container is a standby: its health check passes only on the primary, and the
-    /// primary is on another host.
+    /// Whether the container is a standby of a primary on another host. A standby belongs to a
+    /// service whose health check passes only on its primary instance.
     pub(super) async fn is_standby_of_remote_primary(&self, container: &LocalContainer) -> bool {
         let instances = self
             .fetch_cluster_instances(&container.service)
@@ -423,8 +427,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 }
 
-/// Runs `task` while periodically renewing a hold or lock. A renewal is never cancelled, so none
-/// can arrive after this function returns.
+/// Runs `task` while periodically calling `renew`, which keeps a deploy lock or a request to
+/// withhold traffic from expiring. A renewal in progress is always awaited, so none can reach the
+/// agent after this function returns.
 async fn with_lease_renewal<T>(
     renew: impl AsyncFn() -> Result<(), Error>,
     task: impl Future<Output = T>,
@@ -448,8 +453,8 @@ async fn with_lease_renewal<T>(
     tokio::join!(work, renewals).0
 }
 
-/// Treats a "not found" error as success. That error means that the drain or traffic hold which the
-/// caller wants to end does not exist.
+/// Treats a "not found" error as success. Use this when ending a drain or releasing withheld
+/// traffic, where that error only means that there is nothing to end.
 fn ignore_not_found(outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
         Err(error) if error.is_not_found() => Ok(()),

@@ -35,9 +35,9 @@ struct ErrorRateWatchTally {
 }
 
 impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
-    /// Watches the containers' error rate for half of the watch period. Containers that listen on
-    /// no port are skipped. If some calls fail but there are too few to judge, the watch is
-    /// extended to collect more.
+    /// Watches the containers' error rate, for half as long as new containers must stay healthy.
+    /// Containers that listen on no port are skipped. If some calls fail but there are too few to
+    /// judge, the watch is extended to collect more.
     pub(super) async fn watch_error_rate(
         &self,
         containers: &[LocalContainer],

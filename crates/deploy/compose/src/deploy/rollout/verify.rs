@@ -68,8 +68,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         }
     }
 
-    /// Finishes a run whose steps have all succeeded. A stage of `sidecar up` skips the final
-    /// check, because `up` checks all hosts itself.
+    /// Finishes a run whose steps have all succeeded. The final check is skipped if this run is one
+    /// part of a deploy by `sidecar up`, because `up` checks all hosts itself.
     pub(super) async fn finish_successful_run(&self) -> Result<(), Error> {
         let Some(stage) = self.deploy_changes().stage.clone() else {
             self.report_event(DeployEvent::Finished).await;
@@ -81,7 +81,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .await;
             return Ok(());
         };
-        // Report all services of the stage as passed, since some may have needed no step.
+        // Report as passed all services that `sidecar up` asked this run to deploy, since some may
+        // have needed no step.
         let passed = stage
             .subjects
             .iter()
@@ -141,8 +142,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     /// Reports the failed deploy to the agent, adds any other failed services to `error`, and shows
-    /// their logs. In a stage of `sidecar up`, this only reports to the agent, because `up` does
-    /// the rest.
+    /// their logs. If `sidecar up` drives the deploy, this only reports to the agent, because `up`
+    /// does the rest.
     pub(super) async fn report_failed_deploy(&self, mut error: Error) -> Error {
         if !self.rollout.is_tracked {
             return error;
