@@ -41,7 +41,8 @@ pub(crate) const AWAITING_RESTARTING_PEERS_CONDITION: &str = "restarting peers";
 /// Readiness condition that is pending until the members were asked for a newer homes table (which
 /// host holds each service's data).
 const AWAITING_HOMES_SYNC_CONDITION: &str = "homes of data";
-/// Readiness condition that is pending until the ports that stopped containers publish are known.
+/// Readiness condition that is pending until Docker has listed the host ports that containers
+/// publish, including stopped containers. The proxy must not bind those ports.
 pub(crate) const AWAITING_PUBLISHED_PORTS_CONDITION: &str = "published ports";
 
 /// Returns the readiness condition to report while this host has not yet synced the homes table
@@ -143,8 +144,8 @@ pub(crate) struct ReadinessGate {
 }
 
 impl ReadinessGate {
-    /// Opens the gate permanently when the view is complete or the timeout has passed. Returns the
-    /// conditions that are still pending.
+    /// Opens the gate, which lets routing start, once all startup steps are complete or the timeout
+    /// has passed. The gate never closes again. Returns the conditions that are still pending.
     pub(crate) fn open_if_ready_and_list_pending(
         &mut self,
         progress: &StartupProgress,
@@ -183,9 +184,12 @@ impl ReadinessGate {
 /// Readiness condition that is pending while the cluster rejects this host or has expelled it.
 pub const AWAITING_ADMISSION_CONDITION: &str = "admission to the cluster";
 
-/// Publishes the pending conditions for `/ready`: the startup steps, the proxy if it has not
-/// applied the newest routes, [`View::PENDING_STEP_CATALOG_SYNC`] if the catalog is stale, and
-/// [`AWAITING_ADMISSION_CONDITION`] if this host is excluded from its cluster.
+/// Publishes the conditions that `/ready` is still waiting for:
+///
+/// - the unfinished startup steps;
+/// - the proxy, if it has not applied the newest routes;
+/// - [`RoutingView::PENDING_STEP_CATALOG_SYNC`], if the catalog is stale;
+/// - [`AWAITING_ADMISSION_CONDITION`], if this host is excluded from its cluster.
 pub async fn publish_unmet_readiness_conditions(
     mut view_rx: watch::Receiver<Arc<RoutingView>>,
     mut following_rx: watch::Receiver<bool>,

@@ -31,7 +31,8 @@ pub struct ForwardablePort {
     pub is_named: bool,
     /// Whether the port is currently routed to an instance of this service.
     pub is_routed: bool,
-    /// Address at which this host's proxy accepts clients for this port only.
+    /// An address at which this host's proxy accepts connections and forwards all of them to this
+    /// port of the service.
     pub address: Option<SocketAddr>,
 }
 
@@ -53,8 +54,8 @@ impl GuestOutputChannels {
             .iter_mut()
             .filter(|port| port.state == PortState::Served)
         {
-            // A project's port stays open while it has no instance, so that its clients wait
-            // through a deploy instead of being refused.
+            // Mark a port as down if it has no instance. The port of a Compose service stays open
+            // even then, so that its clients wait through a deploy instead of being refused.
             let key = (port.protocol(), port.port.unwrap_or_default());
             let same = services
                 .iter()

@@ -27,12 +27,13 @@ pub struct PortForward {
 }
 
 impl PortForward {
-    /// Whether this forward covers the given port of the service, by number or by naming no port.
+    /// Whether this argument of `sidecar connect` includes the given port of the service. It does
+    /// if it names that port, or if it names the service without any port.
     pub fn covers(&self, service: &str, port: u16) -> bool {
         self.service == service && self.port.is_none_or(|own| own == port)
     }
 
-    /// Whether this forward names the given port of the service explicitly.
+    /// Whether this argument of `sidecar connect` names the given port of the service explicitly.
     pub fn names_port_explicitly(&self, service: &str, port: u16) -> bool {
         self.service == service && self.port == Some(port)
     }
@@ -262,8 +263,8 @@ impl<'a> LocalPortAssignment<'a> {
             local.add_forward(forward, only, offers);
         }
         if forwards.is_empty() {
-            // Several services may claim one ServicePort, so first reserve each local port for the
-            // service that the cluster routes it to.
+            // Several services may use the same ServicePort, so first reserve each local port for
+            // the service that the cluster routes that port to.
             for protocol in [Protocol::Tcp, Protocol::Udp] {
                 let owners = offered.for_protocol(protocol).iter();
                 local.holders.extend(owners.map(|(port, route)| {

@@ -207,7 +207,8 @@ fn address_of(socket: SocketAddr) -> Address {
 
 fn no_member_problem(errors: &BTreeMap<String, ConnectError>) -> Problem {
     let causes = errors.iter().map(|(address, error)| match error {
-        // The three causes named below look the same: the connection is closed without a response.
+        // This error has three possible causes, and the message lists them all. The guest cannot
+        // tell them apart, because in each case the connection is closed without a response.
         ConnectError::Failed(error) if is_closed_by_peer(error) => {
             format!(
                 "{address} closed the connection: its agent is down, is older than 0.4.0, \

@@ -202,9 +202,9 @@ impl GuestPublisher {
             let Some(service) = difference.after else {
                 continue;
             };
-            // Mark every change as derived (caused by a host's death or return), so that it is not
-            // dated by its record's timestamp. The member does not say which changes are derived,
-            // and for those the timestamp would be wrong.
+            // Date every change with the current time instead of its record's timestamp. That
+            // timestamp is wrong for a change caused by a host's death or return, and the member
+            // does not say which changes those are.
             let (before, now) = (
                 difference.before.map(AsRef::as_ref),
                 std::time::SystemTime::now(),

@@ -112,7 +112,8 @@ impl Event {
         observed: Timestamp,
     ) -> Self {
         let delay = observed.since(service.updated);
-        // For an image without a tag, Go Sidecar's version is the name of the image.
+        // For an image without a tag, `image_version` returns the image's name, as Go Sidecar does.
+        // Do not record that as a version.
         let version = Some(service.image_version()).filter(|version| *version != service.image);
         Self {
             at: service.updated,

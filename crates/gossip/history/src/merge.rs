@@ -94,9 +94,11 @@ pub fn merge_host_histories(
     }
     let mut events: Vec<ClusterEvent> = merged.into_values().collect();
     if service.is_some() {
-        // Keep a host's events only if the host also has an instance event of the service. Check
-        // this in the unmerged reports, which still contain the instance events caused by the loss
-        // of a host. Those are often an instance's only events.
+        // When filtering by service, keep a host's events only if that host also has an event of
+        // one of the service's instances.
+        //
+        // Look for those instance events in the unmerged reports. Merging drops the instance events
+        // caused by the loss of a host, and they are often an instance's only events.
         let observed = reports.iter().flat_map(|report| &report.events);
         let instances = observed.filter(|event| event.instance_id().is_some());
         let hosts: BTreeSet<&str> = instances.map(|event| &*event.host).collect();
@@ -178,9 +180,9 @@ fn first_observation_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestam
     firsts
 }
 
-/// Returns the key under which observations of this event are merged, and how long the observer
-/// took to learn of the event, in microseconds. For a change of a host's state, that delay counts
-/// from the first observation by any agent.
+/// Returns two things: the key under which all agents' observations of this event are merged, and
+/// how long this observer took to learn of the event, in microseconds. For a change of a host's
+/// state, that delay counts from the first observation by any agent.
 fn merge_key_and_observation_delay(
     event: &Event,
     losses: &HostChangeFirstSeenTimes,
@@ -192,8 +194,8 @@ fn merge_key_and_observation_delay(
             previous,
             ..
         } => {
-            // Skip derived changes: each agent derives them at its own time from the loss or return
-            // of the host, which is an event itself.
+            // Skip instance changes that merely follow from the loss or return of their host. Each
+            // agent records those at a different time, and the loss or return is an event itself.
             let is_derived =
                 event.delay_us.is_none() && [status, previous].contains(&&Status::Tombstone);
             let key = EventMergeKey::Instance(

@@ -52,7 +52,8 @@ const URGENT_TRUST_CHANGE_FANOUT: usize = 8;
 const EXPULSION_STALL_TIMEOUT: Duration =
     KEY_EXCHANGE_TIMEOUT.saturating_add(Duration::from_secs(5));
 
-/// Keeps this agent's keys and roster up to date. Never returns.
+/// Keeps this agent's gossip keys and its roster (the known hosts, invitations, expulsions and
+/// guests) up to date. Never returns.
 pub async fn run(store: Arc<KeyStore>, gossip: Handle) {
     tokio::join!(
         sync_with_members(&store, &gossip),
@@ -102,9 +103,9 @@ fn members_needing_key_exchange(store: &KeyStore) -> Vec<Member> {
             return false;
         };
         let enrolled = trust.roster.hosts.get(&fingerprint);
-        // Hosts that share a key pair also share one roster entry, which holds only one of their
-        // names. So a member also counts as known if the entry names another member that has the
-        // same key.
+        // The roster lists hosts by key. Hosts that share a key pair therefore share one entry,
+        // which holds only one of their names. So a member also counts as known if the entry names
+        // another member that has the same key.
         let is_shared = |name: &str| store.member_has_host_key(name, fingerprint);
         let is_known =
             enrolled.is_some_and(|host| host.name == member.name || is_shared(&host.name));

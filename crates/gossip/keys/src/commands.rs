@@ -146,9 +146,11 @@ pub struct InvitationRequest {
     pub ttl: Duration,
 }
 
-/// Adds an invitation to the roster, and sends it to the other members.
+/// Records a new invitation in this agent's roster (its list of hosts, invitations, expulsions and
+/// guests), and sends it to the other members.
 ///
 /// # Errors
+///
 /// If this host cannot admit others.
 pub async fn invite(
     store: &Arc<KeyStore>,
@@ -193,9 +195,11 @@ pub struct GuestInvitationRequest {
     pub ttl: Duration,
 }
 
-/// Adds a guest to the roster, and sends it to the other members.
+/// Records a new guest in this agent's roster (its list of hosts, invitations, expulsions and
+/// guests), and sends it to the other members.
 ///
 /// # Errors
+///
 /// If this host cannot admit others.
 pub async fn invite_guest(
     store: &Arc<KeyStore>,
@@ -274,7 +278,7 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
     let unable = members.iter().filter(|member| lacks_host_key(member));
     fail_naming_members_if_any(unable, CommandError::UnsupportedByMembers)?;
     let unreached = collect_member_rosters(store, subject, &members).await?;
-    // Check again: the other members' rosters may have revealed that this host is itself expelled.
+    // Check again: the other members may just have reported that this host is itself expelled.
     require_membership_and_storage(store).await?;
 
     let target = ExpelTarget::find(
@@ -340,7 +344,8 @@ async fn expel_guest(
             }
         })
         .await;
-    // A guest has no gossip key, so this only distributes the roster to all members.
+    // A guest has no gossip key, so no key is rotated. The call only tells all members that the
+    // guest is revoked.
     let mut change = rotation::change_keys(store, KeyChange::Expel, &BTreeSet::new()).await?;
     let away = change
         .problems
@@ -382,8 +387,9 @@ struct UnresponsiveAndAbsentHosts {
     absent: BTreeSet<String>,
 }
 
-/// Collects the rosters of all members before an expulsion. Without this, hosts that only other
-/// members know would be locked out, because only hosts in this agent's roster stay trusted.
+/// Collects every member's roster (its list of known hosts) before an expulsion. Only the hosts in
+/// this agent's roster stay trusted afterwards, so hosts that only other members know would
+/// otherwise be locked out.
 async fn collect_member_rosters(
     store: &Arc<KeyStore>,
     subject: &str,
@@ -499,7 +505,8 @@ impl ExpelTarget {
     }
 }
 
-/// Adds the expulsion to the roster. Returns the number of invitations that it cancels.
+/// Records the expulsion in this agent's roster (its list of hosts, invitations, expulsions and
+/// guests). Returns the number of invitations that the expulsion cancels.
 async fn record_expulsion(
     store: &Arc<KeyStore>,
     target: &ExpelTarget,
@@ -532,8 +539,11 @@ async fn record_expulsion(
         .await
 }
 
-/// Returns the hosts in the roster that have not confirmed the new key, and get it when they
-/// return. Offline hosts that are not in the roster stay in `report`, marked as locked out.
+/// Handles the hosts that were offline during an expulsion. Those in the roster (the list of known
+/// hosts) get the new key when they return, so they are removed from the problems in `report`. The
+/// others stay in `report`, marked as locked out.
+///
+/// Returns the hosts in the roster that have not confirmed the new key and have no other problem.
 fn mark_locked_out_and_list_offline(
     roster: &Roster,
     report: &mut KeyChangeOutcome,

@@ -33,8 +33,9 @@ pub enum EncryptionMode {
 pub struct StoredKeys {
     /// The gossip keys and the progress of a key change.
     pub document: KeyDocument,
-    /// Key of the join token that the agent last started with. Stored separately, because the
-    /// document remembers only [`RETIRED_KEYS_MAX`] retired keys.
+    /// Key of the join token that the agent last started with. It identifies that token as
+    /// belonging to this cluster even after many key rotations, when the key is no longer among the
+    /// [`RETIRED_KEYS_MAX`] retired keys that the document remembers.
     pub token: Option<Key>,
 }
 

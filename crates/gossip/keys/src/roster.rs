@@ -45,11 +45,13 @@ pub type Id = Fingerprint;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
-    /// The enrolled hosts. They get the new keys after an expulsion, even if they were offline.
+    /// The hosts that have authenticated and shown that they have a gossip key. They get the new
+    /// keys after an expulsion, even if they were offline at the time.
     pub hosts: BTreeMap<Fingerprint, EnrolledHost>,
     /// Invitations, by the fingerprint of their secret.
     pub invitations: BTreeMap<Id, Invitation>,
-    /// Expulsions, by random ID. An expelled host stores its own expulsion under its fingerprint.
+    /// Expulsions, by random ID. As an exception, a host that learns of its own expulsion stores it
+    /// under its key fingerprint.
     pub expulsions: BTreeMap<Id, Expulsion>,
     /// Guests, by the fingerprint of their key pair.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -276,8 +278,8 @@ impl Roster {
 
     /// Adds the content of another roster.
     pub(crate) fn merge(&mut self, theirs: Self) {
-        // Compute the trust before merging the expulsions. After the merge, there is no way to tell
-        // which roster had missed an expulsion.
+        // Decide whose host list can be trusted before merging the expulsions. After the merge,
+        // there is no way to tell which side had missed an expulsion.
         let host_list_trust = HostListTrustBySide {
             ours: self.knows_expulsions_of(&theirs),
             theirs: theirs.knows_expulsions_of(self),
@@ -294,8 +296,8 @@ impl Roster {
 
     fn merge_expulsions(&mut self, theirs: BTreeMap<Id, Expulsion>) {
         for (id, expulsion) in theirs {
-            // Unite the sets of compromised keys. They can differ, because an agent adds the keys
-            // of any peer that has missed the expulsion.
+            // Merge the two sets of gossip keys that the expelled host may know. The sets can
+            // differ, because an agent adds the keys of any peer that has missed the expulsion.
             let compromised = expulsion.compromised.clone();
             let own = self.expulsions.entry(id).or_insert(expulsion);
             own.compromised.extend(compromised);

@@ -1,9 +1,10 @@
 //! `sidecar session`: the hidden command that `up`, `down`, `ps`, `logs` and `exec` run on a host
 //! over SSH. It responds to the requests in [`messages`](crate::messages), one at a time.
 //!
-//! The preflight checks and each deploy stage run in a child process (modules `deployment` and
-//! `preflight`). When the connection ends, the child process rolls back its current step. A service
-//! that was stopped for a data move then starts again (module `departure`).
+//! The preflight checks run in a child process (module `preflight`), and so does each *stage*, a
+//! batch of deploy steps for this host (module `deployment`). When the connection ends, the child
+//! process rolls back its current step. A service that was stopped for a data move then starts
+//! again (module `departure`).
 
 mod arrival;
 mod backup;

@@ -37,8 +37,8 @@ pub(super) struct PrepareResponse {
     pub(super) answers: OutputCache,
     /// The IDs of the containers that are to be replaced.
     pub(super) outdated: BTreeSet<String>,
-    /// Whether the containers, the override file and the stored placement are already as the last
-    /// stage would leave them.
+    /// Whether the deploy has nothing left to change on this host: the containers, the override
+    /// file and the stored list of services assigned to the host are already in their final state.
     pub(super) is_settled: bool,
 }
 
@@ -87,8 +87,9 @@ pub async fn run(
     }
     let mut report = report::host_report_from_plan(&plan);
     report.inputs = inspector.inspect_all().await;
-    // Newly overridden checks and changed Compose file names must be stored in the placement, so a
-    // stage has to run even if no container changes.
+    // The host stores which failed checks the user has overridden, and the names of the Compose
+    // files. If either has changed, the deploy must run on this host to store it, even if no
+    // container changes.
     let has_overrides = !review.failed_checks.is_empty() || plan.previous.files != files;
     let mut failed_checks = review.failed_checks;
     failed_checks.retain(|check| !plan.previous.was_failed_check_forced(&check.id));
@@ -145,8 +146,8 @@ pub async fn run(
     .await?;
     let mut changes = inspect::collect_deploy_changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
-    // Move the containers named by `--recreate` from `outdated` to `work.restarted`. Otherwise
-    // every stage would recreate them again.
+    // Move the containers named by `--recreate` from `outdated` to `work.restarted`. A deploy may
+    // visit this host several times, and would otherwise recreate them on every visit.
     for container in plan
         .containers
         .iter()

@@ -54,7 +54,7 @@ pub(super) struct ProjectRemoval {
     containers: Vec<LocalContainer>,
     /// The names of the containers that are stopped but not removed.
     kept: BTreeSet<String>,
-    /// The names of the containers whose data needs no protection.
+    /// The names of the containers whose data needs no protection, such as those of one-off jobs.
     disposable: BTreeSet<String>,
     pub teardown: TeardownPlan,
 }
@@ -284,7 +284,8 @@ impl ProjectRemoval {
         Ok(warnings)
     }
 
-    /// Saves what the data checks need to know about the stopped containers of these services.
+    /// Saves the metadata of these services' stopped containers before they are removed. Later
+    /// deploys need it to check that no data is lost.
     async fn save_stopped_container_facts(&self, services: &[String]) -> Result<(), Error> {
         let mut stopped = engine::list_project_containers(&self.docker, &self.name).await?;
         stopped.retain(|container| {

@@ -139,8 +139,9 @@ pub(super) fn pending_work_from_steps(
         is_override_outdated: placement.sets_name != previous.sets_name,
         ..RemainingHostDeployWork::default()
     };
-    // If this deploy stops an orphan to make way for a renamed service, count the start as a
-    // replacement, because the orphan must be restored if the new service fails.
+    // A deploy may stop the container of a service's old name to make way for the renamed service.
+    // Count the start of the new service as a replacement then, because the old container must be
+    // restored if the new one fails.
     let retires = steps
         .iter()
         .any(|step| matches!(step, DeployStep::Retire(_)));

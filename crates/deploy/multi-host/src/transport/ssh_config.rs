@@ -56,8 +56,8 @@ impl<'a> SshConfig<'a> {
 
     /// Whether a login may go through a `ControlMaster`, and will not need the terminal.
     ///
-    /// With a jump host or proxy command, this holds only if the master is already connected,
-    /// because a jump host may ask for a password even in batch mode.
+    /// With a jump host or proxy command, returns `true` only if the master is already connected.
+    /// Otherwise the jump host might ask for a password, which it can do even in batch mode.
     pub(super) fn is_multiplexed_without_prompt(&self) -> bool {
         let has_proxy = self.get("proxyjump").is_some() || self.get("proxycommand").is_some();
         let has_master = || {

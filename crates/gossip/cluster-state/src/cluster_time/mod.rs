@@ -98,7 +98,8 @@ impl ClockOffset {
     }
 }
 
-/// Derives the cluster's time from this host's clocks and samples of peers' clocks.
+/// Derives the cluster's time (the median of the hosts' wall clocks) from this host's clocks and
+/// samples of peers' clocks.
 #[derive(Debug, Default)]
 pub struct ClusterClock {
     /// Each peer's wall-clock time at the zero point of this host's monotonic clock, by peer name.
@@ -107,8 +108,9 @@ pub struct ClusterClock {
     correction: Nanos,
     /// Since when the known clocks have disagreed while being too few to tell which one is wrong.
     disputed_since: Option<Duration>,
-    /// This host's wall-clock time at the zero point of the monotonic clock, as of the last
-    /// comparison with peers' clocks.
+    /// This host's wall-clock time at the zero point of the monotonic clock, as it was when the
+    /// clock correction was last computed from peers' clocks. A different value now reveals that
+    /// the wall clock has jumped.
     zero_at_last_comparison: Nanos,
     monotonic: MonotonicClock,
     /// The cluster's time at the zero point of the monotonic clock, if peers have sent their

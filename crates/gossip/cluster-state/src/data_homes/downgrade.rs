@@ -12,8 +12,11 @@ use catalog::{Home, Service};
 /// The Docker daemon reports a container's creation time in whole seconds.
 pub(super) const CONTAINER_CREATED_TIME_RESOLUTION: Duration = Duration::from_secs(1);
 
-/// Returns the instance on another host that has replaced the home's instance. `records` are the
-/// service's records.
+/// Returns the instance to which a service seems to have moved from its recorded `home`. `records`
+/// are all records of the service.
+///
+/// There is such an instance only if the service now runs on exactly one other host, and was
+/// created there after it was last used on the home.
 pub(super) fn find_replacement_instance<'a>(
     home: &Home,
     records: &[&'a Service],

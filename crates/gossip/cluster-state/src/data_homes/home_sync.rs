@@ -35,7 +35,8 @@ pub struct HomesTableSyncMachine {
     rng: Pcg64Mcg,
     /// Number of peers contacted in the current round; `None` between rounds.
     round_peer_count: Option<usize>,
-    /// The homes table as it was when a round last began or ended.
+    /// The homes table (which host holds each service's data) as it was when a sync round last
+    /// began or ended.
     last_synced_table: Arc<Homes>,
     /// Whether any member has responded since this agent started.
     has_any_response: bool,

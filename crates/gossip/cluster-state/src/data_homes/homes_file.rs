@@ -54,8 +54,8 @@ pub struct HomesTableHostAndCluster {
 
 /// Loads the table that the previous agent stored on the host with this name and address. Blocks.
 pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHomes {
-    // If both name and address differ, this host was cloned from an image of the host that wrote
-    // the file.
+    // Use the file only if this host wrote it. If both name and address differ, this host was
+    // cloned from an image of the host that wrote the file.
     let is_own = |StoredHomes { origin, .. }: &StoredHomes| {
         origin.host == name || (origin.address == Some(address) && !origin.is_copy)
     };

@@ -59,8 +59,9 @@ impl peer_query::PeerQuery for ClonedMachineQuery {
 }
 
 impl ClonedMachineQuery {
-    /// Returns whether this host is the original of `other`. If `other` is a copy, it is sent to
-    /// `copies_tx` for [`report_cloned_machine_problems`].
+    /// Returns whether the machine that sent the query `other` is a clone of this host. If the
+    /// sender already knows that it is a clone, the query is passed to `copies_tx`, so that
+    /// [`report_cloned_machine_problems`] reports it.
     pub fn is_original_and_report_clone(
         &self,
         other: Self,

@@ -14,8 +14,8 @@ use sys::backoff::Backoff;
 /// Backoff between sync rounds; reset on every change.
 const SYNC_ROUND_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
-/// Maximum delay between sync rounds on a detached host. Such a host must poll often, because no
-/// member can notify it of a change.
+/// Maximum delay between sync rounds on a detached host (one that has left gossip because peers
+/// cannot connect to it). Such a host must poll often, because no member can notify it of a change.
 const DETACHED_SYNC_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Number of peers to sync with in a round after startup or a change. Other rounds use
 /// [`PEERS_PER_ROUTINE_ROUND`].

@@ -244,9 +244,9 @@ impl DataHomesTable {
         let moves = copies.filter_map(|copy: &Service| {
             let records: Vec<_> = all().filter(|record| record.name == copy.name).collect();
             let successor = downgrade::find_replacement_instance(homes.get(&copy.name)?, &records)?;
-            // Accept the move only if the new host ran an agent too old to support homes. A current
-            // agent would have recorded a real data move, so the instance then comes from running
-            // `sidecar up` on the wrong host.
+            // Accept the move only if the new host ran an agent too old to record data moves. A
+            // current agent would have recorded a real move. So if the agent was current, the new
+            // instance must come from running `sidecar up` on the wrong host.
             let had_older_agent = if *successor.hostname == *view.catalog.hostname {
                 let time = downgrade.as_ref()?;
                 (time

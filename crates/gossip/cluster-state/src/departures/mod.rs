@@ -34,10 +34,11 @@ use crate::{
     writer::{WriterCommand, now},
 };
 
-/// Delay between a change and the next comparison with a peer. It batches further changes, and
-/// gives peers time to notice the death too.
+/// Delay between a change to the list of departed hosts and the next sync of that list with a peer.
+/// The delay batches further changes, and gives peers time to notice the death too.
 const SYNC_DELAY_AFTER_CHANGE: Duration = Duration::from_secs(1);
-/// Interval between comparisons with a peer while a host is dead, or after a failed comparison.
+/// Interval at which the list of departed hosts is synced with a peer, while a host is dead or
+/// after a sync has failed.
 const PEER_SYNC_INTERVAL: Duration = Duration::from_secs(30);
 const DEPARTURES_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after startup within which the members known to the previous agent must reappear. After
@@ -283,10 +284,12 @@ impl DepartedHostsSync {
         }
     }
 
-    /// Marks a member as dead if this host knew it before the agent restarted, and it has not
-    /// reappeared. Skipped if a peer has been running longer, as that peer knows better. This
-    /// covers a power failure of all hosts, after which no agent has seen the death of a host that
-    /// stays off.
+    /// Marks members as dead if this host knew them before the agent restarted and they have not
+    /// reappeared. This is needed after a power failure of all hosts, because no agent has then
+    /// seen the death of a host that stays off.
+    ///
+    /// Does nothing if a peer has been running for longer than this agent, since that peer knows
+    /// better which hosts have died.
     async fn mark_missing_members_dead(&self) {
         let started = now().wall;
         sleep(MEMBER_REAPPEAR_TIMEOUT).await;

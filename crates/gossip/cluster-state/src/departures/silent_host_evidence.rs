@@ -65,8 +65,8 @@ async fn end_grace_period_if_no_agent(
 }
 
 async fn is_machine_up_without_agent(host: &SilentHost) -> bool {
-    // Probe the instance first: a host that comes back between the two probes must not look like
-    // one that only drops gossip traffic.
+    // Probe the instance's port before the gossip port. In the opposite order, a host that comes
+    // back between the two probes would seem to have a working instance but no agent.
     let serves = match instance_endpoint_to_probe(host) {
         Some(port) => matches!(
             timeout(DEAD_HOST_PROBE_INTERVAL / 2, half_open::probe(port)).await,
@@ -81,8 +81,8 @@ async fn is_machine_up_without_agent(host: &SilentHost) -> bool {
     }
 }
 
-/// Returns a public TCP endpoint of one of the host's instances that has the same IP address as the
-/// host's gossip port.
+/// Returns an instance endpoint with which to test whether the dead host's machine is still up. It
+/// must be a TCP port that other hosts can reach, at the same IP address as the host's gossip port.
 fn instance_endpoint_to_probe(host: &SilentHost) -> Option<SocketAddr> {
     let ip = host.address.ip();
     let mut ports = host

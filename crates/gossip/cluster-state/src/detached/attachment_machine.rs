@@ -60,8 +60,8 @@ const PEERS_TO_ASK_BEFORE_DETACH: usize = 8;
 /// How long all reachability tests must fail before a previously reachable host detaches (leaves
 /// gossip). A host that no peer has reached yet detaches after two failed tests.
 const OUTAGE_BEFORE_DETACH_MIN: Duration = Duration::from_secs(30);
-/// If no member responds to a detached host, its catalog goes stale. After this long with a stale
-/// catalog, the host rejoins gossip.
+/// A host that has left gossip must poll members for changes, and its catalog goes stale if none
+/// responds. After this long with a stale catalog, the host rejoins gossip.
 const STALE_CATALOG_REJOIN_DELAY: Duration = Duration::from_secs(60);
 /// Backoff between attempts to rejoin gossip while no member can test whether this host is
 /// reachable. The members log each failed attempt.
@@ -79,7 +79,8 @@ pub enum Action {
     /// Fetch catalog changes from these members by preference, because their gossip does not reach
     /// this host.
     Follow(Vec<SocketAddr>),
-    /// Notify gossip and the follower of the new attachment state.
+    /// Report this host's new attachment state (whether it takes part in gossip) to the gossip
+    /// layer, and to the task that polls a member for catalog changes.
     Change(GossipAttachmentState),
     /// Exchange member tables with a host that can reach this one.
     Join(SocketAddr),
@@ -134,7 +135,7 @@ pub struct AttachmentMachine {
     round_ended: Instant,
     round_delay: Duration,
 
-    /// Peers that have connected to the present address since this host last detached.
+    /// Peers that have connected to this host's current address since it last left gossip.
     reached_by: BTreeSet<String>,
     counts_at_last_ping: GossipProbeCounts,
     /// Whether no ping reached this host while it last took part in gossip.
@@ -251,7 +252,9 @@ impl AttachmentMachine {
         self.context_updated_at = now;
     }
 
-    /// Whether a detached host must rejoin gossip without a successful test.
+    /// Whether a host that has left gossip must rejoin although no reachability test has succeeded.
+    /// That happens if its catalog has gone stale, or if no member can test it, in most cases only
+    /// after a delay.
     fn must_rejoin_without_reach_test(&self, was_contacted: bool, now: Instant) -> bool {
         match self.stale_since {
             Some(since) => {
@@ -366,8 +369,8 @@ impl AttachmentMachine {
                 PEERS_TO_ASK_BEFORE_DETACH
             }
             Detached if self.context.this_host_has_instances() => PEERS_PER_REACHABILITY_ROUND,
-            // A detached host without instances, such as a laptop, may stay detached permanently.
-            // Ask only one peer, to keep its rounds cheap.
+            // A host without instances, such as a laptop, may stay out of gossip permanently. Ask
+            // only one peer, to keep its test rounds cheap.
             Detached => {
                 peers.sort_by_key(|peer| !is_needed(peer));
                 1
@@ -390,8 +393,9 @@ impl AttachmentMachine {
             self.attachment,
             self.attachment_from_reach_reports(has_asked, now),
         );
-        // A host that is still in gossip misses only the changes of the peers that cannot reach it,
-        // so it fetches from those. A detached host may fetch from any member.
+        // Choose the members to poll for catalog changes. A host that is still in gossip misses
+        // only the changes of the peers that cannot reach it, so it polls those. A host that has
+        // left gossip may poll any member.
         let has_failed = |peer: &&ReachabilityTestPeer| {
             next != Detached && self.peer_could_connect(peer) == Some(false)
         };
@@ -446,9 +450,10 @@ impl AttachmentMachine {
             .indicate_one_way_path(&self.counts_at_last_ping);
         self.reports = reports.clone();
         if self.attachment != Detached {
-            // Treat missing pings as a reason to detach only if some member can test this host,
-            // since only a test detects when the fault ends. Go Sidecars cannot run tests. They
-            // also send no pings for a while after an address change.
+            // Leave gossip because of missing pings only if some member can run a reachability test
+            // for this host, since only such a test detects when the fault ends. Go Sidecars cannot
+            // run these tests. They also send no pings for a while after an address change, so
+            // missing pings need not mean a fault.
             let is_testable =
                 !self.reports.is_empty() && self.context.can_be_tested_while_detached();
             self.is_one_way = is_one_way && is_testable;

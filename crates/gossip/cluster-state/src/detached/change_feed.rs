@@ -2,9 +2,9 @@
 //! request until something changes, then replies with the changed records. [`super::follower`] is
 //! the client.
 //!
-//! A member keeps no per-follower state. It keeps the last snapshots that it served, which share
-//! most of their memory with the catalog, and finds a follower's snapshot by its digest root. The
-//! gossip layer adds the member table if that has changed.
+//! A member keeps no state per client. It keeps the last snapshots that it served, which share most
+//! of their memory with the catalog. The root hash in a request tells which of them the client has.
+//! The gossip layer adds the member table to the reply if that table has changed.
 
 use std::{
     collections::VecDeque,
@@ -25,14 +25,15 @@ use crate::{
     writer::now,
 };
 
-/// Maximum time that a long-poll request is held. A follower notices an unresponsive member soon
-/// after this, and an idle request costs about 1 kB including its connection.
+/// Maximum time that a member holds a long-poll request before it replies. The value is a
+/// compromise: the polling host notices an unresponsive member only after this time, but each idle
+/// request costs about 1 kB including its connection.
 pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of long-poll requests that wait for a change at one time. Further requests get an
 /// immediate response, and their senders poll every [`LONG_POLL_TIMEOUT`].
 const PENDING_LONG_POLLS_MAX: usize = 128;
-/// Number of recently served catalog snapshots that are kept, to compute the changes for followers
-/// that have one of them.
+/// Number of recently served catalog snapshots that are kept. A polling host that has one of them
+/// is sent only the changes since that snapshot.
 const RETAINED_BASE_SNAPSHOTS_MAX: usize = 32;
 
 /// Serves followers' long-poll requests for catalog changes.
@@ -63,19 +64,20 @@ impl ChangeFeed {
         let _ = self.gossip.set(gossip);
     }
 
-    /// If `request` is a follower's long poll, returns a future that waits for a change or a
-    /// timeout. See [`memberlist::Delegate::long_poll_wait`].
+    /// If `request` is a long poll for catalog changes, returns a future that waits for a change or
+    /// a timeout. See [`memberlist::Delegate::long_poll_wait`].
     pub(crate) fn wait_if_long_poll(&self, request: &Bytes) -> Option<BoxFuture<'_, bool>> {
         let position = ChangeFeedPosition::from_request(request)?;
         Some(Box::pin(async move {
-            // Do not reply while this agent is still starting: the follower would mistake the
+            // Do not reply while this agent is still starting: the polling host would mistake the
             // incomplete catalog for the whole cluster's.
             let is_routing = self.view_rx.borrow().is_routing;
             let Some(gossip) = self.gossip.get().filter(|_| is_routing) else {
                 return false;
             };
             if let Ok(_permit) = self.long_poll_permits.try_acquire() {
-                // If nothing changes in time, the reply tells the follower that it is up to date.
+                // If nothing changes before the timeout, the reply tells the polling host that it
+                // is up to date.
                 let _ =
                     tokio::time::timeout(LONG_POLL_TIMEOUT, self.wait_for_change(gossip, position))
                         .await;
@@ -101,8 +103,9 @@ impl ChangeFeed {
         }
     }
 
-    /// Returns the reply to a follower at `position`. If a member table accompanies the reply, the
-    /// follower computes that table's digest itself.
+    /// Returns the reply to a host that polls for the catalog changes since `position`. The reply
+    /// repeats the member table hash from `position`: if a new member table is sent along, the
+    /// polling host computes its hash itself.
     pub(crate) fn encode_reply_for_position(&self, position: ChangeFeedPosition) -> Option<Bytes> {
         let gossip = self.gossip.get()?;
         let catalog = self.view_rx.borrow().catalog.clone();
@@ -113,7 +116,8 @@ impl ChangeFeed {
     }
 }
 
-/// Builds the update that takes a follower from `base` to `catalog`, which is at `position`.
+/// Builds the update for a polling host that has the snapshot `base` and needs `catalog`.
+/// `position` is the feed position of `catalog`.
 pub fn build_feed_update(
     base: Option<&Snapshot>,
     catalog: &Snapshot,
@@ -121,8 +125,8 @@ pub fn build_feed_update(
 ) -> Message {
     let changed = base.and_then(|base| changed_records(base, catalog));
     let is_whole = changed.is_none();
-    // A full reply includes tombstones. A follower that still takes part in gossip does not delete
-    // a record just because the reply lacks it.
+    // A full reply includes tombstones, because a polling host that still takes part in gossip does
+    // not delete a record just because the reply lacks it.
     let all = || {
         Vec::from_iter(
             catalog
@@ -149,9 +153,9 @@ fn feed_position(catalog: &Snapshot, members: u64, gossip: &Handle) -> ChangeFee
     }
 }
 
-/// Adds `current` to the recently served snapshots, and returns the snapshot that a follower at
-/// `position` already has. Any snapshot with a matching digest root will do, since the follower may
-/// have got its records from another member.
+/// Adds `current` to the recently served snapshots, and returns the snapshot that the polling host
+/// already has according to its `position`. Any snapshot with the same root hash will do, since
+/// that host may have got its records from another member.
 fn remember_and_find_base_snapshot(
     served: &mut VecDeque<Arc<Snapshot>>,
     current: &Arc<Snapshot>,
@@ -180,8 +184,8 @@ fn changed_records<'a>(base: &Snapshot, current: &'a Snapshot) -> Option<Vec<&'a
     let mut records = Vec::new();
     for InstanceDiff { before, after } in current.changes_since(base) {
         match after {
-            // Send the record as its host announced it. The follower derives the tombstones of a
-            // dead host itself, from the member table.
+            // Send the record as its host announced it. If that host is dead, the polling host
+            // learns so from the member table, and derives the tombstones itself.
             Some(after) => records.extend(current.record_as_announced(&after.hostname, &after.id)),
             None if before.is_some_and(|before| !before.is_tombstone()) => return None,
             None => {}

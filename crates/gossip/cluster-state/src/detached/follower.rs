@@ -205,11 +205,14 @@ impl CatalogFollower {
         let state = self.fetch_with_timeout(source).await?;
         let is_whole = source.update_position_from_reply(&state)?;
         let is_same = self.merge_fetched_state(state).await;
-        // Decide whether this reply extends the time for which the catalog counts as up to date. If
-        // the catalog is stale, the hashes must match or the reply must contain all records. A full
-        // reply is enough even if the hashes differ, since they may differ permanently. If the
-        // catalog is already up to date, any reply counts, because most differences disappear with
-        // the next reply.
+        // Decide whether this reply extends the time for which the catalog counts as up to date. It
+        // does in three cases:
+        //
+        // - The hashes of the two catalogs match.
+        // - The reply contains all records. The hashes need not match then, since they may differ
+        //   permanently.
+        // - The catalog still counts as up to date. A mismatch is tolerated then, because most
+        //   differences disappear with the next reply.
         if is_same || is_whole || *self.is_current_tx.borrow() {
             let until = source.catalog_fresh_until(asked_at);
             *lock(current_until) = until;
@@ -222,8 +225,8 @@ impl CatalogFollower {
         Ok(())
     }
 
-    /// Fetches the gossip keys if the source reports that they changed. After a failure, the next
-    /// poll tries again.
+    /// Fetches the gossip keys if the polled member reports that they have changed. After a
+    /// failure, the next poll tries again.
     async fn fetch_keys_if_changed(&self, source: &mut FollowedMember) {
         let keys = Some(source.position.keys);
         if source.keys_fetched != keys && self.fetch_gossip_keys(source.address).await {
@@ -273,7 +276,8 @@ impl CatalogFollower {
         }
     }
 
-    /// Fetches the source's catalog state. The gossip layer applies the accompanying member table.
+    /// Fetches the catalog state from the member that this host polls. If the reply includes a
+    /// member table, the gossip layer applies that table.
     async fn fetch_catalog_state(
         &self,
         source: &mut FollowedMember,

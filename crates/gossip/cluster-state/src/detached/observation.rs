@@ -1,4 +1,5 @@
-//! The inputs to the attachment state machine, and the peers that can test this host.
+//! The gossip and catalog state from which this host decides whether to stay in gossip, and the
+//! choice of peers that can test whether it is reachable.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -24,7 +25,8 @@ pub struct GossipAndCatalogSnapshot {
     pub catalog: Arc<Snapshot>,
     /// The live members, including this host, ordered by name.
     pub members: Arc<Vec<Member>>,
-    /// The members that have died or left. Detached hosts are among them.
+    /// The members that have died or left. This includes hosts that are still running, but have
+    /// left gossip because peers cannot connect to them.
     pub lost: Vec<LostMember>,
     /// Gossip probe counters.
     pub counts: GossipProbeCounts,

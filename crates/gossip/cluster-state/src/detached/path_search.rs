@@ -1,9 +1,9 @@
 //! Searches for a working network path to hosts that are not members. Pure.
 //!
-//! A detached host counts as having left, so gossip never contacts it, and it contacts only
-//! members. Two detached hosts would thus never find each other, even if they can connect. To avoid
-//! that, a host that misses part of its cluster also asks dead and departed members for a
-//! reachability test.
+//! A host *detaches* (leaves gossip) when peers cannot connect to it. Gossip then never contacts
+//! that host, and the host itself contacts only members. Two detached hosts would thus never find
+//! each other, even if they can connect. To avoid that, a host that has lost contact with part of
+//! its cluster also asks dead and departed members for a reachability test.
 
 use std::time::{Duration, Instant};
 
@@ -49,8 +49,8 @@ impl PathSearchSchedule {
             name: lost.name.clone(),
             address: lost.addr,
         });
-        // While the catalog is stale, also ask the listed members: they may have detached since
-        // this host last got the member table.
+        // While the catalog is stale, also ask the hosts that are still listed as members. They may
+        // have left gossip since this host last got the member table.
         let outdated = context
             .peers_to_ask_for_reach_test(true)
             .filter(|_| !context.is_current);

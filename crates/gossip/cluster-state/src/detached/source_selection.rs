@@ -1,4 +1,5 @@
-//! Selects the member from which a detached host fetches changes. Pure.
+//! Selects the member that a host polls for catalog changes while gossip cannot reach that host.
+//! Pure.
 
 use std::net::SocketAddr;
 
@@ -12,7 +13,8 @@ use crate::member_meta::{Feature, Kind, MemberMeta};
 pub enum FetchProtocol {
     /// An agent with a [`crate::detached::change_feed`].
     Feed,
-    /// An older agent, which supports only the comparison of digest roots.
+    /// An older agent without a change feed. It can only compare the root hashes of the two
+    /// catalogs, and send its whole state if they differ.
     Roots,
     /// A Go Sidecar, or a seed of unknown kind.
     WholeState,
@@ -62,7 +64,8 @@ pub struct SourceSelector {
     attempts: u32,
     /// The largest member list that the current source has reported.
     known: Vec<SourceCandidate>,
-    /// A member that the previous source had lost contact with. This host polls that member next.
+    /// The member to poll next. It is set when the previously polled member has lost contact with
+    /// much of the cluster, and is one of the members that it lost.
     next_source: Option<SourceCandidate>,
 }
 
@@ -77,9 +80,9 @@ impl SourceSelector {
         rng: &mut impl Rng,
     ) -> Option<SourceCandidate> {
         self.attempts = self.attempts.saturating_add(1);
-        // Try a member that has vanished from the last source's member list. Clear `known`, so that
-        // the new source's list is not compared with the old one: this host would otherwise
-        // alternate between the halves of a split cluster.
+        // Try a member that has vanished from the member list of the previously polled host. Clear
+        // `known`, so that the new host's member list is not compared with the old one. Otherwise
+        // this host would alternate between the halves of a split cluster.
         if let Some(witness) = self.next_source.take() {
             self.known.clear();
             self.last = Some(witness.0);
@@ -106,8 +109,8 @@ impl SourceSelector {
         Some(chosen)
     }
 
-    /// Takes in the member list after a reply from `source`. Returns whether to keep polling
-    /// `source`.
+    /// Returns whether to keep polling the member `source`, judging by the member list after its
+    /// latest reply.
     pub fn should_keep_source(
         &mut self,
         source: SourceCandidate,
@@ -119,8 +122,8 @@ impl SourceSelector {
             return false;
         }
         if 2 * members.all.len() <= self.known.len() {
-            // The source has lost at least half of its members, so it may itself be cut off or
-            // expelled. Switch to one of the members that it lost.
+            // The polled member has lost at least half of the members that it knew, so it may
+            // itself be cut off or expelled. Switch to one of the members that it lost.
             self.known.retain(|member| !members.all.contains(member));
             self.next_source = self.known.choose(rng).copied();
         } else if members.all.len() >= self.known.len() {
@@ -130,8 +133,8 @@ impl SourceSelector {
     }
 }
 
-/// Whether one of `members` is a better source: it has a better protocol, or the current source is
-/// not among them.
+/// Whether this host should switch from the member that it polls to one of `members`. It should if
+/// one of them supports a better fetch protocol, or if the polled member is not among them.
 fn has_better_member_to_poll(
     (address, protocol): SourceCandidate,
     members: &[SourceCandidate],

@@ -39,8 +39,9 @@ const MEMBERS_FILE: StateFile = StateFile {
     kind: StaleOrCorruptFilePolicy::Plain,
     consequence_if_lost: "the agent finds its cluster only by the seeds",
 };
-/// Maximum number of live members in the file; the same limit applies separately to failed members
-/// and to those that left. Reaching any live or failed one is enough to find all others.
+/// Maximum number of live members in the file. The same limit applies separately to failed members
+/// and to those that left. The file need not list every member, because a restarted agent learns of
+/// all others from any one that it reaches.
 const STORED_MEMBERS_MAX: usize = 256;
 /// Maximum number of seed lists for which a cluster identity is stored.
 const STORED_CLUSTER_IDS_MAX: usize = 4;
@@ -55,8 +56,8 @@ struct MembersFile {
     seeds: Vec<String>,
     /// Live and failed members, by name.
     members: BTreeMap<String, MemberEntry>,
-    /// Members that left, by name. Stored separately because version 0.1.0 contacts everything in
-    /// `members`.
+    /// Members that left, by name. They are stored apart from `members`, because an agent of
+    /// version 0.1.0 that reads this file tries to contact every entry in `members`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     left: BTreeMap<String, MemberEntry>,
     /// Name and address of the host that wrote the file. Files from earlier versions have neither
@@ -101,7 +102,9 @@ pub struct KnownMembers {
     written: MembersFile,
     /// Whether this host has the same name and address as the host that wrote the file.
     pub is_same_host: bool,
-    /// Members from before a change of the seeds, see [`memberlist::Config::outsiders`].
+    /// Addresses of the members that this host knew before its seeds were changed. They may belong
+    /// to a cluster that it has left, so gossip ignores them at first; see
+    /// [`memberlist::Config::outsiders`].
     pub outsiders: Vec<SocketAddr>,
 }
 

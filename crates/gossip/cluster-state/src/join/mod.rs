@@ -46,8 +46,9 @@ pub fn next_join_retry_delay(backoff: &mut Backoff, is_complete: bool, is_alone:
 
 /// Source of gossip keys for a host that its seeds reject.
 pub trait GossipKeyFetcher: Send + Sync {
-    /// Whether this host has no key yet or was expelled, so that every seed would reject it. A
-    /// failed renewal then gives a reason for each seed.
+    /// Whether this host must fetch gossip keys before it can join. That is the case if it has no
+    /// key yet or was expelled, since every seed would then reject it. If fetching the keys fails
+    /// in that state, the result contains an error for each seed.
     fn is_renewal_needed(&self) -> bool;
 
     /// Whether this host was expelled. If so, the joiner does not report that the host is alone,
@@ -63,7 +64,8 @@ pub trait GossipKeyFetcher: Send + Sync {
 pub enum KeyRenewalOutcome {
     /// This host has newer keys, so the seeds may accept it now.
     Renewed,
-    /// The keys are unchanged. These per-seed errors are more specific than the gossip errors.
+    /// This host got no newer keys. The map has the reason for each seed, which is reported in
+    /// place of the less specific error from gossip.
     Unchanged(BTreeMap<SocketAddr, SeedError>),
 }
 
@@ -87,8 +89,9 @@ pub struct SeedJoiner {
     /// The failing seeds that have rejected this host.
     rejecting_seeds: BTreeSet<Seed>,
     reporter: ProblemReporter,
-    /// Whether seeds were contacted before. The first attempt includes seeds that are members
-    /// already: gossip may have announced them, but only an exchange brings their records.
+    /// Whether a join was attempted before. The first attempt also contacts seeds that are already
+    /// members. Gossip may have told this host that they exist, but their service records only
+    /// arrive in a state exchange.
     has_attempted: bool,
     key_renewal: Option<Box<dyn GossipKeyFetcher>>,
 }

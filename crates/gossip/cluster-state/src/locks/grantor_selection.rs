@@ -27,16 +27,17 @@ pub(super) type LockSupportByMember = BTreeMap<String, bool>;
 pub(super) enum ReasonToAskGrantor {
     /// The host has the data of this service, and must respond.
     Home(String),
-    /// The host must respond. The common grantors have this role if there is no [`Self::Home`]
-    /// grantor.
+    /// The host must respond. The members that are asked for every lock have this role if no host
+    /// is asked as a [`Self::Home`].
     Required,
     /// The lock can be acquired without a response from this grantor. If the grantor does respond
     /// and names another holder, the attempt fails.
     Optional,
 }
 
-/// Selects the grantors of a lock. `homes` pairs each service with the host that has its data.
-/// Hosts whose agent is too old are skipped.
+/// Selects the grantors of a lock: the hosts that this host must ask for it. `homes` pairs each
+/// service that the job depends on with the host that has its data. Hosts whose agent is too old to
+/// support locks are skipped.
 pub(super) fn choose_grantors<'a>(
     homes: impl IntoIterator<Item = (&'a str, &'a str)>,
     members: &LockSupportByMember,
@@ -61,8 +62,8 @@ pub(super) fn choose_grantors<'a>(
     grantors
 }
 
-/// Returns the host that has a service's data, even if it is dead. A service now running without
-/// data has no home, even if it once had one.
+/// Returns the host that has a service's data, even if that host is dead. Returns `None` for a
+/// service that currently runs without data, even if it had data earlier.
 pub(super) fn host_with_service_data<'a>(view: &'a RoutingView, service: &str) -> Option<&'a str> {
     let Some(named) = view.routes.named.get(service) else {
         return view.host.homes.host_of(service);

@@ -53,7 +53,8 @@ const QUEUED_API_REQUESTS_MAX: usize = 256;
 /// A request from the local API to the lock holder.
 #[derive(Debug)]
 pub enum HolderRequest {
-    /// One attempt by a lock container to acquire its job's lock.
+    /// One attempt to acquire a job's lock. It comes from the job's lock container, the helper that
+    /// delays the job until the lock is granted.
     Job {
         /// The job's name, such as `shop/migrate`.
         job: String,
@@ -161,7 +162,8 @@ impl LockHolderStateMachine {
         self.begin_due_rounds(context);
     }
 
-    /// Scans the job containers and begins the locks' rounds, where these are due.
+    /// Does the work that is due: scans the job containers, and begins a round of requests for each
+    /// lock that needs one.
     pub fn handle_timeout(&mut self, context: &LockContext) {
         if self
             .next_job_scan_at()
@@ -466,8 +468,8 @@ impl JobLock {
                 self.demand.grant_deploy_lock(context.now);
             } else {
                 info!(job, "this host has the lock of a job");
-                // `context` was captured before this grant, so it cannot already include the job
-                // start that the grant allows.
+                // `context` was captured before this grant. So its count of the job's starts does
+                // not yet include the start that this grant allows.
                 self.demand.record_grant(&context.job(job), context.now);
             }
         }

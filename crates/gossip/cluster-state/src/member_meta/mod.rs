@@ -64,12 +64,14 @@ pub enum Feature {
     RoutingAcks,
     /// Responds to traffic queries.
     Traffic,
-    /// Makes its ServicePort claims wait while another service owns the port.
+    /// If another service already uses a ServicePort, the member's own services wait for that port
+    /// instead of taking it over.
     WaitingClaims,
     /// Responds to the queries of [`crate::departures`].
     Departures,
-    /// Supports detached hosts: serves a [`crate::detached::change_feed`], and runs reachability
-    /// tests for hosts that are not members.
+    /// Supports hosts that have left gossip because they are unreachable: serves them a
+    /// [`crate::detached::change_feed`], and runs reachability tests for hosts that are not
+    /// members.
     DetachedHosts,
     /// Responds to the queries of [`crate::data_homes`], and routes a stateful service to the host
     /// that holds its data.

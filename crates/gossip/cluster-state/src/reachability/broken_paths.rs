@@ -28,8 +28,9 @@ const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of members whose network paths are tested at a time.
 pub const PATH_TESTED_PEERS_MAX: usize = 256;
 
-/// Tests and publishes the broken paths; never returns. `unreached_rx` names the members whose
-/// requested reachability tests have failed.
+/// Tests the network paths to members, and publishes the broken ones. Never returns. `unreached_rx`
+/// names the members that asked this host for a reachability test, and to which it could not
+/// connect.
 pub async fn watch_broken_paths(
     gossip: Handle,
     mut unreached_rx: mpsc::Receiver<String>,

@@ -97,8 +97,8 @@ impl ReachabilityTestReport {
 #[serde(default)]
 pub struct ReachabilityReportSender {
     pub(crate) name: String,
-    /// The tester's cluster ID. Together with `seeds`, it forms the tester's
-    /// [`memberlist::Membership`].
+    /// The tester's cluster ID. Together with `seeds`, it tells whether the tester belongs to the
+    /// same cluster; see [`Self::shares_cluster_with`].
     cluster: Option<String>,
     seeds: u32,
     pub(crate) has_instances: bool,
@@ -122,8 +122,9 @@ impl ReachabilityReportSender {
     pub(crate) fn shares_cluster_with(&self, other: &Self) -> bool {
         match (&self.cluster, &other.cluster) {
             (Some(ours), Some(theirs)) => ours == theirs,
-            // Without both cluster IDs, compare the seeds. A host with other seeds, or with none,
-            // may have been removed from the cluster on purpose.
+            // If either cluster ID is unknown, the hosts count as one cluster only if they have the
+            // same seeds. A host with other seeds, or with none, may have been removed from the
+            // cluster on purpose.
             _ => self.seeds != 0 && self.seeds == other.seeds,
         }
     }
@@ -225,9 +226,11 @@ impl PeerQuery for ReachabilityTestQuery {
     }
 }
 
-/// Returns the handler for other hosts' test requests. It blocks until the connections are tested.
-/// `unreached_tx` gets the names of the hosts with instances that fail a test, for
-/// [`crate::reachability::broken_paths`].
+/// Returns the handler for other hosts' requests for a reachability test. The handler blocks until
+/// it has tested the connections.
+///
+/// If this host cannot connect to a requesting host that has instances, the handler sends that
+/// host's name to `unreached_tx`, for [`crate::reachability::broken_paths`].
 pub fn reachability_query_handler(
     gossip: memberlist::Handle,
     unreached_tx: mpsc::Sender<String>,

@@ -59,8 +59,9 @@ pub(crate) fn unreachable_address_problem(address: SocketAddr, reason: &str) -> 
         .with_command("SIDECAR_ADVERTISE_IP=")
 }
 
-/// Adapts the problem from [`unreachable_address_problem`] to a detached host. It is a failure only
-/// if the host has instances, and otherwise a warning.
+/// Adapts the problem from [`unreachable_address_problem`] to a host that has left gossip because
+/// it is unreachable. The problem is a failure if the host has instances, and otherwise only a
+/// warning.
 pub(crate) fn adapt_for_detached_host(problem: Problem, has_instances: bool) -> Problem {
     let cause = format!(
         "{}; this host can use services, but cannot provide any",

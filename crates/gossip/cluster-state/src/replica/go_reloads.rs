@@ -18,7 +18,8 @@ use super::{CatalogReplica, InstanceKey};
 /// The first delay gives the new record time to arrive. Delays grow so that a rotating DNS name
 /// does not reload every HAProxy in the cluster on each change.
 const RELOAD_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), RELOAD_DELAY_MAX);
-/// The maximum reload delay, and the time without a change that resets the backoff.
+/// The maximum delay before a proxy reload. The backoff is also reset once an instance's address
+/// has not changed for this long.
 const RELOAD_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Minimum delay before the proxy reload is triggered a second time. The second reload is for a Go
 /// Sidecar that has missed the new record, and only gets it in its next state exchange.

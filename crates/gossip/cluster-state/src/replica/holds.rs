@@ -99,9 +99,10 @@ impl CatalogReplica {
             && !hold.except.contains(&instance.id)
     }
 
-    /// Whether the held instances must get traffic because no other instance can take it.
+    /// Whether the instances that `hold` keeps out of traffic must get traffic anyway, because no
+    /// other instance can take it.
     ///
-    /// Once a held instance is serving, it keeps serving. Otherwise, instances on two hosts would
+    /// Once such an instance is serving, it keeps serving. Otherwise, instances on two hosts would
     /// take turns giving way to each other forever.
     fn held_instances_must_serve(&self, hold: &TrafficHold) -> bool {
         let groups = [PortClaimantFilter::InProject, PortClaimantFilter::OfService];
@@ -121,14 +122,14 @@ impl CatalogReplica {
         !has_substitute
     }
 
-    /// Whether the healthy `instance` can take the traffic of the instances that this host has on
-    /// hold.
+    /// Whether the healthy `instance` can serve in place of the new local instances that a deploy
+    /// keeps out of traffic.
     fn can_replace_held_instances(&self, instance: &Service) -> bool {
         if instance.hostname != self.hostname {
             return !instance.tags.stores_local_data() && !instance.has_port_without_tunnel();
         }
-        // A stopping local instance is no substitute: it is announced as alive only because the new
-        // instances are on hold.
+        // A stopping local instance cannot take the traffic. It is announced as alive only because
+        // the deploy still keeps the new instances out of traffic.
         let own = self.instances.get(&key_of(instance));
         own.is_none_or(|own| !own.can_serve)
     }

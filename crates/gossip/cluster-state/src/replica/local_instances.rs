@@ -56,7 +56,8 @@ pub(super) struct LocalInstance {
     /// The instance as last reported by the health checks.
     pub(super) service: Service,
     pub(super) checked: bool,
-    /// Whether the instance can still serve requests although its status says otherwise.
+    /// Whether the instance can still serve requests although its status says otherwise, for
+    /// example because it is only stopping.
     pub(super) can_serve: bool,
     /// Whether the instance comes from the static discovery file.
     is_static: bool,
@@ -68,13 +69,14 @@ pub(super) struct LocalInstance {
     /// Whether the instance keeps serving, or stays listed after a crash, because no other instance
     /// replaces it.
     is_last: bool,
-    /// Creation time of the instance, as known to this agent or a previous one. It is kept because
-    /// age can decide which service owns a port, and the static discovery file has no creation
-    /// times.
+    /// Creation time of the instance, as known to this agent or a previous one. When two services
+    /// want the same ServicePort, their age can decide which one gets it. The time is kept here
+    /// because the static discovery file has no creation times.
     pub(super) first_created: Timestamp,
     /// Whether the instance was in its discovery source's first listing.
     pub(super) is_found_at_start: bool,
-    /// Whether the instance's ServicePort claims have been decided since it last changed.
+    /// Whether the agent has decided, since the instance last changed, which of its ServicePorts
+    /// the instance gets and which it must wait for.
     pub(super) are_claims_decided: bool,
     /// Time of the next refresh, if a peer needs refreshes.
     refresh_at: Instant,
@@ -113,8 +115,8 @@ enum UnchangedRecordPolicy {
 pub(super) struct LocalInstances {
     all: BTreeMap<InstanceKey, LocalInstance>,
     by_service: BTreeSet<(String, InstanceKey)>,
-    /// Instances that can serve despite their status, or have crashed. Only these can be the last
-    /// instance of their service.
+    /// Instances that may have to be kept if their service has no other instance: those that can
+    /// serve despite their status, and those that have crashed.
     fallbacks: BTreeSet<InstanceKey>,
 }
 
@@ -180,12 +182,12 @@ impl LocalInstance {
         self.can_serve || is_unsettled
     }
 
-    /// Whether `other` could replace this instance. That requires that it belongs to the same
-    /// service. After a crash, an instance of another service that claims one of this instance's
-    /// ports qualifies too, so that the crashed service does not keep the port forever.
+    /// Whether `other` could replace this instance. Normally it must belong to the same service. If
+    /// this instance has crashed, an instance of another service that uses one of the same
+    /// ServicePorts qualifies too, so that the crashed service does not keep the port forever.
     ///
-    /// A service that was already waiting for the port before the crash does not qualify. Otherwise
-    /// a restart loop would hand the port's clients to that service.
+    /// The exception is a service that was already waiting for the port before the crash. If it
+    /// qualified, a restart loop would hand the port's clients to that service.
     fn could_be_replaced_by(&self, other: &Service) -> bool {
         if other.name == self.service.name {
             return true;
@@ -486,8 +488,9 @@ impl CatalogReplica {
         }
     }
 
-    /// Re-announces the instances that may serve or stay listed only because their service has no
-    /// other instance. Does nothing unless the current input has changed the catalog.
+    /// Checks again which local instances must be kept because their service has no other instance,
+    /// and announces those whose record changes as a result. A kept instance goes on serving, or
+    /// stays listed after a crash. Does nothing unless the current input has changed the catalog.
     pub fn reevaluate_kept_last_instances(&mut self, now: WallAndMonotonicTime) {
         if self.effects.changes.is_empty() {
             return;
@@ -499,8 +502,9 @@ impl CatalogReplica {
         }
     }
 
-    /// Decides whether an instance must stay because its service has no other instance. If so, a
-    /// stopping, paused or held instance keeps serving, and a crashed instance stays listed.
+    /// Decides whether an instance must be kept because its service has no other instance. A kept
+    /// instance goes on serving even if it is stopping, paused, or held back by a deploy. If it has
+    /// crashed, it only stays listed.
     fn decide_keep_as_last_instance(&mut self, key: &InstanceKey, now: WallAndMonotonicTime) {
         let stored = self.state.stored_record(&key.0, &key.1);
         let buried_at = stored.filter(|stored| stored.is_tombstone());
@@ -615,8 +619,9 @@ impl CatalogReplica {
         if is_held {
             record.tags.mark_drained_by_deploy();
         }
-        // Here `Unhealthy` stands for a crash, a drain or a hold. Routing must not fall back to
-        // this instance, even if no healthy instance is left.
+        // If the status is `Unhealthy` because the instance has crashed, is drained, or is kept out
+        // of traffic by a deploy, routing must not fall back to it, even if no healthy instance is
+        // left.
         if status == Status::Unhealthy && (own.crash.is_some() || is_drained || is_held) {
             record.tags.clear_routable_when_all_unhealthy();
         }
@@ -637,8 +642,9 @@ impl CatalogReplica {
         }
     }
 
-    /// Writes the tombstone of a crashed instance. If the crash is older than [`RESERVATION_TTL`],
-    /// the tombstone no longer reserves the instance's ports.
+    /// Writes the tombstone of a crashed instance. Normally the tombstone keeps other services from
+    /// taking the instance's ServicePorts. It does not if the crash is older than
+    /// [`RESERVATION_TTL`].
     fn write_crash_tombstone(
         &mut self,
         key: &InstanceKey,

@@ -123,11 +123,11 @@ pub struct CatalogReplica {
     /// Ports of static services that also listen on a loopback address; see
     /// [`catalog::LocalHost::loopback_ports`].
     loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
-    /// Local instances that must be re-announced because the state of one of their ServicePort
-    /// claims has changed.
+    /// Local instances that must be re-announced because their service has gained or lost one of
+    /// its ServicePorts, or that port's state has otherwise changed.
     needs_announce: BTreeSet<InstanceKey>,
-    /// Members that take a ServicePort without waiting for its current owner: Go Sidecars and older
-    /// agents.
+    /// Members that take a ServicePort even if another service already uses it: Go Sidecars and
+    /// older agents.
     members_never_waiting: BTreeSet<String>,
     /// Time since which no other host has used this host's name: the start of this agent, or the
     /// end of the last name conflict. Older records under the name come from a previous run, or
@@ -145,8 +145,8 @@ pub struct CatalogReplica {
     /// that is not newer may be an echo: one of this host's own old records, relayed back by a
     /// peer.
     echo_timestamp_max: Timestamp,
-    /// Offset from this host's time to the cluster's time, against which peers' timestamps are
-    /// validated.
+    /// Offset from this host's time to the cluster's time (the median of the hosts' wall clocks).
+    /// Peers' timestamps are validated against the cluster's time.
     cluster_time_offset: ClockOffset,
     /// Discovery sources that have not completed their first listing.
     pending_sources: BTreeSet<SourceName>,
@@ -335,8 +335,9 @@ impl CatalogReplica {
         self.has_previous_run |=
             record.hostname == self.hostname && record.updated < self.sole_owner_since;
         let key = key_of(&record);
-        // Only the origin may write a record. So a record of a local instance, or under this host's
-        // name, is checked against local state instead of being merged.
+        // Only the host that discovered an instance may write its record. So a record of a local
+        // instance, or under this host's name, is checked against local state instead of being
+        // merged.
         if self.instances.contains_key(&key) {
             self.merge_peer_copy_of_local_record(&key, record, now);
         } else if record.hostname == self.hostname {
@@ -359,8 +360,8 @@ impl CatalogReplica {
         now: WallAndMonotonicTime,
     ) -> Vec<Arc<Service>> {
         let mut records: Vec<Arc<Service>> = records.into_iter().map(Into::into).collect();
-        // Merge live records first. A tombstone that is merged and then dropped would otherwise
-        // cause older live records to be rejected.
+        // Merge live records before tombstones. A tombstone may be dropped right after it is
+        // merged, and from then on, live records older than that tombstone are rejected.
         records.sort_by_key(|record| record.is_tombstone());
         let mut better = Vec::new();
         for record in records {
@@ -391,8 +392,8 @@ impl CatalogReplica {
     ) {
         let listed: BTreeSet<InstanceKey> = records.iter().map(key_of).collect();
         for record in records {
-            // Trust the record as if its own host had sent it. A detached host cannot ask that host
-            // to confirm a record.
+            // Trust the record as if its own host had sent it. This host polls because peers cannot
+            // connect to it, so it could not get a confirmation from the record's host.
             self.merge_remote_from(RecordAuthor::Origin, Arc::new(record), now);
         }
         if !is_whole {
@@ -511,8 +512,8 @@ impl CatalogReplica {
         self.state.hosts_at_instance_or_port_limit()
     }
 
-    /// Sets the offset from this host's time to the cluster's time, against which peers' timestamps
-    /// are validated.
+    /// Sets the offset from this host's time to the cluster's time (the median of the hosts' wall
+    /// clocks). Peers' timestamps are validated against the cluster's time.
     pub fn set_cluster_time_offset(&mut self, exact: ClockOffset) {
         self.cluster_time_offset = exact;
     }

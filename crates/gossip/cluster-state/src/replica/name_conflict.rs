@@ -138,10 +138,12 @@ impl CatalogReplica {
         since.plus(FUTURE_CLOCK_SKEW_MAX)
     }
 
-    /// Whether a live record that supersedes this host's tombstone is just a delayed record from a
-    /// previous run, rather than from another live host with this name. The timestamp tells them
-    /// apart: a live host would override the tombstone with the current time, or with the next
-    /// timestamp after the tombstone's.
+    /// Whether a live record is just a delayed record from this host's previous agent run. The
+    /// record is newer than this host's tombstone for the instance, so it could also come from
+    /// another live host with the same name.
+    ///
+    /// The timestamp tells the two cases apart. A live host would override the tombstone with the
+    /// current time, or with the next timestamp after the tombstone's.
     fn is_from_previous_run(&self, record: &Service, now: WallAndMonotonicTime) -> bool {
         let since = self
             .cluster_time_offset
@@ -260,7 +262,8 @@ impl CatalogReplica {
                 created: record.created,
                 ..own.service.clone()
             };
-            // Compare without the port claim states, which discovery does not report.
+            // Ignore whether the record holds its ServicePorts or waits for them, since discovery
+            // does not report that.
             let discovered = || {
                 record
                     .clone()
@@ -299,9 +302,11 @@ impl CatalogReplica {
         false
     }
 
-    /// Returns the timestamp that a new record must exceed to supersede everything this host issued
-    /// before its clock went back, capped at what peers accept. This keeps this host's own old
-    /// records, and peers' responses to the new record, from being mistaken for another host's.
+    /// Returns the timestamp that a new record must exceed after this host's clock has gone back.
+    /// It is the newest timestamp that this host issued before then, capped at what peers accept.
+    ///
+    /// With a lower timestamp, this host's own old records, and peers' responses to the new record,
+    /// could be mistaken for the records of another host with the same name.
     fn min_timestamp_after_clock_reset(&self, now: WallAndMonotonicTime) -> Timestamp {
         self.echo_timestamp_max
             .min(self.latest_timestamp_peers_accept(now))

@@ -1,5 +1,7 @@
-//! Manages the ServicePorts that this host's instances claim. [`LocalPortClaims`] decides whether
-//! each claim holds its port or waits; this module gathers the inputs and announces the results.
+//! Manages the ServicePorts of this host's instances. A service's use of a ServicePort is called a
+//! *claim*. Several services may claim the same port; one of them then *holds* it, and the others
+//! *wait*. [`LocalPortClaims`] decides which applies to each local claim. This module gathers the
+//! inputs and announces the results.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +23,8 @@ use super::{CatalogReplica, InstanceKey, LocalInstance, key_of};
 const CLAIM_REEVALUATION_PASSES_MAX: usize = 8;
 
 impl CatalogReplica {
-    /// Starts with the claim states that the previous agent stored.
+    /// Restores which ServicePorts the local services held or waited for, as the previous agent
+    /// stored it.
     #[must_use]
     pub fn with_stored_port_claims(
         self,
@@ -33,15 +36,16 @@ impl CatalogReplica {
         }
     }
 
-    /// Returns the claim states that have changed since the last call, to store for the next agent.
+    /// Returns which ServicePorts the local services hold or wait for, if that has changed since
+    /// the last call. The caller stores it for the next agent.
     pub fn take_changed_port_claims(
         &mut self,
     ) -> Vec<(ServicePortClaim, Option<LocalPortClaimState>)> {
         self.local_claims.take_changed_claims()
     }
 
-    /// Passes this host's local state to the logic that decides which service owns each
-    /// ServicePort.
+    /// Passes this host's local state to the logic that decides which service gets a ServicePort
+    /// when several services want it.
     pub fn set_local_host_state(&mut self, host: &LocalHost) {
         self.local_claims.set_host(host);
     }
@@ -56,8 +60,9 @@ impl CatalogReplica {
         }
     }
 
-    /// Re-evaluates the claims affected by the current input's changes or by a timeout, and
-    /// announces their new states.
+    /// Decides again whether local services get their ServicePorts or must wait for them, and
+    /// announces the results. Only the ports affected by the current input's changes or by a
+    /// timeout are considered.
     pub fn reevaluate_port_claims(&mut self, now: WallAndMonotonicTime) {
         let mut observed = 0;
         for _ in 0..CLAIM_REEVALUATION_PASSES_MAX {
@@ -158,9 +163,9 @@ impl CatalogReplica {
                 self.state
                     .port_claiming_instances(PortClaimantFilter::Holding(protocol, port)),
             );
-            // It is enough to find one waiting claim that conflicts. Take one more than the number
-            // of local claimants, because a local instance's record under its former name may look
-            // like a conflicting claim too.
+            // It is enough to find one conflicting instance that waits for the port. Take one more
+            // record than there are local instances that want the port, because a local instance's
+            // record under its former name may look like a conflict too.
             let waiting = self
                 .state
                 .port_claiming_instances(PortClaimantFilter::Waiting(protocol, port));
@@ -170,9 +175,12 @@ impl CatalogReplica {
             });
             records.extend(conflicting.take(own.len() + 1));
         }
-        // The current holder of a port normally keeps it. There are three exceptions: the holder
-        // was merely faster when several hosts started together, it runs on this host, or its host
-        // never waits for a port's owner (as with Go Sidecar).
+        // The service that currently has a port normally keeps it. It may have to give the port up
+        // in any of these cases:
+        //
+        // - Several hosts started together, so it may merely have been faster.
+        // - It runs on this host.
+        // - Its host takes ports without waiting for them to be free, as Go Sidecar does.
         let has_other_hosts = records
             .iter()
             .any(|record| record.hostname != self.hostname);
@@ -195,15 +203,17 @@ impl CatalogReplica {
         }
     }
 
-    /// Returns a local record with the current claim states of its ports.
+    /// Returns a local record in which each ServicePort is marked with whether the service
+    /// currently holds it or waits for it.
     pub(super) fn with_port_claim_states(&self, record: Service) -> Service {
         self.map_port_claim_states(record, |local_state| {
             Some(local_state.to_announced_claim_state())
         })
     }
 
-    /// Returns a local tombstone with claim states that tell other hosts whether to reserve its
-    /// ports.
+    /// Returns a local tombstone whose ServicePorts are marked so that other hosts know whether to
+    /// keep them reserved for the service. A port is not reserved if no instance has ever passed a
+    /// health check.
     pub(super) fn with_tombstone_claim_states(&self, tombstone: Service) -> Service {
         self.map_port_claim_states(tombstone, |local_state| {
             (local_state == LocalPortClaimState::Untried).then_some(ServicePortOwnership::Waiting)
@@ -226,7 +236,8 @@ impl CatalogReplica {
         Service { ports, ..record }
     }
 
-    /// Removes the expired ServicePort claims of instances that no longer exist.
+    /// Forgets the ServicePorts that were held or awaited by instances that no longer exist, once
+    /// those entries have expired.
     pub(super) fn remove_expired_port_claims(&mut self, now: WallAndMonotonicTime) {
         let in_use = || self.instances.values().flat_map(port_claims_of).collect();
         self.local_claims

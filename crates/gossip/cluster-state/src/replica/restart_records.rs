@@ -97,9 +97,10 @@ impl CatalogReplica {
         }
     }
 
-    /// Whether peers could mistake a local record for one written by the previous agent, because
-    /// its timestamp is before this agent's start time. Returns `true` only if a new timestamp
-    /// would fix that.
+    /// Whether a local record needs a new timestamp so that peers do not mistake it for one of the
+    /// previous agent. That is the case if it has a port that Docker assigned, and is older than
+    /// this agent's announced start time. Returns `false` while that start time lies in the future,
+    /// since a new timestamp would not help yet.
     pub(super) fn predates_agent_start(&self, record: &Service, now: WallAndMonotonicTime) -> bool {
         let is_later =
             |start: AgentStartTime| record.updated < start.time && start.time <= now.wall;

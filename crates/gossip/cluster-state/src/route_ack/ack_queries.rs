@@ -70,8 +70,8 @@ struct RouteAckQuery {
     subject: RouteAckSubject,
     began: Instant,
     until: Instant,
-    /// Whether this host has started to send the requests. It starts only once the record to
-    /// confirm has its final status.
+    /// Whether this host has started to send the requests. It waits while the record to confirm has
+    /// only a temporary status, such as `Unknown` during an undrain.
     has_started: bool,
     /// Agents that have not responded, each with the time of the next request and its backoff.
     unanswered: BTreeMap<String, (Instant, Backoff)>,

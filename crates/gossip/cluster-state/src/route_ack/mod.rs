@@ -63,8 +63,8 @@ pub struct HostRouteAck {
 /// What a confirmation query asks hosts to confirm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RouteAckSubject {
-    /// Confirm the newest record of the local instance with this ID. Requests are sent only once
-    /// that record has its final status.
+    /// Confirm the newest record of the local instance with this ID. No requests are sent while
+    /// that record has only a temporary status, such as `Unknown` during an undrain.
     OwnRecord(String),
     /// Whether the hosts route to these instances.
     Routing(RoutingStateToConfirm),

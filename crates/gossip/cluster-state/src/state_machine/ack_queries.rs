@@ -19,10 +19,12 @@ impl ClusterStateMachine {
     /// Starts asking all agents to confirm a routing change, and returns the query's ID. An
     /// [`Action::AckQueryDone`] with that ID follows after `within` at the latest.
     ///
-    /// Peers cannot send confirmations to a detached host, so such a host normally asks only
-    /// itself. It does ask its peers if the query is whether they route to its own instances,
-    /// including after an undrain. That query then times out, as it should: otherwise a deploy
-    /// would go on to stop the instances that the cluster still uses.
+    /// `is_detached` means that this host has left gossip because peers cannot connect to it. Peers
+    /// cannot send it confirmations either, so it normally asks only itself.
+    ///
+    /// The exception is a query whether peers route to this host's own instances, as after an
+    /// undrain. That query is sent to the peers, and times out. The timeout is intended: after a
+    /// success, a deploy would go on to stop the instances that the cluster still uses.
     pub fn start_route_ack_query(
         &mut self,
         subject: RouteAckSubject,

@@ -1,4 +1,5 @@
-//! Keeps the state machine on the cluster's time, and handles clock corrections and long pauses.
+//! Keeps the state machine on the cluster's time (the median of the hosts' wall clocks), and
+//! handles clock corrections and long pauses.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -24,8 +25,8 @@ impl ClusterStateMachine {
         self.clock.set_total_suspended_time(total);
     }
 
-    /// Converts `own`, a reading of this host's clocks, to the cluster's time. Also handles any
-    /// clock jump or long pause that the reading reveals.
+    /// Converts `own`, a reading of this host's clocks, to the cluster's time (the median of the
+    /// hosts' wall clocks). Also handles any clock jump or long pause that the reading reveals.
     pub(super) fn advance_cluster_clock(
         &mut self,
         own: WallAndMonotonicTime,
@@ -83,8 +84,8 @@ impl ClusterStateMachine {
     }
 
     /// Updates the clock correction metric, and reports a problem while this host's clock is being
-    /// corrected. Logs a clock jump of size `moved` unless a changed correction is reported
-    /// instead.
+    /// corrected. If the correction has not changed enough to update that problem, but the clock
+    /// has jumped by `moved`, logs the jump instead.
     fn report_clock_correction(&mut self, moved: Option<ClockOffset>) {
         let correction = self.clock.correction_seconds();
         let gauge = &self.counters.clock_correction_seconds;

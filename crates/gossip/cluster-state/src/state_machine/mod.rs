@@ -241,7 +241,8 @@ impl ClusterStateMachine {
         self.replica.set_loopback_ports(host, now);
     }
 
-    /// Takes the changed port claim states, to store for the next agent.
+    /// Returns which ServicePorts the local services hold or wait for, if that has changed since
+    /// the last call. The caller stores it for the next agent.
     pub fn take_changed_port_claims(
         &mut self,
     ) -> Vec<(ServicePortClaim, Option<LocalPortClaimState>)> {

@@ -19,9 +19,9 @@ use crate::{
 /// In a cluster with more members than this, a joining agent requests missing records from a member
 /// other than its seed.
 const SYNC_FROM_SEED_MEMBERS_MAX: usize = 64;
-/// Minimum time between two member table exchanges that are triggered by replies, counted across
-/// all peers. It is slightly shorter than the interval between extra state exchanges, so that each
-/// extra state exchange can trigger a table exchange.
+/// Minimum time between two member table exchanges that this host starts because a reply said that
+/// the tables differ. The limit applies across all peers. It is slightly shorter than the interval
+/// between extra state exchanges, so that each of those can still trigger a table exchange.
 const MEMBER_TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
 
 impl ClusterStateMachine {
@@ -133,8 +133,8 @@ impl ClusterStateMachine {
         {
             now = self.record_peer_clock(&head, now);
             let records = self.decode_records(&records, now);
-            // Only a detached host drops the records that a full reply lacks. A host that takes
-            // part in gossip may know of hosts that the sender cannot reach.
+            // Drop the records that a full reply lacks only if this host has left gossip. A host
+            // that takes part in gossip may know of hosts that the sender cannot reach.
             let is_complete = is_whole && attachment == GossipAttachmentState::Detached;
             self.replica
                 .merge_fetched_records(records, is_complete, now);
@@ -212,7 +212,8 @@ impl ClusterStateMachine {
                 self.send(from, messages);
             }
             // Ignore records from a non-member, which may belong to a cluster that this host has
-            // left. A genuinely new member repeats the exchange with its member table.
+            // left. Nothing is lost if the sender is a new member: it repeats the exchange, and
+            // then includes its member table.
             Message::Offer { .. } | Message::Records { .. }
                 if !self.snapshot().members.contains_key(from) => {}
             // Merge the offered records, and reply with those that the sender lacks or has in an
@@ -254,8 +255,9 @@ impl ClusterStateMachine {
     fn cancel_redundant_syncs(&mut self, message: &Message) {
         if let Message::Same { members } | Message::Digest { members, .. } = message {
             self.new_member_sync.exchange_completed();
-            // The follow-up exchange of member tables (`NotCompared`) must not cancel the syncs
-            // that the first exchange requested.
+            // `NotCompared` marks the follow-up exchange that transfers the member tables after a
+            // first exchange found them different. That follow-up must not cancel the extra
+            // exchanges that the first one scheduled.
             if *members != MemberTableComparison::NotCompared {
                 self.sync_scheduler.exchange_completed();
             }

@@ -76,7 +76,8 @@ const MESSAGE_KIND_PEER_QUERY_RESPONSE: u8 = b'!';
 /// missed records. A few buckets always differ, because records change all the time.
 pub const TOLERATED_DIFFERING_BUCKETS_MAX: usize = 8;
 
-/// Start of the JSON field in a hello that holds the Base64-encoded root message.
+/// Start of the JSON field that holds the Base64-encoded [`Message::Root`] in a hello (the JSON
+/// state with which an agent joins).
 const HELLO_ROOT_FIELD_PREFIX: &str = ",\"Exchange\":\"";
 
 /// Maximum number of hosts in a per-host digest message, so that it takes half the maximum size of
@@ -112,8 +113,8 @@ pub enum MemberTableComparison {
     NotCompared = 2,
 }
 
-/// The state of a polled member as its follower last saw it. A follower is a detached host that
-/// polls for changes. The default value matches no member's state.
+/// A member's state as last seen by a host that polls it for changes. A host polls while gossip
+/// does not reach it. The default value matches no member's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ChangeFeedPosition {
     /// Root hash of the catalog's digest, which covers all live records.
@@ -188,14 +189,16 @@ pub enum Message {
         /// The sender's gossip address, as text. Older agents neither send nor read it.
         address: Bytes,
     },
-    /// Request of a detached host for changes; see [`crate::detached::change_feed`].
+    /// Request for catalog changes, from a host that has to poll because gossip does not reach it;
+    /// see [`crate::detached::change_feed`].
     Follow {
         /// The sender's current position in the receiver's change feed.
         position: ChangeFeedPosition,
         /// The sender's host key as written in metadata, which lets gossip reject an expelled host.
         host_key: Bytes,
     },
-    /// Reply to a `Follow` request, with the catalog changes since the follower's position.
+    /// Reply to a `Follow` request, with the catalog changes since the position given in that
+    /// request.
     FeedUpdate {
         /// The feed position after applying these changes.
         position: ChangeFeedPosition,
@@ -510,8 +513,8 @@ pub fn hello_message(ours: &Snapshot, clock: Timestamp) -> Bytes {
     state.into()
 }
 
-/// Extracts the root message from a hello. The message is in the hello's last JSON field, so the
-/// rest need not be parsed.
+/// Extracts the [`Message::Root`] from a hello (the JSON state with which an agent joins). The
+/// message is in the hello's last field, so the rest need not be parsed.
 fn extract_root_message_from_hello(state: &[u8]) -> Option<Bytes> {
     let state = state.strip_suffix(b"\"}")?;
     let length = state.iter().rev().position(|byte| *byte == b'"')?;
@@ -522,8 +525,8 @@ fn extract_root_message_from_hello(state: &[u8]) -> Option<Bytes> {
     Some(BASE64.decode(root).ok()?.into())
 }
 
-/// Reply to `theirs`, the opening message of another member, when both sides send their member
-/// tables.
+/// Builds the reply to `theirs`, the message with which another member opens a state exchange. This
+/// function is for exchanges in which both sides send their whole member tables.
 pub fn reply_to_opening_message(ours: &Snapshot, theirs: &Bytes, clock: Timestamp) -> Bytes {
     let root = extract_root_message_from_hello(theirs);
     let theirs = root.as_ref().unwrap_or(theirs);
@@ -651,8 +654,8 @@ fn encode_records_of_differing_buckets(
     for (bucket, records) in by_bucket {
         buckets.insert(bucket);
         for record in records {
-            // A bucket too large for one message is truncated. A peer that lacks the omitted
-            // records cannot offer them; it receives them with the next exchange that it opens.
+            // If a bucket is too large for one message, the records that do not fit are left out. A
+            // peer that lacks them receives them in the next exchange that the peer itself opens.
             batch.push(record);
         }
         if batch.is_full() {

@@ -1,7 +1,8 @@
-//! Persists the states of this host's ServicePort claims for the next agent.
+//! Persists, for the next agent, whether each local service holds its ServicePorts or waits for
+//! another service to release them.
 //!
-//! The records in the cluster show which claims wait, but they are lost when all agents restart
-//! together, and they do not show whether an instance was ever healthy.
+//! The records in the cluster also show which services wait. But those records are lost when all
+//! agents restart together, and they do not show whether an instance was ever healthy.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,18 +21,19 @@ const PORT_CLAIMS_FILE: StateFile = StateFile {
     version: 1,
     // About a hundred bytes for each claim.
     bytes_max: 16 << 20,
-    // A stale file is worse than none: it could make a service wait for a port that it already
-    // owns.
+    // A stale file is worse than none: it could make a service wait for a ServicePort that is
+    // already routed to it.
     kind: StaleOrCorruptFilePolicy::MustBeFresh,
     consequence_if_lost: "only the cluster remembers which services own their ports",
 };
 
-/// After writing the file, wait this long for each claim in it before writing again. This keeps CPU
-/// use low during a burst of changes, however many claims there are. A host with a hundred claims
-/// waits 10 ms.
+/// After writing the file, wait this long per entry before writing it again. There is one entry for
+/// each ServicePort that a local service uses. This keeps CPU use low during a burst of changes,
+/// however large the file is. With a hundred entries, the wait is 10 ms.
 const WRITE_DELAY_PER_PORT_CLAIM: Duration = Duration::from_micros(100);
 
-/// The state of each of this host's ServicePort claims, as stored for the next agent.
+/// For each ServicePort of each local service, whether the service holds the port or waits for it,
+/// as stored for the next agent.
 pub type StoredPortClaims = BTreeMap<ServicePortClaim, LocalPortClaimState>;
 
 #[derive(Serialize, Deserialize)]
@@ -47,8 +49,8 @@ struct ClaimsFileEntry {
     local_state: LocalPortClaimState,
 }
 
-/// Loads the claim states that the previous agent stored; none if there is no readable file.
-/// Blocks.
+/// Loads which ServicePorts the local services held or waited for under the previous agent. The
+/// result is empty if there is no readable file. Blocks.
 pub fn load(directory: &StateDirectory) -> StoredPortClaims {
     let document = directory.load_json::<PortClaimsFile>(PORT_CLAIMS_FILE);
     let entries = document.into_iter().flat_map(|document| document.claims);
@@ -57,7 +59,8 @@ pub fn load(directory: &StateDirectory) -> StoredPortClaims {
         .collect()
 }
 
-/// Stores the claim states after each change, and a last time at `shutdown`.
+/// Stores which ServicePorts the local services hold or wait for, after each change and a last time
+/// at `shutdown`.
 pub async fn persist_changes(
     directory: StateDirectory,
     mut claims_rx: watch::Receiver<StoredPortClaims>,

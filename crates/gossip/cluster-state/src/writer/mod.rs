@@ -190,7 +190,8 @@ pub struct CatalogWriter {
     /// Reply channels of host drain requests, which are answered once a published view shows the
     /// change.
     host_drain_txs: Vec<oneshot::Sender<StoredDrains>>,
-    /// Reply channels of hold requests, which are answered once a published view shows the change.
+    /// Reply channels of requests to start, renew or end a deploy's traffic hold (which keeps new
+    /// instances out of traffic). They are answered once a published view shows the change.
     hold_txs: Vec<oneshot::Sender<Result<(), TooManyTrafficHolds>>>,
     /// Changes that are not in a published snapshot yet.
     unpublished: Vec<CatalogInstanceChange>,
@@ -325,7 +326,8 @@ impl CatalogWriter {
                 self.core.handle_move_to_other_cluster();
             }
             WriterInput::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {
-                // The follower may be gone if the host has rejoined gossip meanwhile.
+                // The task that fetched the state may be gone, if the host has rejoined gossip
+                // meanwhile.
                 let _ = is_same_tx.send(self.core.merge_fetched_state(&state, attachment, now));
             }
             WriterInput::Tick => self.core.tick(now),
@@ -483,8 +485,8 @@ impl CatalogWriter {
         let mut pending = replica.pending_startup_steps();
         if replica.has_attempted_first_join() && !self.gate.is_open {
             pending.extend(readiness::pending_homes_sync_condition(&host, catalog));
-            // Report the wait for published ports only if no discovery source is pending: the
-            // source's name is more informative.
+            // Report the wait for Docker's list of published ports only if nothing else is pending.
+            // If a discovery source is pending too, its name is more informative.
             if host.awaits_published_ports && pending.is_empty() {
                 pending.push(readiness::AWAITING_PUBLISHED_PORTS_CONDITION);
             }
@@ -495,15 +497,15 @@ impl CatalogWriter {
                 && !self.core.is_waiting_for_restarting_peers(),
             has_unknown_status: !self.gate.is_open && replica.any_instance_status_unknown(),
         };
-        // Read this before `update` can open the readiness gate, so that the instances found at
-        // startup are not logged as changes.
+        // Read whether startup is over before the call below can end it, so that the instances
+        // found at startup are not logged as changes.
         let is_started = self.gate.is_open;
         let pending = self
             .gate
             .open_if_ready_and_list_pending(&progress, Instant::now());
         let is_routing = self.gate.is_open;
-        // Routes from an incomplete catalog would lack instances, so there are none until the gate
-        // opens.
+        // Routes from an incomplete catalog would lack instances, so no routes are derived until
+        // the agent's startup has completed or timed out.
         let routes = if is_routing {
             self.deriver
                 .derive_routes_and_report_problems(catalog, &host)

@@ -16,7 +16,8 @@ use crate::{
 const CONCURRENT_KEY_EXCHANGES_MAX: usize = 32;
 
 impl KeyStore {
-    /// Exchanges keys and rosters with `members`. Failed exchanges are retried later.
+    /// Exchanges gossip keys and rosters (the known hosts, invitations, expulsions and guests) with
+    /// `members`. Failed exchanges are retried later.
     pub(crate) async fn exchange_keys_with_all(
         self: &Arc<Self>,
         members: Vec<Member>,

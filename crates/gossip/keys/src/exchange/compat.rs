@@ -49,7 +49,8 @@ struct KeyDocumentResponse {
     /// The responder's serialised key document, after adopting the sender's if that is newer;
     /// `None` if the responder's keys are operator-managed.
     gossip_keys: Option<String>,
-    /// State of the responder's keys, if they are operator-managed.
+    /// How the responder's keys compare with the sender's. Set only if the responder's keys are
+    /// managed by the operator rather than by its agent.
     own_keys: Option<ManualKeyComparison>,
     survives_restart: bool,
     absent: BTreeSet<String>,

@@ -72,8 +72,8 @@ pub(crate) struct PeerKeyStatus {
     pub(crate) survives_restart: bool,
     /// Names of the members that the agent considers offline; see [`KeyStore::lost_member_names`].
     pub(crate) absent: BTreeSet<String>,
-    /// Names of the detached hosts (followers) that have fetched the current key; see
-    /// [`KeyStore::synced_followers`].
+    /// Names of the hosts that members cannot connect to, but that have fetched the current key
+    /// from this agent themselves; see [`KeyStore::hosts_that_fetched_current_key`].
     #[serde(default)]
     pub(crate) supplied: BTreeSet<String>,
     /// For a client that asks to join: why the server could not connect back to its address.
@@ -84,7 +84,8 @@ pub(crate) struct PeerKeyStatus {
 /// How a host's operator-managed keys compare with the client's keys.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ManualKeyComparison {
-    /// Whether the host accepts the client's next key. True if there is none.
+    /// Whether the host accepts the new key that the client is distributing in a key rotation.
+    /// `true` if the client has no such key.
     pub(crate) has_next: bool,
     /// Whether the host has the same primary key as the client.
     pub(crate) encrypts_with_key: bool,
@@ -159,8 +160,9 @@ pub(crate) enum RosterSyncScope {
 }
 
 impl KeysAndRosterMessage {
-    /// Builds the message for a peer, if the peer is trusted. `expulsions` is the digest from the
-    /// peer's hello message; if it matches ours, the host list is omitted.
+    /// Builds the message with this agent's keys and roster for a peer. Fails if the peer is not
+    /// trusted. `expulsions` is the hash of the expulsions that the peer knows, from its hello
+    /// message. If both sides know the same expulsions, the roster's host list is omitted.
     fn for_peer(
         trust: &TrustState,
         peer: &PeerCredentials,
@@ -203,7 +205,8 @@ async fn exchange_keys_and_roster(
 }
 
 impl KeyStore {
-    /// Exchanges keys and rosters with the agent at `address`, which need not be a member.
+    /// Exchanges gossip keys and rosters (the known hosts, invitations, expulsions and guests) with
+    /// the agent at `address`, which need not be a member.
     pub(crate) async fn exchange_keys_with(
         self: &Arc<Self>,
         address: SocketAddr,

@@ -21,7 +21,7 @@ use crate::{
     trust::TrustRejection,
 };
 
-/// Adapter through which [`cluster_state::join::Joiner`] fetches gossip keys from the seeds.
+/// Adapter through which [`cluster_state::join::SeedJoiner`] fetches gossip keys from the seeds.
 #[derive(Debug)]
 pub struct SeedKeyFetcher(pub Arc<KeyStore>);
 

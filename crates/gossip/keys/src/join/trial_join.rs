@@ -39,7 +39,7 @@ pub struct JoinLineTester {
 /// Result of a successful trial join: a member of the cluster has accepted this host.
 #[derive(Debug, Default)]
 pub struct TrialJoinSuccess {
-    /// Why the member could not connect back to the candidate, if it could not.
+    /// Why the member could not connect back to the joining host, if it could not.
     pub cannot_connect: Option<String>,
 }
 
