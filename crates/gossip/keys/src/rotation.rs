@@ -27,14 +27,14 @@ use crate::{
     trust::TrustState,
 };
 
-/// Delay before an expulsion retires a key, so that all proxies get the new key and datagrams in
-/// flight arrive.
+/// How long an expulsion waits before it retires an old key. The delay lets all proxies get the new
+/// key, and lets datagrams that were encrypted with the old key arrive.
 const EXPULSION_KEY_RETIREMENT_DELAY: Duration = Duration::from_secs(1);
 /// Time that a change waits for gossip to declare a silent member dead. In a small cluster that
 /// takes about 4 s.
 const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum number of distribution rounds for one change. Without concurrent changes, four are
-/// enough.
+/// Maximum number of times that one key change sends the keys to all members. Without concurrent
+/// changes, four such rounds are enough.
 const KEY_DISTRIBUTION_ROUNDS_MAX: usize = 16;
 
 /// The kind of cluster-wide key change to carry out.
@@ -89,8 +89,8 @@ impl KeyChange {
 pub enum HostKeyProblem {
     /// The host has failed or left, and may return.
     Offline,
-    /// The host is offline during an expulsion, and no member knows its host key. It cannot be
-    /// recognised later, so it needs a new join line to return.
+    /// The host is offline during an expulsion, and no member knows its host key. So the members
+    /// could not recognise the host later, and it needs a new join line to return.
     LockedOut,
     /// The host does not respond.
     Silent(String),
@@ -108,7 +108,7 @@ pub enum HostKeyProblem {
     Foreign(Kind),
 }
 
-/// The manual change that a host with operator-managed keys still needs.
+/// The change that the operator must still make by hand on a host whose keys are managed manually.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ManualKeyChangeNeeded {
     /// The host lacks the next key.
@@ -186,7 +186,8 @@ impl HostKeyProblem {
         match change {
             // Finishing retires the old keys, which cuts off every host that still depends on them.
             KeyChange::Finish => true,
-            // Nothing blocks an expulsion: hosts in the roster can fetch the new keys later.
+            // Nothing blocks an expulsion, because hosts that the cluster already knows can fetch
+            // the new keys later.
             KeyChange::Expel => false,
             KeyChange::Rotate | KeyChange::Open => loses_contact_now,
         }
@@ -273,8 +274,8 @@ pub async fn change_keys(
         let document = store.key_document();
         let mut report = run.distribute_keys(&document).await;
         let trust = store.trust_state();
-        // This agent has adopted a newer document meanwhile. All hosts need that one before the
-        // next step.
+        // This agent has adopted newer keys while it was sending these. All hosts need the newer
+        // keys before the next step, so send again.
         if trust.document != document {
             continue;
         }
@@ -344,9 +345,10 @@ impl KeyChangeCoordinator<'_> {
                 Some(first.ok_or(KeyChangeError::Unfinished)?)
             }
             KeyChange::Finish if next.is_none() => return Err(KeyChangeError::NothingToFinish),
-            // The first step only makes hosts accept plain text, so take it without checking for
-            // blockers. Hosts with operator-managed keys can be switched to plain text only after
-            // all other hosts accept plain text.
+            // The first step only makes hosts accept plain text, so take it even if some host's
+            // problem would block the change. That is necessary because an operator can switch the
+            // hosts with manually managed keys to plain text only after all other hosts accept
+            // plain text.
             KeyChange::Open if document.encryption_mode == EncryptionMode::Private => next,
             _ => None,
         };
@@ -453,8 +455,8 @@ impl KeyChangeCoordinator<'_> {
         report
     }
 
-    /// Returns the problem, if any, of a member that responded. Adds the hosts that the member
-    /// reports as offline to `offline_hosts`.
+    /// Returns the problem, if any, that a member's response reveals about its keys. Also adds the
+    /// hosts that the member reports as offline to `offline_hosts`.
     fn key_problem_from_outcome(
         &self,
         outcome: KeyExchangeOutcome,

@@ -1,7 +1,8 @@
 //! The rules for which hosts may get the gossip keys. No I/O.
 //!
 //! A *pass* is a host's proof that it has a gossip key. A key is *compromised* if an expelled host
-//! may have it. A host that was not expelled is trusted in two cases:
+//! may have it. The *roster* lists the known hosts, invitations, expulsions and guests. A host that
+//! was not expelled is trusted in two cases:
 //!
 //! - It shows a pass for a valid key that is not compromised, as a host with the current join line
 //!   does.
@@ -44,8 +45,8 @@ pub struct PeerCredentials {
     pub fingerprint: Fingerprint,
     /// The host name that the peer claims.
     pub name: String,
-    /// The peer's proofs that it has gossip keys. Those for its valid keys come first, in keyring
-    /// order.
+    /// One proof for each gossip key that the peer has. The proofs for keys that it still accepts
+    /// come first, in keyring order.
     pub passes: Vec<GossipKeyProof>,
 }
 
@@ -78,7 +79,8 @@ pub enum TrustRejection {
     /// [trial join](crate::join::trial_join).
     #[error("the member at {0} has the same name as this host")]
     NameTaken(SocketAddr),
-    /// The server is itself joining another cluster. Only sent in a trial join.
+    /// The host that was asked for admission is itself joining another cluster. Only sent in a
+    /// [trial join](crate::join::trial_join), which tests a join line.
     #[error("that host is joining another cluster at this moment")]
     Moving,
     /// The guest or its inviter was expelled. The value records who ordered the expulsion, and
@@ -88,7 +90,7 @@ pub enum TrustRejection {
     /// The server knows no guest with the client's key.
     #[error("it does not know the invitation in SIDECAR_JOIN")]
     UnknownGuest,
-    /// The server is starting, was expelled, or has no capacity for another guest.
+    /// The host that was asked is starting, was expelled, or has no capacity for another guest.
     #[error("it is starting, was expelled, or has no room for another guest")]
     NotServing,
 }
@@ -178,7 +180,7 @@ impl TrustState {
         }
     }
 
-    /// Adds the peer to the roster's list of hosts, if it is trusted.
+    /// Adds the peer to the list of known hosts, if it is trusted with the gossip keys.
     pub(crate) fn enrol_if_trusted(
         &mut self,
         peer: &PeerCredentials,
@@ -189,9 +191,9 @@ impl TrustState {
         Ok(())
     }
 
-    /// Redeems an invitation that this host (`own`) created, on behalf of `peer`. From then on the
-    /// peer is treated as having the gossip keys. The peer may redeem the invitation again for a
-    /// short time, in case it lost the response or its first request was only a trial join.
+    /// Lets `peer` redeem an invitation that this host (`own`) created. From then on the peer is
+    /// treated as having the gossip keys. The peer may redeem the invitation again for a short
+    /// time, in case it lost the response or its first request only tested the join line.
     pub(crate) fn redeem_invitation(
         &mut self,
         own: Fingerprint,
@@ -229,9 +231,10 @@ impl TrustState {
         Ok(())
     }
 
-    /// Adopts the keys and roster that the inviter sent in return for an invitation. They are
-    /// ignored if this host already knows their primary key, as happens when the inviter has missed
-    /// a key change. Returns whether they were adopted.
+    /// Adopts the keys and the roster (known hosts, invitations, expulsions and guests) that the
+    /// inviter sent in return for an invitation. Both are ignored if this host already knows the
+    /// primary key that was sent, as happens when the inviter has missed a key change. Returns
+    /// whether they were adopted.
     pub(crate) fn adopt_from_inviter(&mut self, granted: Self) -> bool {
         let is_new = !self
             .document
@@ -242,7 +245,8 @@ impl TrustState {
         is_new
     }
 
-    /// Merges a peer's keys and roster into ours, if the peer is trusted.
+    /// If the peer is trusted, merges its keys and its roster (known hosts, invitations, expulsions
+    /// and guests) into ours.
     pub(crate) fn merge_from_peer(
         &mut self,
         peer: &PeerCredentials,
@@ -328,9 +332,10 @@ impl TrustState {
         self.roster.revoke_access_of_expelled_hosts();
     }
 
-    /// Returns the next key document in the key rotation that follows an expulsion, or `None` once
-    /// no valid key is compromised. The caller must distribute the returned document only after all
-    /// hosts have the current one. `new_key` is used if this step adds a key.
+    /// Returns the keys for the next step of the rotation that follows an expulsion, or `None` once
+    /// no valid key may be known to an expelled host. The caller must distribute the returned
+    /// document only after all hosts have the current one. `new_key` is used if this step adds a
+    /// key.
     pub(crate) fn next_expulsion_step(&self, new_key: Key) -> Option<KeyDocument> {
         let document = &self.document;
         if !self.is_compromised(document.primary()) {

@@ -22,7 +22,8 @@ use cluster_state::{
 use health::LocalInstanceUpdate;
 use sys::backoff::Backoff;
 
-/// Builds the update that reports an instance as present and health-checked.
+/// Builds the update by which discovery would report that a local instance exists and has been
+/// health-checked.
 fn instance_present_update(service: Service) -> LocalInstanceUpdate {
     LocalInstanceUpdate::Present {
         service,
@@ -262,7 +263,8 @@ impl SimulatedHost {
         missing
     }
 
-    /// Completes the first join: announces the services of this host.
+    /// Marks the host's first attempt to join the cluster as finished, and announces its services.
+    /// Later calls do nothing.
     fn complete_first_join(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.joined, true) {
             self.core.mark_first_join_attempted(self.clock.now(now));
@@ -304,8 +306,8 @@ impl Application for SimulatedHost {
     fn initial_state(&self, now: Instant, peer: Option<&Member>, _join: bool) -> Bytes {
         let clock = self.clock.now(now).wall;
         match peer {
-            // Every member is a simulated agent, so a known peer always supports the anti-entropy
-            // opening message.
+            // Open the exchange with just the catalog's root hash if the peer is a known member.
+            // Every member is a simulated agent, so it supports that message.
             Some(_) => anti_entropy::encode_root_hash_message(self.catalog_snapshot(), clock, None),
             None => anti_entropy::hello_message(self.catalog_snapshot(), clock),
         }

@@ -105,17 +105,18 @@ pub struct ChangePropagationStats {
     pub heard: u64,
     /// Number of (change, host) pairs in which the host did not receive the change.
     pub missing: u64,
-    /// Delay from a change to its arrival at a host, in milliseconds, over the pairs with an
-    /// arrival; `None` if there are none. All values but the maximum are rounded up by at most
-    /// 0.1 ms (below 100 ms) or 1 %.
+    /// Delay from a change to its arrival at a host, in milliseconds. Only the (change, host) pairs
+    /// in which the change arrived are counted; `None` if there are none. The maximum is exact. The
+    /// other values are rounded up, by at most 0.1 ms for delays below 100 ms and by at most 1 %
+    /// for longer ones.
     pub quantiles_ms: Option<Quantiles>,
     /// Number of changes that reached every host.
     pub changes_everywhere: usize,
     /// Exact delay until a change reached the last host, in milliseconds. Covers only the changes
     /// that reached every host; `None` if there are none.
     pub everywhere_ms: Option<Quantiles>,
-    /// The change that took longest to reach half of the hosts; among equals, the one with the
-    /// latest last arrival. `None` if there were no changes.
+    /// The change that took longest to reach half of the hosts. In a tie, it is the change that
+    /// took longest to reach its last host. `None` if there were no changes.
     pub slowest_change: Option<SlowestChangePropagation>,
     /// Points of the curve that gives the share of hosts that have received a change, over the time
     /// since the change. The shares are averaged over all changes. The curve starts at a share of

@@ -212,9 +212,9 @@ impl SimulatedCluster {
         }
     }
 
-    /// Moves an instance to the next health status in the cycle alive, unhealthy, unknown. The
-    /// cycle has three states so that a host that missed one change still sees the next one as a
-    /// change.
+    /// Moves an instance to the next health status in the cycle alive, unhealthy, unknown. With
+    /// only two statuses, a host that missed one change would see no difference after the next one;
+    /// with three, it does.
     pub(super) fn cycle_health_status(&mut self, id: HostId, service: usize, measure_spread: bool) {
         let instance = instance_id(id, service);
         self.change_services(id, &instance, measure_spread, |own| {

@@ -15,9 +15,9 @@ use sys::task::run_blocking_work;
 use crate::{HostTrafficHandle, TrafficQuery, TrafficSummary, report::HostTrafficReport};
 
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum time between two traffic summaries. In a large cluster, the minimum is
-/// [`SUMMARY_REFRESH_INTERVAL_PER_HOST`] times the number of peers instead. That keeps the CPU load
-/// low, as querying one peer takes less than 0.5 ms of CPU time.
+/// Minimum time between two traffic summaries. In a large cluster, the minimum is instead
+/// [`SUMMARY_REFRESH_INTERVAL_PER_HOST`] times the number of peers. Querying one peer takes less
+/// than 0.5 ms of CPU time, so this keeps the CPU load low at any cluster size.
 const SUMMARY_REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const SUMMARY_REFRESH_INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
 /// Limit on the average bandwidth for the peers' responses, before compression. The refresh

@@ -14,8 +14,8 @@ use crate::{
 };
 
 impl ClusterTrafficCollector {
-    /// Repeats the query to the peers whose responses lack the instances of a service with errors.
-    /// Returns the new query, and all responses.
+    /// Queries again those peers whose responses lack per-instance stats for a service that has
+    /// errors. Returns the new query, and the responses of all peers.
     pub(crate) async fn query_missing_instance_stats(
         &self,
         from: &str,

@@ -20,8 +20,8 @@ const HISTORY_BYTES_MAX: usize = 16 << 20;
 /// drop those stats, which leaves memory for their per-caller counts.
 const INSTANCE_STATS_BYTES_MAX: usize = HISTORY_BYTES_MAX / 2;
 const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
-/// Target lengths to which time slices are merged as they age, as (minimum age, target length).
-/// This gives about 70 slices in all.
+/// As time slices age, neighbouring ones are merged into longer ones. Each entry is (minimum age,
+/// length to merge up to). This gives about 70 slices in all.
 const SLICE_LENGTHS_BY_AGE: [(Duration, Duration); 3] = [
     (Duration::from_secs(600), Duration::from_secs(300)),
     (Duration::from_secs(60), RATE_CURVE_STEP),

@@ -1,5 +1,6 @@
-//! The task that reads the calls of this host's data planes, names their callers, and keeps the
-//! last hour.
+//! The task that reads the call counters of this host's data planes (the proxies or kernel programs
+//! that carry service traffic). It identifies the callers, and keeps the counts of the last hour. A
+//! *call* is a request, a connection in `tcp` mode, or a UDP session.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -61,7 +62,7 @@ pub struct HostTrafficHandle {
 /// The task that samples the data planes' traffic.
 #[derive(Debug)]
 pub struct TrafficRecorder {
-    /// The published view, which contains the catalog and the routes.
+    /// The agent's latest snapshot of the catalog and the routes.
     pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Discovery's view of this host's containers, used to identify callers.
     pub sources_rx: watch::Receiver<DiscoveryStatus>,
@@ -119,7 +120,8 @@ impl HostTrafficHandle {
         self.hour_tx.borrow().clone()
     }
 
-    /// Samples the data planes now, so that a hung one is noticed.
+    /// Reads the call counters of all data planes now. A data plane that hangs is noticed because
+    /// it does not respond.
     pub async fn sample_data_planes_now(&self) {
         self.wait_for_sample(DATA_PLANE_PROBE_TIMEOUT).await;
     }
@@ -173,8 +175,8 @@ impl TrafficRecorder {
             traffic
                 .hour_tx
                 .send_modify(|hour| hour.add_sample(began, sample));
-            // Drop these before the wait, which may last a minute, so that outdated views do not
-            // stay in memory.
+            // Drop these before the wait, which may last a minute. Otherwise outdated snapshots of
+            // the catalog and routes would stay in memory for that long.
             drop((calls, view, newest));
             self.wait_until_next_sample(&traffic, began, took, has_host_network)
                 .await;
@@ -225,9 +227,10 @@ impl TrafficRecorder {
         tokio::select! {
             () = sleep_until(began + interval) => {}
             () = sample_requested => {}
-            // Sample at once when the first host-network container starts or the last one stops,
-            // because the proxy is told whether such containers exist only when it is sampled. This
-            // branch is disabled if discovery has stopped, as the future then returns `false`.
+            // Sample at once when the first host-network container starts or the last one stops.
+            // The proxy must know whether such containers exist, and it is told only as part of a
+            // sample. If discovery has stopped, the future returns `false`, which disables this
+            // branch.
             true = host_network_changed => {}
         }
     }
@@ -301,8 +304,9 @@ fn group_calls_into_traffic_sample(
                 row.unobserved += calls.total;
             }
         } else if calls.unseen != UndetectableErrorKinds::NONE {
-            // Even without new calls, record which kinds of errors cannot be detected: they may
-            // affect an open connection or a closed port.
+            // Record which kinds of errors the data plane cannot detect, even if there are no new
+            // calls. Such errors may still occur on a connection that is already open, or at a port
+            // that is closed.
             let row = sample.open.row_or_insert(&calls.service, calls.unit);
             row.unseen.add(calls.unseen);
         }

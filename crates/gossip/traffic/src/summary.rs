@@ -354,7 +354,8 @@ impl InstanceTraffic {
     }
 }
 
-/// Returns the error rate among the calls whose errors can be observed.
+/// Returns the share of calls that failed. The `unobserved` calls, for which the data plane cannot
+/// detect errors, are left out of the total.
 fn error_share(errors: u64, total: u64, unobserved: u64) -> Option<f64> {
     // Errors may outnumber calls, because a call that began before the time window may fail inside
     // it.

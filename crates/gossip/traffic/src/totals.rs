@@ -38,8 +38,9 @@ impl TotalsByService {
         }
     }
 
-    /// Adds zero counts for routed services without calls. Otherwise a service's error metric would
-    /// start at its first error, and monitoring would not see that error as an increase.
+    /// Adds zero counts for the services that have a route but no calls yet. Otherwise a service's
+    /// error metric would first appear with its first error, and monitoring would not see that
+    /// error as an increase.
     pub(crate) fn add_zero_totals_for_routed_services(&mut self, routes: &Routes) {
         for name in routed_services(routes) {
             self.get_or_insert_within_limit(name);

@@ -127,7 +127,8 @@ pub struct AwaitedInstanceState {
     pub instance: Instance,
     /// The result of the instance's failed health check, or the reason why it is not routed.
     pub reason: Option<String>,
-    /// True for a healthy backup that gets no traffic; otherwise missing.
+    /// True if the instance is a healthy backup (label `SidecarBackup`) that currently gets no
+    /// traffic; otherwise missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub standby: bool,
 }

@@ -34,8 +34,8 @@ pub struct Instance {
     pub hostname: String,
     #[schemars(with = "Status")]
     pub status: InstanceStatus,
-    /// True if the instance is a tombstone because its host is dead, not because it was removed.
-    /// Otherwise missing, and always missing in events.
+    /// True if the instance is a tombstone because its host is dead, not because it was removed;
+    /// otherwise missing. Events never include this field.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
     #[schemars(with = "Timestamp")]
@@ -86,8 +86,9 @@ pub struct Port {
     #[serde(rename = "type")]
     pub kind: Transport,
     pub port: u16,
-    /// The ServicePort; 0 if there is none. A private port without a ServicePort is called a named
-    /// port: clients reach it by the service's name, through a stand-in.
+    /// The ServicePort; 0 if there is none. If there is none and the port is private (its address
+    /// is valid only on its own host), it is called a named port: clients reach it by the service's
+    /// name, through a stand-in.
     pub service_port: u16,
     pub ip: String,
     /// How a private port (one whose address is only valid on its own host) is reached; missing for
@@ -95,8 +96,9 @@ pub struct Port {
     /// gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub private: Option<PrivateAccess>,
-    /// True for a named port (a private port without a ServicePort) that the container does not
-    /// declare; otherwise missing.
+    /// True if the container does not declare this port; otherwise missing. Such a port has no
+    /// ServicePort, and its address is valid only on its own host. Clients reach it by the
+    /// service's name.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub observed: bool,
 }
@@ -215,15 +217,17 @@ impl Instance {
         self.ports.iter().filter(|port| port.service_port != 0)
     }
 
-    /// Returns the private ports without a service port, which clients reach through stand-ins.
+    /// Returns the ports that clients reach through stand-ins: those that are private (their
+    /// address is valid only on their own host) and have no ServicePort.
     pub fn private_ports_behind_stand_ins(&self) -> impl Iterator<Item = &Port> {
         self.ports
             .iter()
             .filter(|port| port.service_port == 0 && port.private.is_some())
     }
 
-    /// Returns whether the instance has a private port that other hosts cannot reach, because its
-    /// host has no gossip key for tunnels.
+    /// Returns whether other hosts cannot reach one of the instance's ports. That is the case if
+    /// the port is private (its address is valid only on its own host), and that host has no gossip
+    /// key, which tunnels require.
     pub fn has_untunnelled_private_port(&self) -> bool {
         self.ports
             .iter()
@@ -255,9 +259,10 @@ pub struct InstanceDetail {
     pub failure: Option<String>,
     /// Whether this agent routes to the instance, for each ServicePort.
     pub routes: Vec<InstanceRoute>,
-    /// The instance's private TCP ports that have been called through the built-in proxy, from any
-    /// host. Only known for an instance of this host. Calls from this host count only while the
-    /// instance is routed. Missing if no port is known.
+    /// The instance's private TCP ports (those whose address is valid only on its own host) that a
+    /// client on any host has called through the built-in proxy. Calls from this host count only
+    /// while the instance is routed. Only known for an instance of this host; missing if no port is
+    /// known.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub called_ports: BTreeSet<u16>,
 }
@@ -267,8 +272,10 @@ pub struct InstanceDetail {
 pub struct InstanceRoute {
     pub service_port: u16,
     pub routed: bool,
-    /// Why the instance is not routed: `not-alive`, `reserve`, `standby`, `pending`, or the reason
-    /// of an exclusion; null if the instance is routed.
+    /// Why the instance is not routed; null if it is routed. `not-alive`: its status is not alive.
+    /// `reserve`: this host's clients use nearer instances. `standby`: it is a backup, and another
+    /// instance is healthy. `pending`: the agent has not computed the route yet. Any other value is
+    /// the reason why the instance was excluded from the route.
     pub reason: Option<UnroutedReason>,
     /// The `reason` as a sentence.
     pub explanation: Option<String>,

@@ -221,8 +221,8 @@ words! {
 }
 
 impl InstanceStatus {
-    /// Returns the status as the CLI displays it. The API uses `Tombstone` both for stopped
-    /// instances and for those on a dead host.
+    /// Returns the status as the CLI displays it. `is_host_dead` is needed because the API uses
+    /// `Tombstone` both for stopped instances and for those on a dead host.
     pub fn display_name(&self, is_host_dead: bool) -> &str {
         match self {
             Self::Tombstone if is_host_dead => "Down",

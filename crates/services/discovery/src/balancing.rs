@@ -7,8 +7,8 @@ use crate::{Diagnostic, parse_bool};
 
 pub(crate) const STICKY_LABEL: &str = "Sticky";
 pub(crate) const BACKUP_LABEL: &str = "SidecarBackup";
-/// The name of [`BACKUP_LABEL`] in version 0.4.0. Backup tools use this label too, so it only
-/// counts if its value is true and [`BACKUP_LABEL`] is not set.
+/// The name that [`BACKUP_LABEL`] had in version 0.4.0. Data backup tools use a label of this name
+/// too. So it only counts if its value is true and [`BACKUP_LABEL`] is not set.
 pub(crate) const LEGACY_BACKUP_LABEL: &str = "Backup";
 pub(crate) const ON_UNHEALTHY_LABEL: &str = "OnUnhealthy";
 pub(crate) const BALANCING_LABELS: [&str; 4] = [

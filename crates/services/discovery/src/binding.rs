@@ -21,7 +21,7 @@ pub struct PublishedTcpPort {
 }
 
 impl PublishedTcpPort {
-    /// Whether connections to this port of this host address use the binding.
+    /// Whether a connection to the host's `address` and `port` arrives at this published port.
     pub fn accepts(&self, address: IpAddr, port: u16) -> bool {
         self.port == port && self.host.accepts_connections_to(address)
     }

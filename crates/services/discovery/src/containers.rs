@@ -11,7 +11,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// How long finished leases are kept, and how many of them at most.
+/// How long a lease (the period during which a container held an IP address or cgroup) is kept
+/// after it has ended. The next constant limits the number of such leases.
 const RELEASED_CALLER_KEY_RETENTION: Duration = Duration::from_secs(300);
 const ENDED_CALLER_LEASES_MAX: usize = 4096;
 
@@ -46,8 +47,8 @@ pub(crate) struct RunningContainerIdentity {
     /// The container's service name.
     pub(crate) name: String,
     pub(crate) caller_keys: BTreeSet<CallerIpOrCgroup>,
-    /// The earliest time at which the container can have acquired any of its new `caller_keys`. New
-    /// leases start at this time.
+    /// The earliest time at which the container can have acquired any of its new IP addresses or
+    /// cgroups in `caller_keys`. It is recorded as holding them from this time on.
     pub(crate) since: SystemTime,
 }
 
@@ -57,8 +58,9 @@ impl ContainerIndexByIpAndCgroup {
         let leases = self.leases.get(&CallerIpOrCgroup::Address(ip))?.iter();
         let covering = leases
             .filter(|lease| lease.since <= time && lease.until.is_none_or(|until| time <= until));
-        // If several leases cover the time, pick the one that ends first. A lease's end time is
-        // exact, whereas its start time may be too early.
+        // If several containers are recorded as holding the address at that time, pick the one
+        // whose period ends first. The end of a period is exact, whereas its start may be too
+        // early.
         let earliest = covering.min_by_key(|lease| (lease.until.is_none(), lease.until));
         earliest.map(|lease| lease.name.as_str())
     }
@@ -122,8 +124,9 @@ impl ContainerIndexByIpAndCgroup {
         self.prune_old_ownership_periods(now) || is_changed
     }
 
-    /// Ends a container's leases at `time`, replacing any later end time that
-    /// [`Self::record_running_containers`] has recorded. Returns whether anything changed.
+    /// Records that a container exited at `time`, and so released its IP addresses and cgroups.
+    /// This replaces any later end time that [`Self::record_running_containers`] has recorded.
+    /// Returns whether anything changed.
     pub(crate) fn record_exit(&mut self, id: &str, time: SystemTime) -> bool {
         let leases = self.leases.values_mut().flatten();
         let mut is_changed = false;
@@ -142,8 +145,9 @@ impl ContainerIndexByIpAndCgroup {
         leases.any(|lease| lease.until.is_none() && lease.container == id)
     }
 
-    /// Removes the leases that ended long ago. If too many ended leases remain, also removes the
-    /// oldest of them. Returns whether any lease was removed.
+    /// Removes the leases (periods during which a container held an IP address or cgroup) that
+    /// ended long ago. If too many ended leases remain, also removes the oldest of them. Returns
+    /// whether any lease was removed.
     fn prune_old_ownership_periods(&mut self, now: SystemTime) -> bool {
         let leases = self.leases.values().flatten();
         let mut ends: Vec<SystemTime> = leases.filter_map(|lease| lease.until).collect();

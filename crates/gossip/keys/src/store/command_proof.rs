@@ -81,8 +81,8 @@ pub(crate) fn create_command_proof_directory(state: &Path) -> bool {
         .is_ok()
 }
 
-/// Prepares the proof directory at agent startup, and removes proofs left by killed commands.
-/// Blocks.
+/// Prepares the directory for [`KeyCommandProof`] files at agent startup, and removes the files
+/// that killed commands have left there. Blocks.
 pub fn create_or_clear_command_proof_dir(state: &Path) {
     create_command_proof_directory(state);
     let proofs = fs::read_dir(state.join(COMMAND_PROOF_DIR_NAME));
@@ -92,8 +92,8 @@ pub fn create_or_clear_command_proof_dir(state: &Path) {
     }
 }
 
-/// Takes the lock that serialises commands, and holds it until the returned file is dropped.
-/// Blocks.
+/// Takes the lock that lets only one key-changing CLI command run at a time. The lock is held until
+/// the returned file is dropped. Blocks.
 ///
 /// # Errors
 /// As [`KeyCommandProof::create`].
@@ -106,7 +106,7 @@ pub fn lock_key_commands(state: &Path) -> io::Result<File> {
 /// Deletes the proof file whose name is the token `text`, and returns its content; `None` if there
 /// is no such file. Blocks.
 pub fn read_and_delete_command_proof(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
-    // The text becomes part of a path, so accept only a well-formed proof.
+    // The text becomes part of a path, so accept only hexadecimal digits of the expected length.
     let bytes = HEXLOWER.decode(text.as_bytes()).ok()?;
     (bytes.len() == COMMAND_PROOF_NAME_RANDOM_BYTES).then_some(())?;
     let path = state.join(COMMAND_PROOF_DIR_NAME).join(text);

@@ -1,5 +1,5 @@
-//! Holds the gossip keys and the roster of an agent that was started with a join token, and saves
-//! them to the state directory.
+//! Holds the gossip keys of an agent that was started with a join token, and its *roster*: the
+//! hosts, invitations, expulsions and guests that it knows. Saves both to the state directory.
 
 pub mod command_proof;
 pub(crate) mod host_key_file;
@@ -39,27 +39,29 @@ use crate::{
     trust::TrustState,
 };
 
-/// Maximum number of hosts that are recorded as having fetched the current key themselves, because
-/// members cannot connect to them. Further ones count as offline.
+/// Hosts that members cannot connect to must fetch the current key themselves. At most this many
+/// are recorded as having done so; any further ones count as offline.
 const KEY_FETCHING_HOSTS_MAX: usize = 1024;
 
-/// This agent's gossip keys and roster. Changes are applied to gossip and saved to disk.
+/// This agent's gossip keys and its roster (the known hosts, invitations, expulsions and guests).
+/// Changes are applied to gossip and saved to disk.
 #[derive(Debug)]
 pub struct KeyStore {
     directory: StateDirectory,
     token: JoinToken,
     own: HostIdentity,
     trust_tx: watch::Sender<Arc<TrustState>>,
-    /// Lock that is held while the keys or the roster are being modified.
+    /// Lock that is held while the [`TrustState`] is being modified.
     changing: Mutex<()>,
-    /// The keys and roster last written to disk. Locked while the files are written.
+    /// The keys and the roster (known hosts, invitations, expulsions and guests) as last written to
+    /// disk. Locked while the files are written.
     saved: Mutex<SavedKeysAndRoster>,
     /// Names of the members with which the last exchange of gossip keys failed.
     failed_exchange_peers: Mutex<BTreeSet<String>>,
     /// Notified when a member is added to `failed_exchange_peers`.
     pub(crate) missed_exchange: Notify,
-    /// Names of the hosts that have fetched the keys from this host because members cannot connect
-    /// to them, and the primary key that they received.
+    /// Hosts that members cannot connect to must fetch the keys themselves. This holds the names of
+    /// those that have fetched them from this host, and the primary key that they received.
     synced_followers: Mutex<(BTreeSet<String>, Option<Key>)>,
     /// A key that no other host has. Gossip uses it once this host is expelled.
     isolation_key: Key,
@@ -72,8 +74,9 @@ pub struct KeyStore {
     pub(crate) trial_join: Option<TrialJoinGossipEndpoint>,
     /// Handle of the gossip member; set once gossip has started.
     gossip: OnceLock<Handle>,
-    /// Channel that tells whether this host is a full member or detached. It is set once peers
-    /// start testing whether they can reach this host.
+    /// Channel that tells whether this host is a full member, or is detached (has left gossip
+    /// because others cannot reach it). The channel is set once peers start testing whether they
+    /// can reach this host.
     attachment_rx: OnceLock<watch::Receiver<GossipAttachmentState>>,
 }
 
@@ -244,8 +247,8 @@ impl KeyStore {
         self.token.is_invitation && *self.trust_state().document.primary() == self.token.key
     }
 
-    /// Checks that this host is a cluster member, as commands that change the cluster's keys or
-    /// roster require.
+    /// Checks that this host is a cluster member. Only a member may run the commands that change
+    /// the cluster's keys, or its record of hosts, invitations, expulsions and guests.
     ///
     /// # Errors
     /// If this host has not been admitted yet, or knows that it was expelled.
@@ -280,7 +283,7 @@ impl KeyStore {
     }
 
     /// Whether this host now belongs to the cluster in its join line. That is the case once it has
-    /// gossip peers, or once a peer or an operator's command has changed its keys or roster.
+    /// gossip peers, or once a peer or an operator's command has changed its [`TrustState`].
     fn has_joined_new_cluster(&self, trust: &TrustState) -> bool {
         let has_peers = self
             .gossip()
@@ -308,7 +311,8 @@ impl KeyStore {
         member.is_some_and(|member| member_meta::host_key(&member.meta) == Some(fingerprint))
     }
 
-    /// Sets the channel that tells whether this host is a full member or detached.
+    /// Sets the channel that tells whether this host is a full member, or is detached (has left
+    /// gossip because others cannot reach it).
     pub fn set_attachment_receiver(&self, attachment_rx: watch::Receiver<GossipAttachmentState>) {
         // Cannot fail: each component of the agent starts only once.
         let _ = self.attachment_rx.set(attachment_rx);
@@ -339,8 +343,9 @@ impl KeyStore {
             .collect()
     }
 
-    /// Returns the names of the hosts that have fetched the current key from this host, because
-    /// members cannot connect to them. They may seem offline, but no longer need an old key.
+    /// Returns the names of the hosts that have fetched the current key from this host. They fetch
+    /// it themselves because members cannot connect to them. Such hosts may seem offline, but no
+    /// longer need an old key.
     pub(crate) fn hosts_that_fetched_current_key(&self) -> BTreeSet<String> {
         let (names, key) = &*lock(&self.synced_followers);
         match key.as_ref() == Some(self.key_document().primary()) {
@@ -397,19 +402,22 @@ impl KeyStore {
         self.directory.flush_and_check_writable()
     }
 
-    /// Saves the keys and the roster, including its host list, if they have changed. Blocks.
+    /// Saves the keys and the roster (known hosts, invitations, expulsions and guests) if they have
+    /// changed. Unlike [`Self::modify_and_save_trust_state`], this also saves a change that affects
+    /// only the list of hosts. Blocks.
     pub(crate) fn save_including_host_list(&self) {
         self.save_keys_and_roster(Roster::eq);
     }
 
-    /// Saves the keys if they have changed. Also saves the roster if `is_current`, which is given
-    /// the stored and the current roster, returns `false`. Returns whether the keys are on disk
-    /// now.
+    /// Saves the keys if they have changed, and the roster (known hosts, invitations, expulsions
+    /// and guests) if its file is out of date. `is_current` decides the latter by comparing the
+    /// stored roster with the current one. Returns whether the keys are on disk now.
     fn save_keys_and_roster(&self, is_current: fn(&Roster, &Roster) -> bool) -> bool {
         let mut saved = lock(&self.saved);
         if let Some(path) = self.directory.path() {
-            // Try to create the proof directory on every save, as the state directory may have been
-            // repaired since startup. A failure is ignored here: CLI commands report it.
+            // Try to create the directory for command proofs (files by which CLI commands prove
+            // their permission) on every save, as the state directory may have been repaired since
+            // startup. A failure is ignored here: CLI commands report it.
             command_proof::create_command_proof_directory(path);
         }
         if self.has_unredeemed_invitation() {
@@ -425,8 +433,9 @@ impl KeyStore {
             saved.roster = None;
         }
         let TrustState { document, roster } = &*trust;
-        // Write the roster before the keys. Otherwise a crash in between could leave the agent with
-        // a new key, but without the record of the expulsion that caused the key change.
+        // Write the roster, which records expulsions, before the keys. Otherwise a crash in between
+        // could leave the agent with a new key, but without the record of the expulsion that caused
+        // the key change.
         if !saved
             .roster
             .as_ref()
@@ -446,8 +455,9 @@ impl KeyStore {
         saved.document.is_some()
     }
 
-    /// Modifies the keys and roster, applies the result to gossip, and saves it. A change that only
-    /// affects the roster's host list is not saved. Blocks.
+    /// Modifies the keys and the roster (known hosts, invitations, expulsions and guests), applies
+    /// the result to gossip, and saves it. A change that only affects the list of hosts is not
+    /// saved. Blocks.
     pub(crate) fn modify_and_save_trust_state<T>(
         &self,
         change: impl FnOnce(&mut TrustState) -> T,

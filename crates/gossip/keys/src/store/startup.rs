@@ -1,5 +1,5 @@
-//! Determines the key pair, gossip keys and roster that a host starts with, from its state
-//! directory and its join line.
+//! Determines the key pair, gossip keys and roster (known hosts, invitations, expulsions and
+//! guests) that a host starts with, from its state directory and its join line.
 //!
 //! If the join line is for another cluster, the stored keys stay on disk until that cluster has
 //! admitted the host. An expelled host gossips with a key that no other host has.
@@ -72,7 +72,8 @@ pub enum StoredKeysClusterMatch {
     Other,
 }
 
-/// The identity, gossip keys and roster that a host loads when it starts with a join line.
+/// What a host loads when it starts with a join line: its identity, its gossip keys, and the hosts,
+/// invitations, expulsions and guests that it knows.
 #[derive(Debug)]
 pub(crate) struct StartupKeyState {
     pub(crate) own: HostIdentity,
@@ -85,10 +86,11 @@ pub(crate) struct StartupKeyState {
 }
 
 impl StartupKeyState {
-    /// Loads the host's key pair, gossip keys and roster from the state directory. Blocks.
+    /// Loads the host's key pair, gossip keys and roster (known hosts, invitations, expulsions and
+    /// guests) from the state directory. Blocks.
     ///
-    /// Only the key pair file may be written. In particular, a new join line gets a new key pair,
-    /// which is stored next to the current one.
+    /// The only file that this may write is the key pair file. For example, if the join line is
+    /// new, a new key pair is generated and stored next to the current one.
     pub(crate) fn load(
         directory: &StateDirectory,
         token: &JoinToken,

@@ -1,5 +1,6 @@
-//! The keys and the roster in the state directory. A file that cannot be read counts as lost, and
-//! is kept with the suffix `.unreadable`.
+//! The files in the state directory that hold the gossip keys and the roster (known hosts,
+//! invitations, expulsions and guests). A file that cannot be read counts as lost, and is kept with
+//! the suffix `.unreadable`.
 
 use std::{fs, io, path::Path};
 
@@ -25,8 +26,8 @@ pub(crate) const KEYS_STATE_FILE: StateFile = StateFile {
     kind: StaleOrCorruptFilePolicy::Secret,
     consequence_if_lost: "the agent uses the key in its join line",
 };
-/// The file with the roster. It is separate from the key file, so that a downgraded agent leaves it
-/// alone.
+/// The file with the roster: the known hosts, invitations, expulsions and guests. It is separate
+/// from the key file, so that a downgraded agent leaves it alone.
 const ROSTER_STATE_FILE: StateFile = StateFile {
     name: "roster.json",
     version: 1,
@@ -51,7 +52,7 @@ pub fn read_stored_keys(directory: &Path) -> io::Result<Option<StoredKeys>> {
 }
 
 /// Stores the keys of a new cluster. Backs up any previous key file, and deletes the previous
-/// roster.
+/// cluster's roster (its hosts, invitations, expulsions and guests).
 ///
 /// # Errors
 /// If the files cannot be written.
@@ -82,7 +83,8 @@ pub enum NewClusterKeyError {
     Failed(#[from] io::Error),
 }
 
-/// Returns the first key of a private cluster that the host `name` creates. Blocks.
+/// Returns the initial gossip key for a private cluster that the host `name` is creating. Reuses a
+/// key that the `join-token` command has stored, and otherwise generates and stores one. Blocks.
 ///
 /// # Errors
 /// If the host has the keys of another cluster, or cannot store a key.

@@ -30,7 +30,7 @@ impl EventBacklog {
                 return;
             }
             Event::Contested => {
-                // Use the empty key, which no member has as its name, so that this event sorts
+                // Store this event under the empty name, which no member has, so that it sorts
                 // before all conflicts.
                 self.conflicts.insert(String::new(), event);
                 return;

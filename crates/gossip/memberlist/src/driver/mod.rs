@@ -100,8 +100,9 @@ pub trait Delegate: Send + Sync + 'static {
         None
     }
 
-    /// Whether `peer_state` is a query that this node responds to even while detached. Called on
-    /// the async runtime, so it must not block.
+    /// Whether `peer_state` is a query that this node responds to even while it is detached (has
+    /// left gossip because others cannot reach it). Called on the async runtime, so it must not
+    /// block.
     fn is_query_allowed_while_detached(&self, peer_state: &Bytes) -> bool {
         let _ = peer_state;
         false
@@ -275,8 +276,8 @@ impl Handle {
         self.broadcast_with_priority(key, payload, BroadcastPriority::default());
     }
 
-    /// Like [`Handle::broadcast`], with a source and an urgency, see
-    /// [`Node::broadcast_with_priority`].
+    /// Like [`Handle::broadcast`], but the caller also says where the message comes from and
+    /// whether it is urgent. See [`Node::broadcast_with_priority`].
     pub fn broadcast_with_priority(
         &self,
         key: Option<String>,
@@ -327,8 +328,9 @@ impl Handle {
         let _ = self.inner.core.send(replace).await;
     }
 
-    /// Exchanges states with all seeds concurrently and remembers them: seeds that are down now, or
-    /// all of them if the cluster is lost, are retried from time to time.
+    /// Exchanges states with all seeds concurrently, and remembers the seeds. Those that are down
+    /// now are retried from time to time. If this node later loses contact with the cluster, all of
+    /// them are retried.
     pub async fn join(&self, seeds: &[SocketAddr]) -> JoinOutcome {
         let addresses = seeds.to_vec();
         let remember = move |core: &mut CoreTask, now| core.node.add_seeds(now, &addresses);
@@ -438,7 +440,8 @@ impl Handle {
         reply.map_err(|error| (&error).into())
     }
 
-    /// Detaches or attaches this node, see [`Node::enter_detached_mode`].
+    /// Sets whether this node is detached, that is, stays out of gossip because others cannot reach
+    /// it. See [`Node::enter_detached_mode`].
     pub async fn set_detached(&self, is_detached: bool) {
         let change = move |core: &mut CoreTask, now| match is_detached {
             true => core.node.enter_detached_mode(now),

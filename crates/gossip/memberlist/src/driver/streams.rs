@@ -74,7 +74,8 @@ struct OutgoingPushPullParams {
     join: bool,
     /// Whether this node may omit its member table.
     may_omit_table: bool,
-    /// Whether the request comes from a detached node, which copies the table.
+    /// Whether the requester only fetches a copy of the member table. A detached node (one that has
+    /// left gossip because others cannot reach it) does that.
     is_fetch: bool,
     role: ExchangeRole,
 }
@@ -161,8 +162,8 @@ impl TcpConnectionContext {
             .map_err(|_| StreamError::Timeout(timeout, doing))
     }
 
-    /// Returns an encoder with the current keys, for use on any thread. `request` tells how the
-    /// request being replied to, if any, was encrypted.
+    /// Returns an encoder that has the current keys and can be used on any thread. If the message
+    /// is a reply, `request` tells how the request was encrypted.
     fn reply_encoder(
         &self,
         request: &StreamEncryption,
@@ -214,8 +215,8 @@ impl TcpConnectionContext {
         );
         let sealed = tokio::task::spawn_blocking(move || {
             ours.user_state = match role {
-                // Send no application state while detached. Otherwise peers would act on the state
-                // of a node that they cannot reach.
+                // Send no application state while this node is detached (has left gossip).
+                // Otherwise peers would act on the state of a node that they cannot reach.
                 _ if is_detached => Bytes::new(),
                 ExchangeRole::Initiator(_) => delegate.initial_state(peer.as_ref(), join),
                 ExchangeRole::Responder { theirs, .. } => {

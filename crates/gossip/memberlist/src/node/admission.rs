@@ -114,8 +114,8 @@ impl Node {
             (None, Some(theirs)) => self.adopt_cluster_id(*theirs),
             (Some(ours), Some(_)) if !clusters.contains(&ours) => {
                 self.mark_other_cluster_addresses(now, live_rows(table).map(address_of));
-                // Do not reply to a peer that does not support cluster identities, because it would
-                // merge the reply into its table.
+                // Do not reply to a peer that does not support cluster identities. It would not see
+                // that the reply is from another cluster, and would merge it into its table.
                 if self.decode_cluster_membership(&sender.meta).is_none() {
                     return Err(OtherClusterError { reply: None });
                 }
@@ -253,7 +253,8 @@ impl Node {
         self.identity.banned.iter().any(has_mark)
     }
 
-    /// Announces the leave of a member that is banned, or has moved to another cluster.
+    /// Removes a member that is banned or has moved to another cluster, by announcing a leave
+    /// message on its behalf.
     fn evict_member(&mut self, now: Instant, name: &str, address: SocketAddr) {
         let entry = self
             .table

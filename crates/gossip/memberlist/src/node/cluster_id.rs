@@ -35,8 +35,8 @@ pub struct ClusterIdAndSeedHash {
 /// Encoding of a [`ClusterIdAndSeedHash`] in the application's metadata.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterIdCodec {
-    /// Reads the membership from metadata. Returns `None` for members that do not support cluster
-    /// identities.
+    /// Reads the cluster ID and the seed list's hash from a member's metadata. Returns `None` for
+    /// members that do not support cluster identities.
     pub read: fn(meta: &[u8]) -> Option<ClusterIdAndSeedHash>,
     /// Returns a copy of `meta` in which the [`ClusterIdAndSeedHash`] is replaced by the given one.
     /// The copy has the same length as `meta`.

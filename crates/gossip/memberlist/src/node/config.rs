@@ -319,7 +319,8 @@ impl Config {
         }
     }
 
-    /// Minimum datagram size at which every announcement can be forwarded.
+    /// Returns the smallest datagram size into which the longest possible alive message fits, so
+    /// that this node can forward any member's alive message.
     fn udp_buffer_size_min(&self) -> usize {
         let overhead = self.envelope().packet_overhead_bytes();
         ALIVE_DATAGRAM_BYTES_MAX + self.cluster_name.len() + overhead

@@ -42,8 +42,9 @@ const ADDRESS_CHANGE_RECIPIENTS_MAX: usize = 1024;
 pub(super) struct AddressConflict {
     /// The alive message that claims the name for another address.
     claim: Alive,
-    /// The node's old address. If the disputed name is the local node's own, this is the address in
-    /// `claim`, and the local node's current address counts as the new one.
+    /// The node's old address. In a conflict over the local node's own name, this is instead the
+    /// competing address from the alive message `claim`, and the local node's current address
+    /// counts as the new one.
     old: DisputedAddr,
     /// The node's new address; `None` in a conflict over the local name.
     new: Option<DisputedAddr>,
@@ -72,7 +73,7 @@ impl Node {
         2 * self.config.probe_interval.max(self.config.probe_timeout)
     }
 
-    /// Examines an announcement of a known name from another address.
+    /// Handles an alive message that announces a known node name from a different address.
     pub(super) fn handle_address_conflict(&mut self, now: Instant, alive: &Alive) {
         self.counters.conflicts += 1;
         if let Some(conflict) = self.address_conflicts.get_mut(&alive.node) {
@@ -105,10 +106,10 @@ impl Node {
         if is_own {
             self.events.push_back(Event::Contested);
         } else if is_live {
-            // Forward the conflicting alive message to the member that currently holds the name.
-            // The claimant learns of the holder from any state exchange, but the holder would never
-            // learn of the claimant, because the claim is not gossiped. The holder would then
-            // mistake the claimant's records for old records of its own.
+            // Forward the conflicting alive message to the member that currently has the name. The
+            // other node learns of that member from any state exchange. But the member would never
+            // learn of the other node, because the conflicting message is not gossiped. It would
+            // then mistake the other node's records for old records of its own.
             let claim = self.encode_for_own_cluster(&Message::Alive(alive.clone()));
             self.send_datagram(existing, &[claim], false);
         }
@@ -138,7 +139,8 @@ impl Node {
         self.address_conflicts.len()
     }
 
-    /// Pings the disputed addresses again, or resolves the conflict after the last ping.
+    /// Pings the addresses that compete for `name` again, or resolves the conflict after the last
+    /// ping.
     pub(super) fn probe_disputed_addrs(&mut self, now: Instant, name: &str) {
         let ping_interval = self.address_conflict_timeout() / PINGS_PER_DISPUTED_ADDR;
         let Some(conflict) = self.address_conflicts.get_mut(name) else {
@@ -177,7 +179,8 @@ impl Node {
         }
     }
 
-    /// Records an ack from a disputed address. Returns whether one was expected.
+    /// Records an ack from one of the two addresses that announce the same node name. Returns
+    /// whether such an ack was expected.
     pub(super) fn handle_disputed_addr_ack(&mut self, seq_no: u32) -> bool {
         let mut addresses = self
             .address_conflicts
@@ -241,7 +244,8 @@ impl Node {
         }
     }
 
-    /// Changes another node's address in the table to the one in `claim`, and announces the move.
+    /// Changes another node's address in the table to the one in the alive message `claim`, and
+    /// announces the move.
     fn apply_address_change(&mut self, now: Instant, claim: Alive) {
         let name = claim.node.clone();
         let Some(entry) = self.table.find_mut(&name) else {
@@ -301,8 +305,8 @@ impl Node {
         }
     }
 
-    /// Sends a leave message of incarnation `left_at` and the current announcement of a node, in
-    /// one datagram, to every live member.
+    /// Announces that a node has a new address. Sends one datagram to every live member, with a
+    /// leave message at incarnation `left_at` followed by the node's current alive message.
     fn announce_address_change(&mut self, name: &str, left_at: u32) {
         let Some(entry) = self.table.find(name) else {
             return;

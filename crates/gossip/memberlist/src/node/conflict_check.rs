@@ -26,12 +26,13 @@ use super::table::MemberEntry;
 use super::timers::Timer;
 use crate::wire::message::{FailureReport, NodeState};
 
-/// Maximum number of disputed members that are contacted after merging one peer's table; they are
-/// chosen at random. The remaining ones can be chosen after a later merge, if they are still
-/// disputed.
+/// Maximum number of members that are contacted after a merge because the peer's table contradicts
+/// the local one about them. They are chosen at random. The remaining ones can be chosen after a
+/// later merge, if the tables still disagree.
 const ROWS_VERIFIED_PER_MERGE_MAX: usize = 16;
 
-/// Maximum number of accused members whose response is pending.
+/// Maximum number of members that this node waits for at once after asking them to refute a suspect
+/// or dead report.
 const PENDING_REFUTATIONS_MAX: usize = 64;
 
 /// Number of long-dead members that must return with a newer incarnation within
@@ -44,8 +45,8 @@ const PARTITION_HEAL_DETECTION_WINDOW: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 struct ConflictingMemberRow {
     name: String,
-    /// Incarnation at which the row lists the member as suspect or dead; `None` if it lists a
-    /// member as alive that is not alive here.
+    /// If the peer's row lists the member as suspect or dead, the row's incarnation. `None` for the
+    /// opposite contradiction: the row lists the member as alive, but the local table does not.
     accused: Option<u32>,
 }
 
@@ -106,8 +107,9 @@ impl Node {
         entry.state == NodeState::Dead && now.saturating_duration_since(entry.state_change) > keep
     }
 
-    /// Whether to accept an alive message that is not newer than the member's death, because many
-    /// members are rejoining.
+    /// Whether to accept a long-dead member's alive message although it has the same incarnation as
+    /// the death. It is accepted while many members are rejoining, which shows that a partition has
+    /// healed.
     pub(super) fn accepts_alive_in_mass_rejoin(
         &self,
         entry: &MemberEntry,
@@ -119,10 +121,10 @@ impl Node {
             && self.conflict_checks.rejoins_indicate_healed_partition(now)
     }
 
-    /// Considers a row of a peer's table that contradicts the local table for the random sample of
-    /// rows to verify. If the row lists a locally alive member as suspect or dead, `accused` is the
-    /// row's incarnation. If the row lists a member as alive that is not alive here, `accused` is
-    /// `None`.
+    /// Adds a row of a peer's table that contradicts the local table to the candidates for
+    /// verification. Only a random sample of the candidates is kept. If the row lists a locally
+    /// alive member as suspect or dead, `accused` is the row's incarnation. If the row lists a
+    /// member as alive that is not alive here, `accused` is `None`.
     pub(super) fn sample_conflicting_member_row(&mut self, name: String, accused: Option<u32>) {
         let row = ConflictingMemberRow { name, accused };
         let conflict_checks = &mut self.conflict_checks;
@@ -138,9 +140,10 @@ impl Node {
         }
     }
 
-    /// Contacts the disputed members that were sampled while merging a peer's member table. Does
-    /// nothing while many members are rejoining, because the peer's table is then probably just
-    /// outdated. Skipping is safe, since a real contradiction shows up again in the next merge.
+    /// Contacts a sample of the members about which a peer's table contradicted the local one
+    /// during a merge. Does nothing while many members are rejoining, because the peer's table is
+    /// then probably just outdated. Skipping is safe, since a real contradiction shows up again in
+    /// the next merge.
     pub(super) fn verify_sampled_conflicting_rows(&mut self, now: Instant) {
         self.conflict_checks.rows_seen = 0;
         if self.conflict_checks.rejoins_indicate_healed_partition(now) {

@@ -150,7 +150,8 @@ impl Node {
             self.events
                 .push_back(Event::Left(Member { state, ..member }));
         }
-        // Expire old lost members here, because a detached node runs no rejoin timer.
+        // Expire old lost members here. The rejoin timer normally does that, but it does not run
+        // while this node is detached from gossip.
         self.rejoin.forget_expired_members(now);
         self.members_version += 1;
         if let Some(incarnation) = listed_at {
@@ -158,7 +159,8 @@ impl Node {
         }
     }
 
-    /// Remembers a node as lost if it is neither in the table nor banned.
+    /// Adds the node in `row` to the lost members (former members that may return), unless it is in
+    /// the member table or is banned.
     pub(super) fn remember_unknown_node_as_lost(
         &mut self,
         now: Instant,
@@ -172,10 +174,10 @@ impl Node {
         }
     }
 
-    /// Sends this node's leave message, with a higher incarnation than `listed_incarnation`. The
-    /// datagram carries an alive message before the leave message. Without it, a member that has
-    /// declared this node dead would ignore the leave, and keep trying to contact this node for
-    /// days.
+    /// Tells the members that this node is leaving gossip, with a leave message whose incarnation
+    /// is higher than `listed_incarnation`. The datagram carries an alive message first. Without
+    /// the alive message, a member that has declared this node dead would ignore the leave, and
+    /// keep trying to contact this node for days.
     fn send_leave_on_detach(&mut self, listed_incarnation: u32) {
         // Stay below the maximum incarnation, because a leave message at the maximum could never be
         // refuted.

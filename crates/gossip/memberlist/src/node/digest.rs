@@ -38,7 +38,7 @@ impl Node {
     }
 }
 
-/// Hash of the announcement of a node, without its incarnation.
+/// Hashes the content of a node's alive message, except for the incarnation.
 pub(super) fn announcement_hash(
     name: &str,
     addr: RawIp,
@@ -62,8 +62,8 @@ pub(super) fn announcement_hash(
     xxh3_64(&bytes)
 }
 
-/// Hash of the table row of an alive or suspect node. `announcement_hash` is the hash of its
-/// announcement.
+/// Hashes the table row of an alive or suspect node. `announcement_hash` is the hash of the rest of
+/// its alive message.
 pub(super) fn row_hash(announcement_hash: u64, incarnation: u32, state: NodeState) -> u64 {
     let mut bytes = [0; 13];
     bytes[..8].copy_from_slice(&announcement_hash.to_le_bytes());

@@ -39,7 +39,8 @@ const LOW_TRAFFIC_BUDGET_DIVISOR: usize = 64;
 #[derive(Debug)]
 pub(super) struct ImmediateBroadcast {
     pub(super) encoded: Bytes,
-    /// Whether this is a message's short form, which only members with lazy push understand.
+    /// Whether this is the abbreviated form of a message ([`BroadcastPriority::brief`]), which only
+    /// members with lazy push understand.
     pub(super) lazy_push_only: bool,
 }
 
@@ -52,8 +53,9 @@ impl Node {
         self.broadcast_with_priority(key, payload, &BroadcastPriority::default());
     }
 
-    /// Like [`Node::broadcast`], with a source and an urgency. When the queue exceeds the available
-    /// bandwidth, sources take turns and urgent messages go first.
+    /// Like [`Node::broadcast`], but `priority` says where the message comes from and whether it is
+    /// urgent. When more is queued than can be sent, the sources take turns and urgent messages go
+    /// first.
     pub fn broadcast_with_priority(
         &mut self,
         key: Option<String>,
@@ -64,8 +66,9 @@ impl Node {
             return;
         }
         let key = self.user_broadcast_key(key);
-        // Use the short form only if no earlier full message with this key is still queued. A
-        // receiver that has missed that message could not apply the short form.
+        // Use the message's short form (`brief`) only if no earlier full message with this key is
+        // still queued. The short form builds on that earlier message, so a receiver that has
+        // missed it could not apply the short form.
         let (payload, lazy_push_only) = match &priority.brief {
             Some(brief) if !self.user.has_full_form_queued(&key) => (brief.clone(), true),
             _ => (payload, false),
@@ -123,7 +126,8 @@ impl Node {
         }
     }
 
-    /// Drops eager broadcasts beyond the limit. They are still sent with the next gossip round.
+    /// Limits the number of broadcasts that wait to be sent immediately. Those that are dropped
+    /// here are still sent with the next gossip round.
     pub(super) fn truncate_immediate_broadcast_queue(&mut self) {
         self.eager.truncate(IMMEDIATE_BROADCASTS_MAX);
         self.eager_urgent = self.eager_urgent.min(self.eager.len());
@@ -274,7 +278,8 @@ impl Node {
             self.user
                 .take_entries_that_fit(&mut free, COMPOUND_PART_OVERHEAD_BYTES, count)
         {
-            // Skip short forms, since some receivers of this packet may not support lazy push.
+            // Skip the abbreviated forms of messages. Only members with lazy push understand them,
+            // and some receivers of this packet may lack it.
             if !lazy_push_only {
                 self.packet.push(part);
             }
@@ -294,7 +299,8 @@ impl Node {
         free
     }
 
-    /// Requeues the taken broadcasts, counting one transmit for each.
+    /// Puts the broadcasts that were taken out for sending back into their queues, counting one
+    /// transmit for each.
     fn requeue_sent_broadcasts(&mut self) {
         let limit = transmit_limit(self.config.retransmit_mult, self.table.len());
         self.membership.requeue_taken_entries(limit);
@@ -326,7 +332,8 @@ impl Node {
             self.add_broadcasts_to_packet(free);
         }
         self.requeue_sent_broadcasts();
-        // Go never adds a checksum here, even if the receiver supports it.
+        // Send without a checksum. Go memberlist never adds one to such a datagram, even if the
+        // receiver supports it.
         self.send_packet(to, false);
     }
 }

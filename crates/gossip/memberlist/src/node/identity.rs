@@ -24,8 +24,9 @@ use super::timers::Timer;
 use super::{DIRECT_LEAVE_RECIPIENTS_MAX, Event, Member, Node};
 use crate::wire::message::{Alive, FailureReport, Message, NodeState};
 
-/// How long no new member must have joined before a cluster identity is generated. The delay is two
-/// probe intervals, so that an existing cluster that still lists this node has time to contact it.
+/// A cluster identity is generated only after no new member has joined for this long. The delay is
+/// two probe intervals, so that an existing cluster that still lists this node has time to contact
+/// it.
 const CLUSTER_ID_CREATION_DELAY: Duration = Duration::from_secs(2);
 /// How long after startup a node waits for missing seeds before it generates a cluster identity
 /// without them.

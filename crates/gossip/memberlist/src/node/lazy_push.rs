@@ -94,7 +94,7 @@ pub(super) struct LazyPushState {
     /// arrive.
     last_fallback: Option<Instant>,
     advertised_to: VecDeque<SocketAddr>,
-    /// Bytes sent in response to *IWANT* requests since the last round.
+    /// Bytes sent in response to *IWANT* requests since the last gossip round.
     pub(super) bytes_served: usize,
     /// Cached answer to whether all live members support lazy push, as (the `members_version` for
     /// which it was computed, the answer).

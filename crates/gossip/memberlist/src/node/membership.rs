@@ -25,12 +25,14 @@ const PLAUSIBLE_INCARNATION_GAP_MAX: u32 = 1 << 20;
 /// provide the three confirmations that a suspicion needs to reach its minimum timeout.
 const PROBERS_PER_SUSPECT: f64 = 10.0;
 
-/// A member is declared dead early only while the number of unresponsive members is at most the
-/// table size divided by this number. A single unresponsive member always qualifies. If more are
-/// unresponsive at once, the network has probably failed and the hosts will be back.
+/// A suspect whose host does not respond at all may be declared dead before its regular timeout.
+/// That is allowed only while the number of unresponsive members is at most the table size divided
+/// by this number, or is just one. If more are unresponsive at once, the network has probably
+/// failed and the hosts will be back.
 const EARLY_DEATH_LIMIT_DIVISOR: usize = 10;
-/// How long a dead member is still counted among the unresponsive members when deciding whether an
-/// early death is allowed; see `EARLY_DEATH_LIMIT_DIVISOR`.
+/// How long a dead member still counts as unresponsive. The number of unresponsive members decides
+/// whether a suspect may be declared dead before its regular timeout; see
+/// `EARLY_DEATH_LIMIT_DIVISOR`.
 const RECENTLY_DEAD_AS_UNRESPONSIVE_WINDOW: Duration = Duration::from_secs(5);
 
 /// Maximum number of queued alive, suspect and dead messages. With the default settings, gossip
@@ -179,8 +181,8 @@ impl Node {
             entry.state_change = now;
         }
         let member = entry.to_member();
-        // A pending reminder (a repeated suspect message) means that this node's own probe of the
-        // member failed.
+        // This node schedules reminders (repeated suspect messages) only after its own probe of a
+        // member has failed. So if one is pending, this member has missed a ping although it is up.
         if self.timers.is_armed(&Timer::Reminder(name.clone())) {
             self.udp_paths.record_missed_ping(&name);
         }
@@ -441,9 +443,9 @@ impl Node {
         self.events.push_back(Event::Left(member));
     }
 
-    /// Returns `true`, and counts the rejection, if a peer accuses another node at the maximum
-    /// incarnation, which that node could never refute. Such a report from a local probe is not
-    /// rejected: it is applied, but not gossiped.
+    /// Returns `true`, and counts the rejection, if a peer reports another node as suspect or dead
+    /// at the maximum incarnation. The accused node could never refute that. A report that this
+    /// node makes itself is not rejected even at that incarnation: it is applied, but not gossiped.
     fn reject_max_incarnation_report(
         &mut self,
         incarnation: u32,

@@ -203,8 +203,8 @@ pub enum Event {
         /// Address of the ignored node.
         claimed: SocketAddr,
     },
-    /// Another address claims the local node's name, and the conflict is being examined. An
-    /// [`Event::Conflict`] or an [`Event::Updated`] for the local node follows.
+    /// A node at another address has announced the local node's name, and the conflict is being
+    /// examined. An [`Event::Conflict`] or an [`Event::Updated`] for the local node follows.
     Contested,
     /// A message from the application of another member.
     Message(Bytes),

@@ -16,7 +16,8 @@ use crate::wire::message::NodeState;
 /// How long to wait for the next heartbeat before probing the neighbour, in probe intervals.
 const HEARTBEAT_TIMEOUT_PROBE_INTERVALS: f64 = 1.05;
 
-/// Names of the live members before and after this one in the ring.
+/// Names of this node's predecessor and successor when the live members are ordered by name in a
+/// ring.
 #[derive(Debug, Default)]
 pub(super) struct RingNeighbours {
     /// The `members_version` for which the neighbours were computed.

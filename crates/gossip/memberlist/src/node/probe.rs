@@ -24,8 +24,8 @@ use crate::wire::message::{
 const TCP_PING_PROTOCOL_VERSION_MIN: u8 = 3;
 /// Lowest protocol version in which a member that relays a ping can send a nack.
 const NACK_PROTOCOL_VERSION_MIN: u8 = 4;
-/// Share of the probe timeout after which a relay sends a nack for a silent target. Below 1 so that
-/// the nack arrives before the prober's deadline.
+/// Share of the probe timeout after which a member that relays a ping sends a nack if the target
+/// has not responded. It is below 1 so that the nack arrives before the prober's deadline.
 const NACK_TIMEOUT_FRACTION: f64 = 0.8;
 /// Maximum number of direct pings per probe round. `PINGS_BEFORE_INDIRECT_PROBE` of them are sent
 /// before the indirect probes. A member that responds at once receives only one.
@@ -193,8 +193,8 @@ impl Node {
         }
     }
 
-    /// Pings a member that is not alive in the table, and includes a suspect message, since only
-    /// the member itself can refute it.
+    /// Pings a member that is suspect or dead in the table. The datagram includes the suspect
+    /// message, because only the member itself can refute the accusation.
     pub(super) fn ping_suspect(&mut self, seq_no: u32, name: &str) {
         let Some(entry) = self.table.find(name) else {
             return;
@@ -445,8 +445,8 @@ impl Node {
             return;
         };
         entry.last_ack = Some(now);
-        // `Member::silent_since` exposes `last_ack` only for members that are not alive, so only
-        // then does the member list change.
+        // The public member list shows the time of the last ack (as `Member::silent_since`) only
+        // for members that are not alive. So an ack changes that list only for such a member.
         if entry.state != NodeState::Alive {
             self.members_version += 1;
         }

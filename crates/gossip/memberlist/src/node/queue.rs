@@ -36,8 +36,8 @@ pub struct BroadcastPriority {
     pub brief: Option<Bytes>,
 }
 
-/// Priority class: transmit count, the source's round-robin slot, and `true` for non-urgent
-/// entries. The lowest class is sent first.
+/// Priority class of a broadcast, as (transmit count, turn in the round-robin between sources,
+/// `true` if not urgent). The lowest class is sent first.
 type BroadcastPriorityClass = (u32, u32, bool);
 
 /// Sort key of a queued broadcast: by priority class, then longest first, then newest first.
@@ -51,7 +51,8 @@ struct QueuedBroadcast<K> {
     key: K,
     bytes: Bytes,
     source: Option<Arc<str>>,
-    /// Lazy push ID of an application message; 0 for membership messages.
+    /// The ID by which gossip rounds advertise an application message (lazy push); 0 for membership
+    /// messages.
     message_id: u32,
     lazy_push_only: bool,
 }
@@ -62,7 +63,8 @@ pub(super) struct TransmitQueue<K> {
     entries: BTreeMap<BroadcastSortKey, QueuedBroadcast<K>>,
     /// Each entry's position in the send order, by key. Includes the entries in `taken`.
     ranks: BTreeMap<K, BroadcastSortKey>,
-    /// Entries taken and not yet put back. No entry is pushed or removed meanwhile.
+    /// Entries that were taken out for sending and have not been put back yet. While there are any,
+    /// no entry is pushed or removed.
     taken: Vec<(BroadcastSortKey, QueuedBroadcast<K>)>,
     /// Number of entries per source, as `[urgent, other]`.
     sources: BTreeMap<Arc<str>, [u32; 2]>,
@@ -228,8 +230,9 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         taken.map(|(_, entry)| (&entry.bytes, entry.lazy_push_only))
     }
 
-    /// Takes entries until `count` are taken in total. Returns the IDs of all taken entries; their
-    /// contents are not sent.
+    /// Takes entries out of the queue until `count` are taken, including any that were taken
+    /// earlier in this gossip round. Returns the IDs of all taken entries for an *IHAVE* message,
+    /// which advertises messages without their contents.
     pub(super) fn take_message_ids_for_ihave(
         &mut self,
         count: usize,

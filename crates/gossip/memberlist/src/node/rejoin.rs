@@ -53,7 +53,8 @@ pub struct LostMember {
     pub name: String,
     /// The member's last known address.
     pub addr: SocketAddr,
-    /// Time since the member failed or left; `None` if it was alive at the end of an earlier run.
+    /// Time since the member failed or left; `None` if it was alive when the previous run of this
+    /// process ended.
     pub failed: Option<Duration>,
     /// Whether the member left gracefully. If so, it is not contacted.
     pub has_left: bool,
@@ -65,7 +66,7 @@ pub struct LostMember {
 struct ReapedMember {
     addr: SocketAddr,
     until: Instant,
-    /// Whether the member was alive at the end of an earlier run.
+    /// Whether the member was alive when the previous run of this process ended.
     was_live: bool,
     has_left: bool,
 }
@@ -74,7 +75,8 @@ struct ReapedMember {
 #[derive(Debug, Default)]
 pub(super) struct RejoinState {
     pub(super) seeds: BTreeMap<SocketAddr, SeedInfo>,
-    /// Lost members by name. None of them is a live member of the table.
+    /// Members that have failed or left and may return, by name. None of them is a live member of
+    /// the table.
     failed: BTreeMap<String, ReapedMember>,
     /// Failed members pinged in the latest attempt, by sequence number.
     pinged: BTreeMap<u32, SocketAddr>,
@@ -83,7 +85,7 @@ pub(super) struct RejoinState {
 }
 
 impl RejoinState {
-    /// Removes a member from the lost members, because it has joined again.
+    /// Removes a member from the list of failed and departed members, because it has joined again.
     pub(super) fn forget_lost_member(&mut self, name: &str) {
         self.failed.remove(name);
     }
@@ -237,7 +239,8 @@ impl Node {
         entries.filter(|entry| entry.state == NodeState::Dead)
     }
 
-    /// Drops the queued broadcast and the rate limits of a reaped member, and remembers it as lost.
+    /// Cleans up after a member has been reaped from the table: drops its queued broadcast and its
+    /// rate limits, and remembers it as a former member that may return.
     pub(super) fn move_reaped_member_to_lost_list(&mut self, entry: &MemberEntry) {
         self.membership.remove(&entry.name);
         self.rate_limits.remove(&entry.name);

@@ -41,14 +41,16 @@ pub(super) struct SeedInfo {
     /// from when the seed was first seen as a member.
     seeds: Option<u32>,
     seeds_as_member: Option<u32>,
-    /// Cluster and time of the node's last reply, if it came from another cluster.
+    /// If the seed's last reply came from another cluster: that cluster's ID, and the time of the
+    /// reply.
     elsewhere: Option<(ClusterId, Instant)>,
 }
 
 /// The number of seeds that belong to one cluster, and whether this node may choose that cluster.
 #[derive(Debug, Default)]
 struct ClusterSeedCounts {
-    /// Number of seeds with the same seed list as this node. `others` counts the rest.
+    /// Number of the cluster's seeds that are configured with the same seed list as this node.
+    /// `others` counts its remaining seeds.
     alike: usize,
     others: usize,
     is_eligible: bool,

@@ -117,8 +117,8 @@ impl Node {
             .map(SharedMemberRow::from)
     }
 
-    /// Returns the rows that [`Node::local_push_pull_state`] would send, as shared rows and with
-    /// their states unchanged.
+    /// Returns the rows that [`Node::local_push_pull_state`] would send, in a form that simulated
+    /// nodes can share in memory. Unlike there, the state *left* is never converted to *dead*.
     pub(crate) fn member_table_as_shared_rows(&self) -> Vec<SharedMemberRow> {
         self.table
             .iter()

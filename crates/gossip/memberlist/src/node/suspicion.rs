@@ -89,14 +89,16 @@ impl SuspicionTimeouts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HostReachability {
     Untested,
-    /// The host has not responded to TCP since the time `since`, when the probe round with the
-    /// sequence number `seq_no` ended. Further TCP pings to the host reuse that number.
+    /// The host has not responded to any TCP connection attempt. `since` is the end of the failed
+    /// probe round that found this, and `seq_no` is that round's sequence number. Further TCP pings
+    /// to the host reuse the number.
     Silent {
         since: Instant,
         seq_no: u32,
     },
-    /// The host counts as up, because it has responded once or because so many hosts are silent
-    /// that the network is to blame. Later silence is ignored, as it may be packet loss.
+    /// The host counts as up, either because it has responded once or because so many hosts are
+    /// unresponsive that the network is to blame. The state is final: if the host later fails to
+    /// respond, that may be packet loss.
     Running,
 }
 
@@ -106,7 +108,8 @@ pub(super) struct Suspicion {
     timeouts: SuspicionTimeouts,
     started: Instant,
     deadline: Instant,
-    /// The first accuser and the confirming ones, up to the wanted number of confirmations.
+    /// The member that raised the suspicion, and those that have confirmed it. No more are added
+    /// once there are enough confirmations.
     accusers: BTreeSet<String>,
     confirmations: u32,
     host: HostReachability,

@@ -17,8 +17,10 @@ const UNSCALED_PUSH_PULL_MEMBERS_MAX: usize = 32;
 
 /// For this long after startup or an address change, this node announces itself again with every
 /// periodic state exchange. The repetition is needed because a peer that knows this node at another
-/// address ignores the announcement until the old address has expired. It is skipped if all members
-/// support lazy push, because such members compare their member tables instead.
+/// address ignores the announcement until the old address has expired.
+///
+/// Nothing is repeated if all members support lazy push. Such members also compare their member
+/// tables, which makes the repetition unnecessary.
 const SELF_REANNOUNCE_WINDOW: Duration = Duration::from_secs(300);
 
 /// Error for a state exchange in which one node speaks a protocol version that another does not
@@ -46,8 +48,9 @@ impl Node {
         self.build_push_pull_for_variant(join, self.config.profile)
     }
 
-    /// Like [`Node::local_push_pull_state`], for a detached peer that copies the table. Keeps the
-    /// state *left*, since that peer has no other way to tell a leave from a death.
+    /// Like [`Node::local_push_pull_state`], for a detached peer: one that has left gossip because
+    /// others cannot reach it, and only copies the table. The state *left* is not converted to
+    /// *dead*, since that peer has no other way to tell a leave from a death.
     pub fn push_pull_for_detached_peer(&self) -> PushPull {
         self.build_push_pull_for_variant(false, MemberlistVariant::HashiCorp)
     }
@@ -88,8 +91,9 @@ impl Node {
     ) -> Result<(), IncompatibleVersionError> {
         self.advance_clock(now);
         if self.is_detached {
-            // A detached node merges nothing. But remember the sender, which is the first row of
-            // its table, so that the application can test whether the sender is reachable.
+            // A detached node (one that has left gossip because others cannot reach it) merges
+            // nothing. But remember the sender, so that the application can test whether the sender
+            // is reachable. The sender is the first row of the received table.
             if let Some(sender) = remote.nodes.first() {
                 self.remember_unknown_node_as_lost(now, sender, NodeState::Left);
             }

@@ -31,9 +31,9 @@ pub struct Member {
     pub state: NodeState,
     /// Protocol versions that the member supports and speaks.
     pub versions: ProtocolVersions,
-    /// When the member last responded to a probe from this node, directly or through a relay.
-    /// `None` if it never has. Also `None` while the member is alive, so that the member list does
-    /// not change with every ack.
+    /// For a member that is not alive: when it last responded to a probe from this node, directly
+    /// or through a relay, or `None` if it never has. For an alive member this is always `None`, so
+    /// that the member list does not change with every ack.
     pub silent_since: Option<Instant>,
 }
 
@@ -68,9 +68,9 @@ pub(super) struct MemberEntry {
 /// them.
 #[derive(Debug, Default)]
 pub(super) struct MemberRateLimitTimestamps {
-    /// When the local node last replied to a stale message about the member. It replies to a stale
-    /// alive message with a suspect message, and to a stale suspect or dead message about itself
-    /// with an alive message.
+    /// When the local node last corrected a stale message that involved this member. There are two
+    /// such cases. It answers the member's stale alive message with a suspect message. It answers a
+    /// stale suspect or dead message about the local node with an alive message.
     pub(super) last_reply: Option<Instant>,
     /// Time of the last report of an address conflict.
     pub(super) last_conflict_event: Option<Instant>,

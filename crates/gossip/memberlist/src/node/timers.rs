@@ -26,9 +26,9 @@ pub(super) enum Timer {
     Suspicion(String),
     /// Resend the suspect message to the named member.
     Reminder(String),
-    /// Ping the named node's disputed addresses again, or resolve the conflict.
+    /// Two addresses announce this node name: ping them again, or resolve the conflict.
     AddressConflict(String),
-    /// An accused member's time to refute a suspect or dead report is over.
+    /// The time that a member was given to refute a suspect or dead report about it has run out.
     ConflictChecks,
     /// The next gossip round is due. Armed only while broadcasts are queued.
     Gossip,

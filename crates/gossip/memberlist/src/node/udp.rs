@@ -124,7 +124,7 @@ impl Node {
             return;
         }
         // If UDP is already blocked for one member, it is most likely blocked for all. A single
-        // TCP-only round is then enough evidence.
+        // probe round in which only the TCP ping succeeded is then enough evidence.
         let others = udp.paths.values().any(MemberUdpPath::is_blocked);
         let path = udp.paths.entry(name.clone()).or_insert(MemberUdpPath {
             addr,

@@ -27,8 +27,8 @@ use super::stats::SimEventCounts;
 use crate::node::{Config, Counters, Event, MemberlistVariant, Node, Transmit};
 use crate::wire::message::{Message, NodeState};
 
-/// Bytes by which a datagram may exceed its packing budget, to allow for one length field and the
-/// checksum header.
+/// Bytes by which a datagram may exceed the size limit that the node uses when it fills datagrams.
+/// The slack allows for one length field and the checksum header.
 const DATAGRAM_SIZE_LIMIT_SLACK_BYTES: usize = 7;
 /// Limit on outstanding pings relayed for other members.
 const RELAYED_PINGS_MAX: usize = 1024;
@@ -39,13 +39,15 @@ const REPLIES_PER_DATAGRAM_MAX: u64 = 4;
 /// Maximum number of armed timers, not counting those for suspects, relayed pings and address
 /// conflicts.
 const NODE_WIDE_TIMERS_MAX: usize = 10;
-/// Limit on reminder timers, which resend a suspect message and may outlast the suspicion.
+/// Maximum number of armed timers that resend a suspect message to the suspect. Such a timer may
+/// stay armed after the suspicion has ended.
 const SUSPECT_RESEND_TIMERS_MAX: usize = 4;
 
 /// Minimum suspicion timeout for an unresponsive host, in probe intervals.
 const SILENT_HOST_SUSPICION_PROBE_INTERVALS: f64 = 1.9;
 
-/// The kind of input that triggers one step of a simulated node.
+/// The kind of input that triggers a step. In one step, a simulated node handles one input and
+/// sends what results from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeStepInput {
     Datagram { from: SocketAddr },
@@ -105,8 +107,8 @@ struct ObservedNodeSnapshot {
     /// Address of the host, while it runs.
     running_addr: Option<SocketAddr>,
     transmits: u64,
-    /// Whether any broadcast was queued before this step. `gossip_at` is the gossip timer's
-    /// deadline at that time.
+    /// Whether any broadcast was queued before this step. `gossip_at` is the deadline that the
+    /// gossip timer had before this step.
     queued: bool,
     gossip_at: Option<Instant>,
     /// Consecutive gossip ticks with empty queues.
@@ -275,7 +277,8 @@ impl InvariantChecker {
                 Message::Ping(ping) => {
                     let target = &ping.node;
                     view.pinged.insert(target.clone(), now);
-                    // A ping to a suspect must include the accusation: only the suspect can refute.
+                    // A ping to a suspect must come with the suspect message, because only the
+                    // suspect can refute it.
                     let has_suspect_message = matches!(messages.get(1), Some(Message::Suspect(suspect)) if suspect.node == *target);
                     // Require the suspect message only if the member was suspect both before and
                     // after this step. Otherwise the suspicion may have started after the ping was
@@ -303,15 +306,16 @@ impl InvariantChecker {
         // Count gossip sent to suspect and dead members. Skip this on a network that corrupts
         // datagrams, where a row with a corrupted name may have the same address as the real node.
         if step == NodeStepInput::Timeout && !probing && !eager && !self.corrupts_datagrams {
-            // Count the datagram only if the receiver's state did not change in this step.
-            // Otherwise the change may have happened after the gossip round.
+            // Count the datagram only if the receiver's row has the same state before and after
+            // this step. If the state changed, the datagram may have been sent while the receiver
+            // still had its old state.
             let state = node
                 .rows()
                 .find(|row| row.addr == transmit.to)
                 .and_then(|row| {
                     let before = view.rows.get(row.name)?;
-                    // A datagram with only a suspect message about its receiver is a reminder, not
-                    // gossip.
+                    // Do not count a datagram that holds only a suspect message about its receiver.
+                    // That is not gossip, but a direct reminder that asks the receiver to refute.
                     let reminder = matches!(
                         &messages[..],
                         [Message::Suspect(suspect)] if suspect.node == row.name
@@ -405,8 +409,8 @@ impl InvariantChecker {
             node.counters().old_accusations_answered - view.counters.old_accusations_answered;
         let reminded = node.counters().suspects_reminded - view.counters.suspects_reminded;
         let checks = node.counters().accused_asked - view.counters.accused_asked;
-        // An address change is sent directly to every member, so allow one datagram per table row
-        // for each.
+        // An address change is sent directly to every member. So for each address change, allow as
+        // many datagrams as the table has rows.
         let moves = (node.counters().moves - view.counters.moves) * rows as u64;
         // Datagrams allowed for probing: a direct ping, indirect ping requests, responses for
         // relayed pings, and pings to addresses with a name conflict.
@@ -549,9 +553,9 @@ impl InvariantChecker {
             !is_live(seen.state) && local_now.saturating_duration_since(seen.since) > keep
         };
         let silent_deaths = node.counters().silent_deaths > view.counters.silent_deaths;
-        // Find out whether a death in this step came from this node's own suspicion. A timeout step
-        // alone does not prove that, because a timer also applies deaths that a peer declared and
-        // this node has verified.
+        // Find out whether a death in this step came from this node's own suspicion. It is not
+        // enough that a timer triggered the step, because timers also apply deaths that a peer
+        // declared and this node has verified.
         let reported = |counters: &Counters| counters.deaths_applied - counters.deaths_declared;
         let is_own_verdict =
             step == NodeStepInput::Timeout && reported(node.counters()) == reported(&view.counters);
@@ -744,7 +748,8 @@ fn check_suspicion_duration(
         );
     }
     let lasted = local_now.saturating_duration_since(seen.since);
-    // `shortest` is based on the smallest table size in the step in which the suspicion began.
+    // `shortest` depends on the size of the member table. It was computed from the smallest size
+    // that the table had during the step in which the suspicion began.
     (lasted + Duration::from_millis(1) < shortest).then(|| {
         (
             "P4 refutation",

@@ -18,7 +18,7 @@ pub(super) enum TableDigestOrComparison {
 }
 
 impl TableDigestOrComparison {
-    /// Returns the encoded comparison, followed by the application's `state`.
+    /// Encodes `self` (a digest, or the reply to one), and appends the application's `state`.
     pub(super) fn prepend_to(self, state: &[u8]) -> Bytes {
         let mut out = vec![TABLE_COMPARISON_MAGIC];
         match self {
@@ -33,7 +33,8 @@ impl TableDigestOrComparison {
         out.into()
     }
 
-    /// Splits `bytes` into the leading comparison and the application state that follows it.
+    /// Splits `bytes` into the leading digest or reply to a digest, and the application state that
+    /// follows it.
     pub(super) fn decode(bytes: &Bytes) -> Option<(Self, Bytes)> {
         match bytes.get(..2)? {
             [TABLE_COMPARISON_MAGIC, b'd'] => {

@@ -127,14 +127,15 @@ pub(super) struct LinkFaults {
     replies_until: Duration,
 }
 
-/// Links with faults, by direction, and the sides of a partition.
+/// The faults of individual links, for each direction separately, and the current network
+/// partition.
 #[derive(Debug, Default)]
 pub(super) struct LinkFaultsAndPartition {
     links: BTreeMap<(HostId, HostId), LinkFaults>,
     /// Partition side of each host, by host ID. Hosts without an entry are on side 0.
     sides: Vec<u32>,
-    /// Pairs of different sides, from and to, between which traffic still passes: an asymmetric
-    /// partition.
+    /// Makes the partition asymmetric: for each `(from, to)` pair of sides listed here, traffic
+    /// still passes in that direction.
     open: Vec<(u32, u32)>,
 }
 

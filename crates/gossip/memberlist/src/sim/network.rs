@@ -44,7 +44,8 @@ pub struct Network<A = VersionedRecordApp> {
     pub(super) tally: SimEventCounts,
     pub(super) record_events: bool,
     pub(super) skips_table_encoding: bool,
-    /// Whether hosts omit their tables from state exchanges while the digests match.
+    /// Whether two hosts omit their member tables from a state exchange as long as the tables'
+    /// digests match.
     pub(super) omits_tables: bool,
     trace: u64,
     pub(super) checker: Option<Box<InvariantChecker>>,
@@ -676,8 +677,9 @@ impl<A: Application> Network<A> {
         }
     }
 
-    /// Calls `act` with a host's node and processes the node's outputs, as one step for the
-    /// invariant checker. Returns `None` if the host is down.
+    /// Calls `act` with a host's node and processes the node's outputs. The invariant checker
+    /// treats all of this as one step, and checks the node afterwards. Returns `None` if the host
+    /// is down.
     pub(super) fn run_checked_node_step<T>(
         &mut self,
         id: HostId,

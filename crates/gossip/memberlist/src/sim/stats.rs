@@ -61,7 +61,7 @@ tally! {
         reordered,
         /// Datagrams damaged in transit.
         damaged,
-        /// Datagrams and streams blocked by a cut, a partition or a host that is down.
+        /// Datagrams and streams blocked by a cut link, a partition or a host that is down.
         blocked,
         /// Datagrams to an address without a host.
         astray,
@@ -151,9 +151,10 @@ tally! {
         irrefutable_refused,
         /// Acks and nacks that no request was waiting for.
         acks_unknown,
-        /// Stalls that were long enough for a node to extend its suspicion timeouts.
+        /// Pauses of a node's process that were long enough for the node to extend its suspicion
+        /// timeouts.
         late_wakeups,
-        /// Failed members and missing seeds that were contacted again.
+        /// Attempts to reach a failed member, or a seed that is not a member, again.
         rejoin_attempts,
         /// Application broadcasts that were too long for a datagram, and were sent over TCP
         /// instead.

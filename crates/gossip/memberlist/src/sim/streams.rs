@@ -157,7 +157,8 @@ impl<A: Application> Network<A> {
         join: bool,
     ) -> Option<InFlightPushPull> {
         let is_detached = self.hosts[id].node.as_ref()?.is_detached();
-        // As in the driver, a detached node takes part only in joins, and sends only its table.
+        // As in the driver, a detached node (one that has left gossip because others cannot reach
+        // it) takes part only in joins, and sends only its member table.
         if is_detached && !join {
             return None;
         }
@@ -441,9 +442,11 @@ impl<A: Application> Network<A> {
 /// A host's role in a state exchange, with the data that its message depends on.
 #[derive(Clone, Copy)]
 enum ExchangeRole<'a> {
-    /// Sends the first message to `to`. With `full`, both sides send their tables.
+    /// The host opens the exchange with the node at `to`. With `full`, both sides send their member
+    /// tables.
     Initiator { to: SocketAddr, full: bool },
-    /// Replies to the state `theirs`. `brief` means that it arrived without a table.
+    /// The host replies to the peer's application state `theirs`. `brief` means that the state
+    /// arrived without a member table.
     Responder { theirs: &'a Bytes, brief: bool },
 }
 
@@ -494,8 +497,8 @@ impl DecodedPushPull {
         }
     }
 
-    /// Whether the sender omitted its member table. An empty table means that, since a real one
-    /// lists at least its sender.
+    /// Whether the sender omitted its member table. An empty table counts as omitted, since a real
+    /// one lists at least its sender.
     fn omits_member_table(&self) -> bool {
         match self {
             Self::Message(exchange) => exchange.nodes.is_empty(),
@@ -503,8 +506,9 @@ impl DecodedPushPull {
         }
     }
 
-    /// Strips the member table digest or comparison result from the front of the application's
-    /// state, and returns it.
+    /// Removes the prefix that takes the place of the member table from the application's state,
+    /// and returns it. The prefix is the table's digest, or a reply that says whether the digests
+    /// matched.
     fn take_table_comparison(&mut self) -> Option<TableDigestOrComparison> {
         let (Self::Message(PushPull {
             user_state: state, ..

@@ -1,4 +1,5 @@
-//! The msgpack structures behind the type byte: their fields and permitted values.
+//! The msgpack maps ("structures") that follow a message's type byte: their fields and permitted
+//! values.
 //!
 //! Fields are named and ordered as Go writes them (ascending by name). A missing field has Go's
 //! zero value and is then checked like any other; an unknown one is skipped.

@@ -230,8 +230,8 @@ impl Envelope {
         }
     }
 
-    /// Decrypts a stream's envelope, and returns the plaintext with the key that decrypted it.
-    /// `sealed` must have exactly the length declared in the stream's header.
+    /// Decrypts the encrypted content of a stream, and returns the plaintext with the key that
+    /// decrypted it. `sealed` must have exactly the length declared in the stream's header.
     pub(super) fn open_stream(&self, sealed: &[u8]) -> Result<(Vec<u8>, Key), WireError> {
         let Some(keyring) = &self.keyring else {
             return Err(EncryptionProblem::NotConfigured.into());
@@ -244,9 +244,9 @@ impl Envelope {
         )?)
     }
 
-    /// Returns the length of the encrypted envelope that starts a stream, after the label. Returns
-    /// `None` if the stream starts with an acceptable plaintext message instead. For plaintext, one
-    /// byte of `head` is enough; an envelope needs [`STREAM_HEADER_BYTES`].
+    /// Reads the length of a stream's encrypted content from `head`, the first bytes after the
+    /// label. Returns `None` if the stream is in plaintext and plaintext is accepted. One byte of
+    /// `head` is enough to recognise plaintext; reading the length needs [`STREAM_HEADER_BYTES`].
     pub(super) fn encrypted_stream_length(
         &self,
         head: &[u8],
@@ -316,7 +316,7 @@ impl Envelope {
     }
 }
 
-/// Result of reading an envelope's length from the first bytes of a stream.
+/// Result of reading the length of a stream's encrypted content from its first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EnvelopeLength {
     NeedMore,

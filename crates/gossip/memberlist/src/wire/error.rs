@@ -1,5 +1,6 @@
-//! Errors in the bytes of a peer. Each variant has its own counter; its documentation names the
-//! dropped part. No error changes any state, and a retry never helps.
+//! Errors in the bytes received from a peer. Each variant has its own counter, and the variant's
+//! documentation says which part of the input is dropped. No error changes any state, and a retry
+//! never helps.
 //!
 //! Text from the peer is escaped and cut to [`QUOTED_INPUT_CHARS_MAX`] characters.
 

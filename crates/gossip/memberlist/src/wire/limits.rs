@@ -42,8 +42,8 @@ pub const KEYRING_KEYS_MAX: usize = 16;
 /// Maximum number of bytes read from one stream.
 pub const STREAM_BYTES_MAX: usize = 40 * 1024 * 1024;
 
-/// Maximum number of entries in a push/pull table. For a compressed message, the declared count is
-/// also limited by how many entries fit into its size; see [`PUSH_PULL_ENTRY_BYTES_MIN`].
+/// Maximum number of entries in a push/pull table. A compressed message also may not declare more
+/// entries than could fit into it; see [`PUSH_PULL_ENTRY_BYTES_MIN`].
 pub const PUSH_PULL_ENTRIES_MAX: usize = 65_536;
 
 /// Minimum size of a valid entry of a push/pull table, in bytes.

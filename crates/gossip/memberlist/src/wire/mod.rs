@@ -49,8 +49,8 @@ pub struct ClusterNameFilter {
     /// Name of the local cluster. Names are compared byte for byte; an absent name counts as the
     /// empty one.
     pub name: String,
-    /// Accept messages without the field, as HashiCorp peers write them. A name that is present and
-    /// differs is rejected regardless.
+    /// Whether to accept messages without a cluster name, as HashiCorp peers write them. A name
+    /// that is present and differs is rejected regardless.
     pub accept_missing: bool,
 }
 

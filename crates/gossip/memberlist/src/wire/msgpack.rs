@@ -164,8 +164,8 @@ pub(super) struct MsgpackScanner {
 }
 
 impl MsgpackScanner {
-    /// Creates a scanner for the structure that starts at offset `at`. The nesting limit applies to
-    /// the values of its fields.
+    /// Creates a scanner for the msgpack map that starts at offset `at`. The nesting limit applies
+    /// to the values of the map's fields.
     pub(super) fn for_structure_at(at: usize) -> Self {
         let open = Vec::new();
         Self { at, open }
@@ -216,9 +216,10 @@ enum MsgpackSizeUnit {
     Pairs,
 }
 
-/// Returns how the size of a msgpack value is encoded: the width of the size field after `marker`,
-/// the size contained in the marker itself, and the unit of their sum. The type byte of an
-/// extension counts as part of its body.
+/// Returns how to find the size of the msgpack value that starts with `marker`. The result holds
+/// the width of the size field after the marker, any size that the marker itself contains, and the
+/// unit of the size. The value's size is the size field's value plus the size in the marker. The
+/// type byte of an extension counts as part of its body.
 fn size_encoding_for_marker(marker: u8) -> Result<(usize, u8, MsgpackSizeUnit), MsgpackProblem> {
     use Marker::*;
     Ok(match Marker::from_u8(marker) {

@@ -305,10 +305,11 @@ struct UncompressedMessageReader {
 
 #[derive(Debug)]
 enum MessagePart {
-    /// The first, or only, structure of the message with this type.
+    /// The first msgpack map of the message, which may be its only one. The value is the message's
+    /// type byte.
     Head(u8),
-    /// The `left` remaining entries of a push/pull, followed by `user_state_bytes` of application
-    /// state.
+    /// The table entries of a push/pull, of which `left` are still to be read. They are followed by
+    /// `user_state_bytes` bytes of application state.
     Entries {
         left: usize,
         user_state_bytes: usize,
@@ -457,7 +458,7 @@ impl UncompressedMessageReader {
     }
 }
 
-/// Returns the name of the structure that follows the type byte, for errors.
+/// Returns the name that error messages use for the first msgpack map of a message of this type.
 fn first_structure_name(type_id: u8) -> &'static str {
     match type_id {
         type_id::PING => "ping",

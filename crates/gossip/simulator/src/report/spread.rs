@@ -19,9 +19,9 @@ const LINEAR_BUCKET_COUNT: u64 = 1_000;
 /// Upper edge of the finite buckets, in nanoseconds: a day. Longer delays share the last bucket.
 const BUCKET_EDGE_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
 
-/// Minimum ratio between the times of two curve points, which keeps the curve short. If a new
-/// point's time is less than this ratio times that of the second-to-last point, the new point
-/// replaces the last one.
+/// Keeps the curve short by thinning out points that are close together in time. A new point
+/// replaces the last one if its time is less than this factor times the time of the second-to-last
+/// point.
 const CURVE_POINT_TIME_RATIO_MIN: f64 = 1.02;
 /// Shares of hosts, in thousandths, for which the curve always has a point, at the time when that
 /// share is first reached.

@@ -42,7 +42,8 @@ impl MemoryReservation {
         self.grow_to(bytes)
     }
 
-    /// Keeps at most `bytes` of the reservation and returns the rest.
+    /// Splits this reservation: `self` keeps at most `bytes`, and the rest is returned as a
+    /// separate reservation.
     pub(super) fn split_off(&mut self, bytes: usize) -> Self {
         let beyond = self.0.num_permits().saturating_sub(bytes.div_ceil(1024));
         let beyond = self.0.split(beyond);

@@ -108,8 +108,9 @@ impl TcpConnectionContext {
                 let hold = self.delegate.long_poll_wait(&remote.user_state);
                 let is_fetch = hold.is_some();
                 if let Some(hold) = hold {
-                    // Release the permit before waiting: many detached nodes may share an address
-                    // and would use up its connection limit.
+                    // Release the connection permit before this long poll waits. Many polling nodes
+                    // may be behind one NAT address, and would otherwise use up that address's
+                    // connection limit.
                     drop(permit);
                     let request = remote.user_state.clone();
                     let is_banned =
@@ -166,8 +167,8 @@ impl TcpConnectionContext {
         protection: StreamEncryption,
         is_fetch: bool,
     ) -> Result<(), StreamError> {
-        // A detached node still responds to joins, because the joining node can find the cluster
-        // through its member table.
+        // A detached node (one that has left gossip because others cannot reach it) still responds
+        // to joins. The joining node can find the cluster through the member table in the response.
         let needs_member = !remote.join
             && !self
                 .delegate

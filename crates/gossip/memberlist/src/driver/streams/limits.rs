@@ -27,10 +27,11 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// First byte of a TLS connection. No gossip stream starts with it, since those start with a
 /// message type or the label marker.
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
-/// First byte of an [`NonGossipConnection`]. No gossip stream begins with this byte.
+/// First byte of a [`NonGossipConnection`]. No gossip stream begins with this byte.
 pub const APP_CONNECTION_FIRST_BYTE: u8 = b'S';
-/// Initial backoff after a failed accept. Doubles each time, up to one second. Also the brief wait
-/// for a first byte when too many connections are already waiting.
+/// Initial backoff after a failed accept. It doubles each time, up to one second. The same duration
+/// is also how long a new connection may take to send its first byte while too many others are
+/// waiting for theirs.
 const ACCEPT_ERROR_BACKOFF_INITIAL: Duration = Duration::from_millis(5);
 
 /// Channels that hand non-gossip connections to the application. A connection is closed if its
@@ -149,8 +150,9 @@ pub(in crate::driver) async fn run_accept_loop(
     }
 }
 
-/// Peeks at a connection's first byte; returns 0 if none arrives in time. Waits for
-/// `FIRST_BYTE_TIMEOUT` if the caller has obtained a permit, and only briefly otherwise.
+/// Peeks at a connection's first byte; returns 0 if none arrives in time. With a `permit`, which
+/// limits the number of waiting connections, this waits for `FIRST_BYTE_TIMEOUT`. Without one it
+/// waits only briefly.
 async fn peek_first_byte(stream: &TcpStream, permit: Option<OwnedSemaphorePermit>) -> u8 {
     let timeout = permit
         .as_ref()
@@ -162,8 +164,8 @@ async fn peek_first_byte(stream: &TcpStream, permit: Option<OwnedSemaphorePermit
 }
 
 impl TcpConnectionContext {
-    /// Hands a connection to the application. Counts it as refused if it is `None` or the channel
-    /// is full.
+    /// Hands a connection to the application through `receiver_tx`. If `connection` is `None` or
+    /// the channel is full, counts a refused connection instead.
     fn forward_non_gossip_connection<T>(
         &self,
         receiver_tx: &mpsc::Sender<T>,

@@ -84,7 +84,9 @@ impl TcpConnectionContext {
         if to == self.config.bind || to == own_address {
             return Err(StreamError::Ourselves);
         }
-        // A detached node merges nothing, but still joins to learn a seed's state and cluster.
+        // A detached node (one that has left gossip because others cannot reach it) merges nothing,
+        // so it skips ordinary exchanges. It still joins a seed, to learn the seed's state and
+        // cluster.
         if is_detached && !join {
             return Ok(());
         }

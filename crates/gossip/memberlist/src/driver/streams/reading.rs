@@ -48,7 +48,8 @@ impl DecodeLimiter {
         }
     }
 
-    /// Waits for a decoding slot and the memory for a message of `bytes`.
+    /// Waits until another message may be decoded concurrently, and until there is memory to decode
+    /// a message of `bytes`.
     async fn acquire(&self, bytes: usize) -> Result<[OwnedSemaphorePermit; 2], StreamError> {
         let kib = u32::try_from(decoding_memory_bytes(bytes).div_ceil(1024)).unwrap_or(u32::MAX);
         let slot = self.slots.clone().acquire_owned().await;
@@ -114,7 +115,8 @@ impl TcpConnectionContext {
             .await
     }
 
-    /// Like [`Self::read_message`], but uses the given `envelope` instead of the current one.
+    /// Like [`Self::read_message`], but uses the label and keys in `envelope` instead of this
+    /// node's current ones.
     pub(super) async fn read_with_envelope(
         &self,
         stream: &mut TcpStream,

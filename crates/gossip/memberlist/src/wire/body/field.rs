@@ -1,5 +1,5 @@
-//! Fields of a received structure, each read as its Go type and then validated. A value that fails
-//! validation is well-formed, but useless except to an attacker.
+//! Fields of a received msgpack map. Each is read as the type that it has in Go, and then
+//! validated. Validation rejects values that are well-formed, but that only an attacker would send.
 
 use std::net::Ipv4Addr;
 

@@ -1,5 +1,5 @@
-//! Decoders of the structures. A `decode_` function takes input that starts with the structure and
-//! ignores the bytes after it.
+//! Decoders for the msgpack maps that make up the messages. Each `decode_` function takes input
+//! that starts with such a map, and ignores the bytes after it.
 
 use bytes::Bytes;
 

@@ -175,8 +175,8 @@ pub(in crate::wire) fn encode_compression_wrapper(out: &mut Vec<u8>, data: &[u8]
         .write_bytes_field("Buf", data);
 }
 
-/// Returns how many bytes the wrapper around `data` bytes of compressed content takes: the type
-/// byte and what [`encode_compression_wrapper`] adds.
+/// Returns the overhead of sending `data` bytes of compressed content: the type byte, plus what
+/// [`encode_compression_wrapper`] adds.
 pub(in crate::wire) fn compression_overhead_bytes(data: usize) -> usize {
     match data {
         0..=31 => 13,
