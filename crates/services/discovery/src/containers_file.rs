@@ -1,8 +1,9 @@
 //! Persists container state, for an agent that restarts while the Docker daemon is unreachable.
 //!
-//! The restarted agent gets the records of its own instances from the cluster, but the proxy only
-//! connects to a container's IP if it can verify that the container still owns it. At boot, the
-//! proxy also starts before Docker, and must not bind the ports that containers publish.
+//! The restarted agent gets the records of its own instances from the cluster, but that is not
+//! enough: the proxy only connects to a container's IP address if it can verify that the container
+//! still has that address. At boot, the proxy also starts before Docker, and must not bind the
+//! ports that containers publish.
 //!
 //! The file also caches the resolved addresses of the DNS names in the static file, in case DNS is
 //! down when the agent restarts.

@@ -85,8 +85,8 @@ pub struct Instance {
     /// Identity, ports and proxy mode. The status is [`catalog::Status::Unknown`] and `updated` is
     /// [`Timestamp::EPOCH`]; the health checker and the catalog writer fill them in.
     pub service: Service,
-    /// The ports as written in the static file, with DNS names. Only set if those names were
-    /// resolved to addresses in `service`.
+    /// The ports as written in the static file, with DNS names. Only set if `service` has resolved
+    /// addresses in place of those names.
     pub written_ports: Option<Vec<Port>>,
     /// The health check, as the user configured it.
     pub check: CheckSpec,
@@ -94,12 +94,14 @@ pub struct Instance {
     pub engine_health: Option<DockerHealthResult>,
     /// URL of the instance's webhook, which is notified of every change in the cluster.
     pub listener: Option<String>,
-    /// Public TCP ports of a container, in order of the container port; empty for other instances.
+    /// The TCP ports of a container that are reachable from outside, sorted by their port number in
+    /// the container. Empty if the instance is not a container.
     pub bindings: Vec<PublishedTcpPort>,
     /// The TCP ports inside the container, whether published or only exposed. Empty if the instance
     /// is not a container, or is a worker that listens on none of them.
     pub container_ports: BTreeSet<u16>,
-    /// The listening TCP sockets of a project's container, if the agent can see them.
+    /// The listening TCP sockets of the container. Only set if it is part of a multi-host project
+    /// and the agent can see its sockets.
     pub sockets: Vec<SocketAddr>,
     /// The container's own network namespace; `None` if the instance shares the agent's network.
     pub own_network: Option<ContainerNetworkInfo>,
@@ -361,7 +363,8 @@ pub struct DiscoverySettings {
     /// This host's address in service records. When it changes, sources send a new complete
     /// listing.
     pub advertise_rx: watch::Receiver<IpAddr>,
-    /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
+    /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports
+    /// (those whose address is only valid on this host).
     pub has_gossip_key: bool,
     /// Publishes the status of the discovery sources.
     pub status_tx: watch::Sender<DiscoveryStatus>,

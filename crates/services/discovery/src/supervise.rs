@@ -155,8 +155,8 @@ impl DiscoverySupervisor {
             return Some(problem);
         }
         let (docker, file) = (&self.settings.docker, self.settings.static_file.display());
-        // Only a missing default socket means that there is no daemon. Another path may belong to a
-        // socket proxy.
+        // Only say that there is no daemon if the default socket is missing. A socket at another
+        // path may belong to a socket proxy, with a running daemon behind it.
         let missing = match docker.is_default() {
             true => "there is no Docker daemon and no static file".to_owned(),
             false => format!("{} and there is no static file", problem.what),

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AdvertisedIpPresence {
-    /// No local interface had the address at startup, as behind NAT.
+    /// The advertised address was on no local interface at startup, as on a host behind NAT.
     Elsewhere,
     Present,
     MissingSince(Instant),

@@ -52,8 +52,9 @@ impl fmt::Display for TemplatePortFunctionCall {
 /// - `{{ tcp N }}` and `{{ udp N }}` are the real port behind service port N, or -1.
 /// - The dot is the service record.
 ///
-/// If the template refers only to private ports, or the instance has no other ports, both `host`
-/// and `container` are the address of the private ports instead.
+/// Private ports (those that only this host can reach) are not at the advertised address. If the
+/// template refers only to such ports, or the instance has no other ports, both `host` and
+/// `container` are the address of those ports instead.
 pub(super) fn evaluate_template(
     source: &str,
     service: &Service,

@@ -513,8 +513,9 @@ impl CheckPlan {
             self.use_tcp_check_on_remaining_ports(instance, defaults);
         }
         let (notice, spec) = (self.default_check_notice(), &instance.check);
-        // Few servers respond on the URL path of the default HTTP check. If that check is used
-        // unmodified for a ServicePort, the notice therefore suggests a TCP check.
+        // Few servers respond on the URL path of the default HTTP check. So the notice suggests a
+        // TCP check if the checked port has a ServicePort and the user has set no arguments or
+        // headers.
         let is_routed = port::default_port(instance).is_some_and(|port| port.service_port != 0);
         let is_open = is_routed
             && self.kind == CheckKind::HttpGet

@@ -56,7 +56,7 @@ struct MonitoredInstance {
     /// ([`Instance::is_unlabelled`]).
     is_unlabelled: bool,
     /// The names that stay the same when this instance is replaced, and so identify its replacement
-    /// ([`Instance::container_names`]).
+    /// ([`Instance::names_kept_across_replacement`]).
     container_names: Vec<String>,
     /// Whether the instance's addresses were resolved from DNS names in the static file.
     has_dns_names: bool,
@@ -70,8 +70,8 @@ struct MonitoredInstance {
     /// Reports the failures of the check until `starting_until`. This reporter does not log, since
     /// failures are expected at startup.
     start_reporter: ProblemReporter,
-    /// The named ports (those that stand-ins forward to) that refuse connections; `None` before
-    /// their first test.
+    /// Of the ports that stand-ins forward to, those that refuse connections; `None` before their
+    /// first test.
     refusing_ports: Option<Vec<u16>>,
     /// Why the instance's container refuses connections, if known.
     fault: Option<ConnectionRefusalCause>,
@@ -559,8 +559,9 @@ impl MonitoredInstance {
         service
             .tags
             .set_non_listening_ports(self.refusing_ports.as_deref().unwrap_or_default());
-        // An instance whose Docker health check is not passing may still get traffic as a fallback,
-        // but only if it is not leaving and its ports have been tested.
+        // An instance whose Docker health check is not passing may still get traffic while its
+        // service has no healthy instance. Do not allow that if the instance is stopping or paused,
+        // or if its ports have not been tested yet.
         let lacks_pass =
             matches!(&self.plan.check, Check::Docker { health } if health.healthy != Some(true));
         if lacks_pass && (self.is_leaving || self.refusing_ports.is_none()) {

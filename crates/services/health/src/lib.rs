@@ -67,7 +67,7 @@ pub enum LocalInstanceUpdate {
         /// or flap-damped. It then gets traffic if it is the last instance of its service.
         can_serve: bool,
         /// The names that stay the same when this instance is replaced, and so identify its
-        /// replacement ([`discovery::Instance::container_names`]).
+        /// replacement ([`discovery::Instance::names_kept_across_replacement`]).
         container_names: Vec<String>,
     },
     /// An instance's container has crashed. The instance is only shown if its service has no other
@@ -108,8 +108,9 @@ pub struct HealthConfig {
     pub timeout: Duration,
     /// Publishes the status of the checks.
     pub status_tx: watch::Sender<CheckStatuses>,
-    /// Publishes the ports that are reached locally behind NAT ([`LocalHost::local_ports`]), and
-    /// the addresses whose checks fail ([`LocalHost::failing_targets`]).
+    /// Publishes the ports that this host reaches at a local address because it is behind NAT
+    /// ([`LocalHost::local_ports`]), and the addresses whose checks fail
+    /// ([`LocalHost::failing_targets`]).
     pub host_tx: watch::Sender<LocalHost>,
     /// Publishes the instances' event listeners (webhooks).
     pub listeners_tx: watch::Sender<WebhookUrls>,

@@ -71,8 +71,9 @@ enum PortListenState {
 }
 
 impl ConnectionRefusingContainer {
-    /// Returns `None` unless the instance is a container with its own address and an offered TCP
-    /// port.
+    /// Collects the address and TCP ports of the instance's container, so that its sockets can be
+    /// examined. Returns `None` unless the instance is a container that has its own address and
+    /// offers a TCP port to clients.
     pub(super) fn from_instance(instance: &Instance) -> Option<Self> {
         let addresses = instance.own_network.as_ref()?.addresses.iter();
         let ip = *addresses.min_by_key(|ip| ip.is_ipv6())?;
@@ -86,10 +87,10 @@ impl ConnectionRefusingContainer {
         (!ports.is_empty()).then_some(Self { id, ip, ports })
     }
 
-    /// Returns why a project's container refuses connections, judging by the `listeners` that
-    /// discovery has observed. The only cause reported is that the container listens on nothing but
-    /// loopback addresses. A declared port without a listener is not reported, because it may be
-    /// unused on purpose.
+    /// Returns why a container of a multi-host project refuses connections, judging by the
+    /// `listeners` that discovery has observed. The only cause reported is that the container
+    /// listens on nothing but loopback addresses. A declared port without a listener is not
+    /// reported, because it may be unused on purpose.
     pub(super) fn find_loopback_only_fault(
         &self,
         listeners: &[SocketAddr],

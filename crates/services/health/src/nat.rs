@@ -7,8 +7,8 @@
 //! forward the port to another machine.
 //!
 //! Each TCP port is therefore tested. The host uses a local address if one of its processes listens
-//! on the port and the advertised address does not respond. A working choice is kept, as servers
-//! and checks may depend on its addresses.
+//! on the port and the advertised address does not respond. Once either address works, the host
+//! keeps using it, since servers and checks may depend on the addresses of their connections.
 //!
 //! UDP cannot be tested by connecting. A UDP port is reached at a local address if it has a local
 //! socket, unless the TCP port of the same number leads to another machine.
@@ -58,8 +58,8 @@ enum PathToOwnPort {
     Unlistened,
     /// The advertised address leads back to this host.
     Hairpin,
-    /// The advertised address may lead to another machine. This state is final: if that machine
-    /// fails, its clients must not be sent to a local process on the same port.
+    /// The advertised address may lead to another machine. The port stays in this state: if that
+    /// machine fails, its clients must not be sent to a local process on the same port.
     Forwarded,
     /// The advertised address does not respond, and the server listens on this local address.
     Local(IpAddr),
@@ -86,9 +86,9 @@ impl PathToOwnPort {
             (.., ConnectOutcome::FromElsewhere) => Self::Forwarded,
             (Protocol::Tcp, _, ConnectOutcome::FromHere) => Self::Hairpin,
             (_, Some(ip), _) => Self::Local(ip),
-            // Nothing listens at the moment. Keep the path of a TCP port, since its server may be
-            // restarting. Forget that of a UDP port, since the socket seen earlier may have
-            // belonged to a client.
+            // Nothing listens at the moment. For a TCP port, keep using the same address, since its
+            // server may be restarting. For a UDP port, forget the address, since the socket seen
+            // earlier may have belonged to a client.
             (Protocol::Tcp, None, _) if self != Self::Untested => self,
             (_, None, _) => Self::Unlistened,
         }
@@ -194,7 +194,8 @@ impl NatPortReachabilityTracker {
         self.publish_locally_reached_ports();
     }
 
-    /// Builds an instance's check plan, using the local address for ports that are reached locally.
+    /// Builds an instance's check plan, using a local address for each port that this host cannot
+    /// reach at its advertised address.
     pub(super) fn plan_check(&self, instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         let mut plan = check::build_plan(instance, defaults);
         let checked = self.ports_used_by_health_check(instance, &plan.check);

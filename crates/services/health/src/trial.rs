@@ -56,8 +56,9 @@ impl HttpProtocolDetection {
     /// Decides from the trial request's result whether to keep the HTTP check.
     ///
     /// A service only falls back to a TCP check on proof that it does not speak HTTP. Otherwise a
-    /// broken HTTP server would pass the TCP check and get clients. An unlabelled container has no
-    /// clients, so it keeps the HTTP check only if the request passes.
+    /// broken HTTP server would pass the TCP check and get clients. A container without a service
+    /// name or Sidecar labels has no clients, so it keeps the HTTP check only if the request
+    /// passes.
     fn classify_http_probe_result(&self, result: &ProbeResult) -> HttpDetectionVerdict {
         match result {
             Ok(_) => HttpDetectionVerdict::Request,

@@ -32,8 +32,8 @@ pub fn stable_instance_hash(hostname: &str, id: &str) -> u64 {
 }
 
 impl LoadBalancingSettings {
-    /// Returns the settings of a service with these instances; `None` if none has one of the
-    /// labels.
+    /// Returns the load-balancing settings of a service with these instances; `None` if no instance
+    /// has the label `Sticky`, `SidecarBackup` or `OnUnhealthy`.
     pub(super) fn from_instances<'a>(
         instances: impl Iterator<Item = &'a Service> + Clone,
     ) -> Option<Self> {
@@ -58,9 +58,10 @@ impl LoadBalancingSettings {
 
     /// Whether the service may have a primary instance and backups.
     ///
-    /// This is true if neither `Sticky` nor `OnUnhealthy` is set. A `LoadBalancingSettings` value
-    /// only exists for a service with one of three labels, so the service must then have the third,
-    /// `SidecarBackup`.
+    /// That is the case if it has `OnUnhealthy=close`, has an instance on standby, or has no sticky
+    /// sessions. The last condition works because these settings only exist for a service with
+    /// `Sticky`, `OnUnhealthy` or `SidecarBackup`. Without `Sticky`, the service must have one of
+    /// the other two labels.
     pub fn may_have_backup_instances(&self) -> bool {
         self.closes || self.sticky.is_none() || !self.standby.is_empty()
     }

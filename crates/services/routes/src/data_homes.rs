@@ -13,9 +13,9 @@ const HOSTS_IN_MESSAGE_MAX: usize = 4;
 /// name.
 pub const DATA_AT_RISK_PROBLEM_COMPONENT: &str = "data";
 
-/// Returns a token that identifies a service's home (the host that holds its data), stable across
-/// versions. It cannot collide with an instance token, as no instance ID contains the slash of
-/// `PROJECT/SERVICE`.
+/// Returns a hash that identifies a service's home (the host that holds its data), stable across
+/// versions. Its input never equals that of an instance's hash, as no instance ID contains the
+/// slash of `PROJECT/SERVICE`.
 pub(super) fn service_home_hash(service: &str, host: &str) -> u64 {
     stable_instance_hash(host, service)
 }

@@ -1,5 +1,5 @@
-//! The UDP endpoints of services, for DNS answers. DNS clients contact an instance directly, so
-//! port ownership does not apply.
+//! The UDP endpoints of services, for DNS answers. DNS clients contact an instance directly, so it
+//! does not matter which service a ServicePort is assigned to.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

@@ -21,14 +21,14 @@ pub(super) enum RouteKey {
 #[derive(Debug, Default)]
 pub(super) struct RouteLocalityPreferences {
     by_route: BTreeMap<RouteKey, RouteLocalityState>,
-    /// The cluster's topology. Only set while some route has a preference.
+    /// The cluster's topology. Only set while some route prefers nearby instances.
     locality_map: Option<HostLocalityMap>,
 }
 
 impl RouteLocalityPreferences {
-    /// Weights a route's endpoints, and moves those that get no traffic to the reserve. If traffic
-    /// is ramping back up to nearby instances, returns a copy of the route with the weights that it
-    /// will have after the ramp-up.
+    /// Weights a route's endpoints, and moves those with no share of the traffic to the reserve,
+    /// which is only used when no endpoint responds. If traffic is ramping back up to nearby
+    /// instances, returns a copy of the route with the weights that it will have after the ramp-up.
     pub(super) fn weight_endpoints_by_locality(
         &mut self,
         key: RouteKey,
@@ -76,7 +76,8 @@ impl RouteLocalityPreferences {
         let mut after_return = route.clone();
         preference.reweight_endpoints(route, around, now);
         preference.next_locality_ramp_up_at(now)?;
-        // A new preference has no ramp-up in progress, so it yields the final weights.
+        // Compute the final weights with a fresh locality state, which has no gradual shift of
+        // traffic in progress.
         RouteLocalityState::new(policy, &mut after_return, around);
         Some(after_return)
     }
@@ -85,7 +86,8 @@ impl RouteLocalityPreferences {
         self.by_route.remove(key);
     }
 
-    /// Returns the routes to recompute, because the topology changed or a ramp-up is in progress.
+    /// Returns the routes to recompute, because the topology changed or traffic is gradually
+    /// shifting back to nearby instances.
     pub(super) fn routes_with_stale_locality_weights(
         &mut self,
         snapshot: &Snapshot,

@@ -14,9 +14,9 @@ use super::{
     offered_ports::ServiceInstances,
 };
 
-/// Returns the service ports that at least one guest of this host may use, by tunnel tag. A guest
-/// is a client machine that is not a cluster member. `host` and `hostname` are this host's state
-/// and name.
+/// Returns the service ports that at least one guest of this host may use, keyed by the hash with
+/// which a tunnel request names them. A guest is a client machine that is not a cluster member.
+/// `host` and `hostname` are this host's state and name.
 pub(super) fn guest_accessible_ports_by_tag(
     services: &BTreeMap<String, ServiceInstances>,
     host: &LocalHost,
@@ -43,8 +43,9 @@ pub(super) fn guest_accessible_ports_by_tag(
         // belong to another service by now.
         let is_usable = is_here || matches!(instance.status, Status::Alive | Status::Draining);
         for ((protocol, _), offered) in offer.ports() {
-            // An unhealthy instance that serves as a fallback is still safe to use through a
-            // tunnel, because the receiving host verifies which service the port belongs to.
+            // An unhealthy instance may get traffic while its service has no healthy one. It is
+            // still safe to use through a tunnel, because the receiving host verifies which service
+            // the port belongs to.
             let is_fallback = instance.tags.is_routable_when_all_unhealthy()
                 && offered.destination.tunnel.is_some();
             if !is_usable && !is_fallback {

@@ -61,8 +61,9 @@ pub fn is_loopback(ip: &IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
-/// Whether a public port is bound to a host-local address, such as loopback, and so only reachable
-/// from its own host. `is_loopback_shared` means that all hosts are on one machine.
+/// Whether a port that is announced for direct connections is in fact only reachable from its own
+/// host, because it is bound to a host-local address such as loopback. `is_loopback_shared` means
+/// that all hosts are on one machine.
 pub(super) fn is_reachable_only_from_own_host(
     port: &Port,
     target: TunnelTarget,

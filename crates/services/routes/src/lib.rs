@@ -27,8 +27,9 @@
 //!   is only routed on its own host.
 //! - Services can prefer nearby instances ([`locality`], [`loopback_instances`]), and all services
 //!   prefer hosts that this one can reach.
-//! - Private ports of other hosts are reached through [`tunnels`]. If either host is private, all
-//!   ports are.
+//! - A private port (one whose address is only valid on its own host) on another host is reached
+//!   through [`tunnels`]. If either host is configured as private, all ports between the two hosts
+//!   are tunnelled.
 //! - Each host decides which of its proxies serves a port ([`port_placement`]).
 //!
 //! Services of multi-host Compose projects also have [routes by name](project_routes). For a
@@ -93,8 +94,8 @@ use serde::{Deserialize, Serialize};
 /// from it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Routes {
-    /// Routes of TCP ports by ServicePort, including the vacant ones. Consecutive `Routes` share
-    /// unchanged entries.
+    /// Routes of TCP ports by ServicePort, including the ports in http or ws mode that have no
+    /// endpoint. Consecutive `Routes` share unchanged entries.
     pub by_port: PortMap<Route>,
     /// Routes of UDP ports by ServicePort. Their mode is `tcp`, since datagrams pass unchanged.
     pub udp: PortMap<Route>,
@@ -102,20 +103,20 @@ pub struct Routes {
     pub named: Arc<ProjectRoutesByService>,
     /// Prometheus scrape targets: the ports of each individual instance of a project.
     pub scrapes: Arc<ScrapeTargets>,
-    /// For services with `OnUnhealthy=close`, the tokens of the instances that may keep their
-    /// connections. Stored outside the routes, since connections outlive routes.
+    /// For services with `OnUnhealthy=close`, the [`stable_instance_hash`] of each instance that
+    /// may keep its connections. Stored outside the routes, since connections outlive routes.
     pub retained_instances: Arc<BTreeSet<u64>>,
     /// The addresses that the instances in `retained_instances` no longer have, each paired with
-    /// the instance's token. Connections to these addresses must be closed.
+    /// the instance's [`stable_instance_hash`]. Connections to these addresses must be closed.
     pub former_addresses: Arc<BTreeSet<(u64, IpAddr)>>,
-    /// One token for the recorded home of each stateful service, as returned by
+    /// One hash for the recorded home of each stateful service, as returned by
     /// [`Route::home_hash_if_endpoint_on_home`]. A home is the host that holds the service's data.
-    /// Connections to an instance on a home stay open while the home's token is in this set, even
-    /// if the instance is unhealthy.
+    /// Connections to an instance on a home stay open while the home's hash is in this set, even if
+    /// the instance is unhealthy.
     pub homes: Arc<BTreeSet<u64>>,
-    /// ServicePorts that have no route: those in tcp mode without an endpoint, and those whose
-    /// claims are all waiting. Their clients must be refused explicitly, since a process on this
-    /// host may listen on the same port number.
+    /// ServicePorts that have no route. Either the port is in tcp mode and has no endpoint, or all
+    /// services that ask for the port are still waiting to be assigned it. Their clients must be
+    /// refused explicitly, since a process on this host may listen on the same port number.
     pub vacant: Arc<BTreeMap<PortKey, PortProxyPlacement>>,
     /// The routes that TCP ports will have once traffic has fully ramped back up to their nearby
     /// instances.
@@ -151,14 +152,15 @@ pub struct Route {
     /// Alive instances that only get requests when no endpoint responds. An instance is in the
     /// reserve if the endpoints are nearer, or if this host cannot connect to its host.
     pub reserve: Vec<Endpoint>,
-    /// Instances on [silent hosts](catalog::SilentHost), whose clients wait for the host to return.
-    /// If the route has no other instances, these are also its endpoints, so all clients wait.
-    /// Otherwise a client only waits if it has a sticky session on one of these instances.
+    /// Instances on hosts that were just declared dead but may still return ([silent
+    /// hosts](catalog::SilentHost)). Their clients wait for the host to return. If the route has no
+    /// other instances, these are also its endpoints, so all clients wait. Otherwise a client only
+    /// waits if it has a sticky session on one of these instances.
     pub silent: Vec<Endpoint>,
     /// Which proxy on this host serves the port, and how clients reach that proxy.
     pub placement: PortProxyPlacement,
-    /// Whether any instance, healthy or not, has a private port or needs a tunnel. Only the
-    /// built-in proxy serves such routes.
+    /// Whether any instance, healthy or not, needs a tunnel or has a private port (one that only
+    /// its own host can reach). Only the built-in proxy serves such routes.
     pub is_private: bool,
     /// The load-balancing settings; `None` unless an instance has the label `Sticky`,
     /// `SidecarBackup` or `OnUnhealthy`.
@@ -180,7 +182,8 @@ impl Route {
     }
 
     /// Returns a copy of the route with only the instances that satisfy `is_wanted`. If no endpoint
-    /// remains, the reserve instances become the endpoints.
+    /// remains, the instances in [`Self::reserve`], which normally only get traffic when the
+    /// endpoints fail, become the endpoints.
     #[must_use]
     pub fn with_matching_endpoints(&self, is_wanted: impl Fn(&Endpoint) -> bool) -> Self {
         let mut route = self.clone();
@@ -193,8 +196,9 @@ impl Route {
         route
     }
 
-    /// If `endpoint` is on the service's home (the host that holds its data), returns that home's
-    /// token. Connections to the endpoint are closed when the token leaves [`Routes::homes`].
+    /// If `endpoint` is on the service's home (the host that holds its data), returns the hash that
+    /// identifies that home. Connections to the endpoint are closed when the hash is removed from
+    /// [`Routes::homes`].
     pub fn home_hash_if_endpoint_on_home(&self, endpoint: &Endpoint) -> Option<u64> {
         let home = self
             .home
@@ -230,8 +234,8 @@ pub struct Endpoint {
     /// The instance's port at the far end of the tunnel; `None` for a direct connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel: Option<TunneledPort>,
-    /// For a private port on this host, identifies the container that owns the address
-    /// ([`TunnelTarget::residence`]).
+    /// If the endpoint is an unpublished port of a container on this host, identifies the container
+    /// that must still have the address ([`TunnelTarget::residence`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub residence: Option<ContainerIpOwnershipEvidence>,
     /// Share of the traffic relative to the other endpoints of the route, 1 to 255.
@@ -255,8 +259,9 @@ impl Endpoint {
         }
     }
 
-    /// Whether clients outside the cluster can connect to the endpoint's address: it needs no
-    /// tunnel, and the instance's port for the ServicePort `port` is not private.
+    /// Whether clients outside the cluster can connect to the endpoint's address: the endpoint
+    /// needs no tunnel, and the instance's port for the ServicePort `port` is not restricted to the
+    /// instance's own host.
     pub fn is_reachable_from_outside_cluster(
         &self,
         (protocol, port): PortKey,
@@ -271,8 +276,8 @@ impl Endpoint {
 /// An instance that is left out of a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteExclusion {
-    /// The ServicePort that the instance claims; 0 if the exclusion concerns its named ports or the
-    /// whole instance.
+    /// The ServicePort that the instance asks for. It is 0 if the exclusion concerns the whole
+    /// instance, or the ports that stand-ins forward to.
     pub service_port: u16,
     /// Protocol of the port.
     pub protocol: Protocol,
@@ -291,7 +296,8 @@ pub struct RouteExclusion {
 pub enum ExclusionReason {
     /// Another service owns the ServicePort.
     PortOwnedBy(String),
-    /// The ServicePort is kept for its previous owner, which has no instance.
+    /// The ServicePort is still reserved for the service that last used it, although that service
+    /// has no instance now.
     PortReserved,
     /// The ProxyMode is unknown.
     UnknownMode(String),
@@ -358,7 +364,8 @@ impl Routes {
         by_port.filter(|(_, route)| !route.has_no_endpoints())
     }
 
-    /// Differences from older routes: the new route, or `None` for a removed port.
+    /// Returns the ports whose route differs from that in the older routes, each with its new
+    /// route, or `None` if the port was removed.
     pub fn changes_since<'a>(
         &'a self,
         older: &'a Self,
@@ -369,7 +376,8 @@ impl Routes {
         tcp.chain(udp.map(|(port, route)| ((Protocol::Udp, port), route)))
     }
 
-    /// Returns the [`stable_instance_hash`] of every instance in a route, including the reserve.
+    /// Returns the [`stable_instance_hash`] of every instance in a route, including those that only
+    /// get traffic when the others fail ([`Route::reserve`]).
     pub fn routed_instance_hashes(&self) -> BTreeSet<u64> {
         let numbered = self
             .by_port
@@ -403,8 +411,8 @@ impl Routes {
         }
     }
 
-    /// Adds a port to [`Self::vacant`], or removes it. Consecutive routes share that map until it
-    /// changes.
+    /// Adds a port to [`Self::vacant`], or removes it. Successive versions of the routes share that
+    /// map until it changes.
     fn set_placement_of_unrouted_port(
         &mut self,
         port: PortKey,
@@ -421,7 +429,8 @@ impl Routes {
     }
 
     /// Returns the routes that the built-in proxy serves alongside HAProxy or Envoy: all UDP ports,
-    /// and the TCP ports that are private or on which the external proxy must not listen.
+    /// and the TCP ports that the external proxy cannot serve or must not listen on
+    /// ([`Route::needs_builtin_proxy`]).
     #[must_use]
     pub fn subset_served_by_builtin_proxy(&self) -> Self {
         let mut vacant = BTreeMap::clone(&self.vacant);

@@ -29,8 +29,9 @@ use super::{Endpoint, Route};
 /// Maximum load of an instance, as a multiple of the load that it would get without locality
 /// preferences.
 const LOCALITY_OVERLOAD_FACTOR_MAX: f64 = 2.0;
-/// Lower bound on an instance's remaining capacity, as a fraction of its load limit. A full
-/// instance must still be able to take requests while the other instances are ramping up.
+/// Lower bound on an instance's remaining capacity, as a fraction of its load limit. An instance at
+/// its limit must still be able to take requests while traffic is gradually shifting back to nearer
+/// instances.
 const SPARE_CAPACITY_FRACTION_MIN: f64 = 1e-6;
 /// If a locality tier's share of the requests would be this fraction or less, the tier gets no
 /// requests at all.
@@ -292,7 +293,8 @@ impl LocalityTrafficSplit {
         }
     }
 
-    /// Sets each endpoint's weight. Endpoints with weight zero become the reserve.
+    /// Sets each endpoint's weight. Endpoints with weight zero are moved to the route's reserve,
+    /// which only gets requests when no other endpoint responds.
     fn apply_weights(
         mut self,
         route: &mut Route,

@@ -1,8 +1,9 @@
 //! Instances that are published only at a loopback address, such as a cache on each host.
 //!
 //! Such an instance is meant for clients on its own host. While a host has one in its route, the
-//! loopback instances of other hosts are only a reserve. A host without its own reaches the others
-//! through tunnels. Instances with other addresses keep their share.
+//! loopback instances of other hosts only get traffic if no other instance responds. A host without
+//! such an instance reaches those of other hosts through tunnels. Instances with other addresses
+//! keep their share of the traffic.
 
 use catalog::{LocalityPolicy, Port, ServicePortOwnership};
 
@@ -11,8 +12,9 @@ use super::{
     port_ownership::ClaimRank,
 };
 
-/// Prefers `hostname`'s own loopback instance in a route, unless the service's labels ask for
-/// another distribution.
+/// If the host `hostname` has an instance in the route that is published only on loopback, prefers
+/// it to the loopback instances of other hosts. Does nothing if the service's labels ask for
+/// traffic to be spread across hosts.
 pub(super) fn prefer_own_loopback_instance(
     route: &mut Route,
     claims: &[InstanceServicePortOffer],

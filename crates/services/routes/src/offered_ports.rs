@@ -29,8 +29,8 @@ use super::{
 #[derive(Debug, Default)]
 pub(super) struct ServiceInstances {
     pub(super) offers: Vec<InstanceOfferedPorts>,
-    /// The instances' claims, by ServicePort. TCP claims only count if the instance has the
-    /// service's proxy mode.
+    /// The instances that offer each ServicePort. For a TCP port, only the instances that have the
+    /// service's proxy mode are included.
     pub(super) claims: BTreeMap<PortKey, Vec<InstanceServicePortOffer>>,
     pub(super) excluded: Vec<RouteExclusion>,
     /// This service's entries in [`Routes::retained_instances`](super::Routes::retained_instances).
@@ -69,7 +69,8 @@ pub(super) struct InstanceServicePortOffer {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OfferedPort {
     pub(super) destination: Destination,
-    /// Whether the port is private or needs a tunnel; see [`Route::is_private`].
+    /// Whether the port needs a tunnel or is only reachable from its own host; see
+    /// [`Route::is_private`].
     pub(super) is_private: bool,
     pub(super) claim_state: ServicePortOwnership,
 }
@@ -114,7 +115,8 @@ impl ServiceInstances {
         self.records().next().is_some() && self.records().all(|instance| instance.tags.is_backup())
     }
 
-    /// Builds the route of one of the service's ports from its instances' `claims` on that port.
+    /// Builds the route of one of the service's ports. `claims` are the instances that offer that
+    /// port.
     pub(super) fn build_route(
         &self,
         name: &str,
@@ -125,8 +127,8 @@ impl ServiceInstances {
             .iter()
             .filter_map(|claim| claim.service.parsed_proxy_mode());
         let first = modes.next().filter(|_| protocol == Protocol::Tcp);
-        // Instances can only differ in mode on a named port (one that stand-ins forward to). In
-        // that case use tcp mode, which carries every protocol, so that no instance is left out.
+        // Instances can only differ in mode on a port that stand-ins forward to. In that case use
+        // tcp mode, which carries every protocol, so that no instance is left out.
         let mode = first
             .filter(|first| modes.all(|mode| mode == *first))
             .unwrap_or(ProxyMode::Tcp);
@@ -259,8 +261,8 @@ impl ServiceInstances {
                 let mut service = service.clone();
                 if uses_fallbacks && can_serve_port_as_fallback(&service, port) {
                     named.fallback_hosts.insert(service.hostname.clone());
-                    // Treat the fallback instance as alive for this port. Only a private copy of
-                    // the record is changed.
+                    // No instance is healthy, so this unhealthy one gets the port's traffic. Treat
+                    // it as alive, but change only a copy of its record.
                     Arc::make_mut(&mut service).status = Status::Alive;
                 }
                 ports
@@ -328,12 +330,14 @@ impl ServiceInstances {
 }
 
 impl InstanceOfferedPorts {
-    /// Returns the instance's ports that have a ServicePort, followed by its named ports.
+    /// Returns the instance's ports that have a ServicePort, followed by those that stand-ins
+    /// forward to.
     pub(super) fn ports(&self) -> impl Iterator<Item = &(PortKey, OfferedPort)> {
         self.addresses.iter().chain(&self.named)
     }
 
-    /// Returns where this host connects to reach one of the instance's named ports, if it can.
+    /// Returns where this host connects to reach one of the instance's ports that stand-ins forward
+    /// to; `None` if it cannot reach the port.
     pub(super) fn destination_for_stand_in_port(&self, port: PortKey) -> Option<Destination> {
         let (_, offered) = self.named.iter().find(|(key, _)| *key == port)?;
         Some(offered.destination)
@@ -389,8 +393,8 @@ impl InstanceOfferedPorts {
     }
 }
 
-/// Returns the public TCP addresses of an instance by ServicePort, as if it were alive and its
-/// service owned the ports.
+/// Returns an instance's TCP addresses that other hosts can connect to directly, by ServicePort.
+/// Ignores the instance's health, and whether another service uses the same ServicePort.
 pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
     let addresses =
         InstanceOfferedPorts::from_record(service, |_, target| Ok(target.address.into()))
@@ -403,7 +407,7 @@ pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
         .collect()
 }
 
-/// Returns the sorted endpoints of the claims whose instance satisfies `is_wanted`.
+/// Returns the sorted endpoints of those instances in `claims` that satisfy `is_wanted`.
 fn sorted_endpoints(
     claims: &[InstanceServicePortOffer],
     is_wanted: impl Fn(&Service) -> bool,

@@ -7,11 +7,11 @@
 //! port's [`ServicePortOwnership`]. All hosts then derive the owner from the live records alone,
 //! with the functions in this file.
 //!
-//! The strongest claim wins: claims are ranked by state, then by the age of their instance.
-//! Normally only one service's claims are not waiting, so age is irrelevant. Age matters in two
-//! cases. Two hosts may claim a port without knowing of each other; age then decides until the
-//! weaker claim's host has seen the other claim. And the claims of older agents and of Go Sidecar
-//! never wait.
+//! An instance's request to use a ServicePort is a *claim*. The strongest claim wins: claims are
+//! ranked by state, then by the age of their instance. Normally only one service's claims are not
+//! waiting, so age is irrelevant. Age matters in two cases. Two hosts may claim a port without
+//! knowing of each other; age then decides until the weaker claim's host has seen the other claim.
+//! And the claims of older agents and of Go Sidecar never wait.
 //!
 //! An instance's current health never counts: otherwise a failed check would route the owner's
 //! clients to another service.
@@ -30,7 +30,8 @@ pub use self::{
 };
 use super::ExclusionReason;
 
-/// Sort key for instances that claim the same ServicePort. The strongest claim sorts first.
+/// Sort key for instances that ask for the same ServicePort. The instance with the best right to
+/// the port sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClaimRank<'a> {
     claim_state: ServicePortOwnership,
@@ -52,7 +53,8 @@ impl<'a> ClaimRank<'a> {
     }
 }
 
-/// Returns the service that owns a port with these claims; `None` if they all wait.
+/// Returns the service that gets a ServicePort's traffic, given the instances that ask for the port
+/// and the state of each request. Returns `None` if all of them are still waiting for the port.
 pub(super) fn owning_service<'a>(
     claims: impl Iterator<Item = (ServicePortOwnership, &'a Service)>,
 ) -> Option<&'a str> {
@@ -60,16 +62,17 @@ pub(super) fn owning_service<'a>(
     (claim_state != ServicePortOwnership::Waiting).then_some(&record.name)
 }
 
-/// Returns a service's proxy mode: that of the instance with the strongest TCP claim.
+/// Returns a service's proxy mode. If its instances disagree, the one whose request for a TCP
+/// ServicePort ranks highest ([`ClaimRank`]) decides.
 pub(super) fn winning_proxy_mode<'a>(
     claims: impl Iterator<Item = (ServicePortOwnership, &'a Service)>,
 ) -> Option<ProxyMode> {
     highest_ranked_port_claim(claims)?.1.parsed_proxy_mode()
 }
 
-/// Returns why `record` is excluded from a port that `owner` owns; `None` if no exclusion is to be
-/// reported. A conflict with another service is reported even if the instance is unhealthy, so that
-/// users see the conflict before it affects traffic.
+/// Returns why `record` is excluded from the route of a ServicePort that is assigned to `owner`;
+/// `None` if no exclusion is to be reported. A conflict with another service is reported even if
+/// the instance is unhealthy, so that users see the conflict before it affects traffic.
 pub(super) fn port_ownership_exclusion_reason(
     record: &Service,
     owner: Option<&str>,

@@ -85,8 +85,8 @@ impl PortProxyPlacement {
         }
     }
 
-    /// Makes steering the preferred interception mode, if the built-in proxy opens a socket for the
-    /// port.
+    /// Makes steering by a BPF program the preferred way for connections to reach the proxy's
+    /// socket, if the built-in proxy opens a socket for the port.
     #[must_use]
     pub fn with_bpf_steering(mut self) -> Self {
         if let Self::AnyProxy { preferred } | Self::Builtin { preferred, .. } = &mut self {
@@ -113,8 +113,8 @@ impl PortProxyPlacement {
         }
     }
 
-    /// Whether HAProxy and Envoy must leave this TCP port to the built-in proxy. That includes
-    /// unserved ports, which the built-in proxy reports.
+    /// Whether HAProxy and Envoy must leave this TCP port to the built-in proxy. That includes the
+    /// ports that no proxy can serve, since the built-in proxy reports those.
     pub fn needs_builtin_proxy(self) -> bool {
         matches!(self, Self::Builtin { .. } | Self::Unserved)
     }
@@ -127,8 +127,9 @@ pub(super) struct ServicePortClaimant<'a> {
     pub(super) destination: Destination,
     /// Whether the instance runs on this host.
     pub(super) is_here: bool,
-    /// Whether the instance's service owns the port, and the instance has a private port or needs a
-    /// tunnel.
+    /// Whether this instance forces the built-in proxy to serve the route. It does if the
+    /// ServicePort is assigned to its service, and its port either needs a tunnel or is only
+    /// reachable from its own host.
     pub(super) makes_private: bool,
 }
 
@@ -137,16 +138,16 @@ pub(super) struct ServicePortClaimant<'a> {
 enum ServicePortRealPortOverlap {
     /// The instance has a different real port, or its own IP address.
     None,
-    /// An instance listens on the ServicePort's number on its host. That host may be a remote one:
-    /// a similar instance may later start here too.
+    /// An instance listens on the ServicePort's number on its host. Instances on other hosts count
+    /// too, because a similar instance may later start on this host.
     OnHost,
     /// The instance listens on the very IP address and port of the ServicePort. If the proxy
     /// intercepted that address, it could not connect to the instance.
     AtBindAddress,
 }
 
-/// Decides which proxy serves `port`, and how clients reach it. `previous` is the placement in the
-/// port's current route, if it has one.
+/// Decides which proxy serves `port`, and how clients reach it. `previous` is the earlier decision,
+/// from the port's current route, if it has one.
 pub(super) fn decide_port_proxy_placement(
     port: PortKey,
     claimants: &[ServicePortClaimant<'_>],
@@ -191,8 +192,10 @@ pub(super) fn decide_port_proxy_placement(
     }
 }
 
-/// Whether a route is private: this host is private, or one of the owner's instances has a private
-/// port or needs a tunnel ([`Route::is_route_private`](super::Route::is_route_private)).
+/// Whether a route is private, so that only the built-in proxy can serve it
+/// ([`Route::is_private`](super::Route::is_private)). That is the case if this host reaches all
+/// other hosts through tunnels. It is also the case if an instance of the routed service needs a
+/// tunnel, or has a port that only its own host can reach.
 pub(super) fn is_route_private(claimants: &[ServicePortClaimant<'_>], host: &LocalHost) -> bool {
     host.is_private || claimants.iter().any(|claimant| claimant.makes_private)
 }

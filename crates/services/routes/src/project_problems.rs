@@ -99,8 +99,9 @@ fn stateful_name_conflict_problem(name: &str, data_hosts: &[String]) -> Option<P
     Some(problem.with_subject(name))
 }
 
-/// Reports a container that the host's placement does not cover. `data_hosts` are the other hosts
-/// on which the service stores data.
+/// Reports a Compose container that was started on this host without `sidecar compose`, or whose
+/// service was not deployed to this host. `data_hosts` are the other hosts on which the service
+/// stores data.
 fn container_outside_placement_problem(
     name: &str,
     container: &UnmanagedComposeContainer,

@@ -1,14 +1,15 @@
 //! Routes to the services of multi-host Compose projects. Clients reach such a service by name,
 //! through a stand-in: a local container that forwards to it.
 //!
-//! Each port belongs to one service, so these routes need no port ownership and no port placement.
-//! Only the built-in proxy serves them.
+//! Each port belongs to one service, so services never compete for a port. There is no choice of
+//! proxy either: only the built-in proxy serves these routes.
 //!
 //! With plain Compose, a failing `healthcheck` does not block traffic. As a result, many broken
 //! health checks go unnoticed. Also, the checks of clustered services only pass once the members
 //! can reach each other. While no instance is healthy, traffic therefore goes to the unhealthy
-//! instances that are marked as [fallbacks](catalog::Tags::is_fallback). Their status and the
-//! service's availability do not change, so anything that waits for health keeps waiting.
+//! instances that are marked as [fallbacks](catalog::Tags::is_routable_when_all_unhealthy). Their
+//! status and the service's availability do not change, so anything that waits for health keeps
+//! waiting.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,7 +54,8 @@ pub struct ProjectServiceRoutes {
     pub tcp_hosts: BTreeSet<String>,
 }
 
-/// Whether this host can reach a healthy instance of a service. The best instance decides.
+/// Whether this host can reach a healthy instance of a service. With several instances, the best
+/// state among them applies.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceAvailability {
@@ -77,8 +79,8 @@ impl ServiceAvailability {
 }
 
 /// Whether a service's traffic goes to its fallbacks, the instances whose Docker health check is
-/// not passing. This requires that no instance is alive. It never applies with `SidecarBackup` or
-/// `OnUnhealthy=close`, where the health check selects the primary instance.
+/// not passing. That happens when no instance is alive. A service with `SidecarBackup` or
+/// `OnUnhealthy=close` never uses fallbacks, because its health check selects the primary instance.
 pub(super) fn should_route_to_fallbacks<'a>(
     mut instances: impl Iterator<Item = &'a Service>,
 ) -> bool {

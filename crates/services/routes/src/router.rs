@@ -1,5 +1,5 @@
 //! Incremental route computation. For each new snapshot, only the services with a changed instance
-//! are recomputed, along with the ports that they claim now or claimed before.
+//! are recomputed, along with the ports that they offer now or offered before.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,7 +38,8 @@ pub struct Router {
     changed_containers: BTreeSet<String>,
     /// Ports to recompute because this host's state changed.
     due: BTreeSet<PortKey>,
-    /// Project services to recompute because this host's state changed.
+    /// The services of multi-host projects whose routes must be recomputed because this host's
+    /// state changed.
     due_names: BTreeSet<String>,
     /// Whether the destination of every instance must be recomputed.
     is_all_due: bool,
@@ -52,7 +53,8 @@ pub struct Router {
     services: BTreeMap<String, ServiceInstances>,
     /// Names of the services that claim each ServicePort.
     claimants: BTreeMap<PortKey, BTreeSet<String>>,
-    /// Instances excluded because another service owns their ServicePort.
+    /// Instances that are left out of the routes because their ServicePort is assigned to another
+    /// service.
     port_conflicts: BTreeMap<PortKey, Vec<RouteExclusion>>,
     preferences: RouteLocalityPreferences,
     /// Names of the services whose instances are all backups.
@@ -126,8 +128,8 @@ impl Router {
         self.apply_snapshot_at(snapshot, Instant::now())
     }
 
-    /// Like [`Self::apply_snapshot`], at the time `now`, which determines the progress of locality
-    /// ramp-ups.
+    /// Like [`Self::apply_snapshot`], at the time `now`, which determines how far traffic has
+    /// shifted back to nearby instances that have returned.
     pub(super) fn apply_snapshot_at(&mut self, snapshot: &Snapshot, now: Instant) -> &Routes {
         let nothing = Snapshot::empty("", "");
         let older = self.seen.take().unwrap_or(nothing);
@@ -179,8 +181,8 @@ impl Router {
                 RouteKey::Named(name, _) => names.insert(name),
             };
         }
-        // Update all services before any port: a port's owner depends on the claims of every
-        // service.
+        // Update all services before any port: which service gets a port depends on all services
+        // that ask for it.
         for name in &names {
             exclusions_change |= self.update_service_mode_and_claims(name, &mut ports);
             self.update_project_service_routes(name, snapshot, now);
@@ -367,9 +369,10 @@ impl Router {
                     let tag = target.tunnel_port_identity_hash(service);
                     let target = self.resolve_local_tunnel_target(target, service, port);
                     let entry = tunnels.targets.entry(tag).or_insert(target);
-                    // Two records have the same tag if a new container reuses the address of an old
-                    // one whose record is not withdrawn yet. Take the maximum of their address
-                    // ownerships, which prefers one that Docker has confirmed.
+                    // Two records map to the same tunnel target if a new container reuses the
+                    // address of an old one whose record is not withdrawn yet. Keep the stronger
+                    // evidence of which container has the address. Evidence that Docker has
+                    // confirmed sorts highest.
                     entry.residence = entry.residence.max(target.residence);
                     tunnels.is_expected |= is_any_private || port.has_host_only_address();
                 }
@@ -380,8 +383,9 @@ impl Router {
         }
     }
 
-    /// Recomputes a service's proxy mode and port claims, and adds the affected ports to `ports`.
-    /// Returns whether the service had excluded instances before, or has any now.
+    /// Recomputes a service's proxy mode and the ServicePorts that it asks for, and adds the
+    /// affected ports to `ports`. Returns whether the service had excluded instances before, or has
+    /// any now.
     fn update_service_mode_and_claims(
         &mut self,
         name: &str,
@@ -463,8 +467,8 @@ impl Router {
         };
     }
 
-    /// Recomputes the owner and the route of a port. Returns whether the port had excluded
-    /// instances before, or has any now.
+    /// Recomputes which service gets a ServicePort, and the port's route. Returns whether the port
+    /// had excluded instances before, or has any now.
     fn update_port_owner_and_route(
         &mut self,
         port: PortKey,
@@ -499,9 +503,9 @@ impl Router {
         let previous = previous.map(|route| route.placement);
         let placement = decide_port_proxy_placement(port, &instances, &self.host, previous);
         let Some(&(owner, owned)) = claims.iter().find(|(name, _)| Some(*name) == owner) else {
-            // No service owns the port. If claims are waiting for it, mark it vacant, so that its
-            // clients are refused instead of reaching a container that publishes the same port
-            // number.
+            // The port is not assigned to any service. If some service is waiting for it, record it
+            // as a port without a route, so that its clients are refused instead of reaching a
+            // container that publishes the same port number.
             let vacancy = (!claims.is_empty()).then_some(placement);
             self.routes.set_placement_of_unrouted_port(port, vacancy);
             if vacancy.is_none() {
@@ -545,8 +549,8 @@ impl Router {
         had_exclusions || has_exclusions
     }
 
-    /// Returns when the routes next change without a new snapshot, which happens at each step of a
-    /// locality ramp-up.
+    /// Returns when the routes next change without a new snapshot, which happens at each step of
+    /// the gradual shift of traffic back to nearby instances.
     pub(super) fn next_ramp_up_step_at(&self, now: Instant) -> Option<Instant> {
         self.preferences.next_locality_ramp_up_at(now)
     }
@@ -580,7 +584,7 @@ fn has_address_in(service: &Service, addresses: &BTreeSet<IpAddr>) -> bool {
     ports.any(|port| Service::port_ip_address(port).is_some_and(|ip| addresses.contains(&ip)))
 }
 
-/// Returns the instances that claim a port. `claims` holds the port's claims, grouped by service.
+/// Returns all instances that ask for a ServicePort. `claims` holds them grouped by service.
 fn port_claimants_from_claims<'a>(
     claims: &[(&str, &'a Vec<InstanceServicePortOffer>)],
     owner: Option<&str>,

@@ -1,14 +1,16 @@
-//! Prometheus scrape targets: each named TCP port of each project instance, with a destination that
-//! reaches only that instance.
+//! Prometheus scrape targets: one for each TCP port that stand-ins forward to, on each instance of
+//! a multi-host project. A target's destination reaches only that instance.
 //!
 //! Health, draining and locality are ignored. An instance that this host cannot reach is a target
-//! without a destination, so that Prometheus shows it as down. The same goes for an instance on a
-//! dead host, while that host is still listed and unless the service's data has a new home host.
+//! without a destination, so that Prometheus shows it as down. An instance on a dead host is also
+//! such a target, for as long as that host is listed. It is dropped earlier if its service's data
+//! gets a new home.
 //!
 //! Docker may reuse a container's IP address, so a scrape could reach the wrong container. On this
-//! host, the recorded address ownership prevents that. On another host, the tunnel's tag rules out
-//! containers of other services. For the same service, that host withdraws the old container's
-//! record when it announces the new one.
+//! host, the proxy prevents that by verifying which container has the address. On another host, the
+//! tunnel request identifies the service, which rules out containers of other services. If a
+//! container of the same service reuses the address, that host withdraws the old container's record
+//! when it announces the new one.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 

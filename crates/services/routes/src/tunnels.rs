@@ -1,9 +1,10 @@
 //! Decides which ports of other hosts are reached through a tunnel, and which ports of this host
 //! tunnels may lead to.
 //!
-//! A tunnel is used for a private port, and for every port if one of the two hosts is private. The
-//! connecting host identifies the port by a hash, its [tag](TunneledPort::tag). The receiving host
-//! looks that tag up among the ports that it announces itself.
+//! A tunnel is used for a private port: one whose address is only valid on its own host. If one of
+//! the two hosts is configured as private, a tunnel is used for every port. The connecting host
+//! identifies the port by a hash, its [tag](TunneledPort::tag). The receiving host looks that tag
+//! up among the ports that it announces itself.
 
 use std::{
     collections::BTreeMap,
@@ -28,8 +29,8 @@ pub struct Destination {
     pub address: SocketAddr,
     /// The instance's port at the far end of the tunnel; `None` for a direct connection.
     pub tunnel: Option<TunneledPort>,
-    /// For a private port on this host, identifies the container that owns the address
-    /// ([`TunnelTarget::address_ownership`]).
+    /// If the destination is an unpublished port of a container on this host, identifies the
+    /// container that must still have the address ([`TunnelTarget::residence`]).
     pub address_ownership: Option<ContainerIpOwnershipEvidence>,
 }
 
@@ -44,7 +45,8 @@ pub struct TunneledPort {
     pub tag: u64,
 }
 
-/// The built-in proxy's configuration for tunnels and private ports.
+/// The built-in proxy's configuration for tunnels, and for private ports (those that only their own
+/// host can reach directly).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TunnelProxyConfig {
@@ -55,10 +57,12 @@ pub struct TunnelProxyConfig {
     /// ([`LocalHost::tunnel_trust`]).
     #[serde(skip_serializing_if = "TunnelAuthConfig::is_empty")]
     pub trust: TunnelAuthConfig,
-    /// Ports of this host's instances, by tag. Unhealthy ones count: another host may still route
-    /// to them.
+    /// The ports of this host's instances, keyed by the hash with which a tunnel request names them
+    /// ([`TunneledPort::tag`]). Unhealthy instances are included, because another host may still
+    /// route to them.
     pub targets: BTreeMap<u64, TunnelTarget>,
-    /// Ports that guests (non-member client machines) may use, by tunnel tag.
+    /// Ports that guests (non-member client machines) may use, keyed by the hash with which a
+    /// tunnel request names them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub guest_targets: BTreeMap<u64, GuestAccessiblePort>,
     /// Whether this host expects incoming tunnels, because another host or a guest would need a
@@ -76,7 +80,8 @@ pub struct TunnelTarget {
     pub protocol: Protocol,
     /// The port's address.
     pub address: SocketAddr,
-    /// For a private port, identifies the local container that owns the address.
+    /// If the target is an unpublished port of a container, identifies the container that must
+    /// still have the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub residence: Option<ContainerIpOwnershipEvidence>,
 }

@@ -14,7 +14,8 @@ pub fn only_backup_instances_problem(service: &str) -> Problem {
               Backup=true is meant for another tool, add SidecarBackup=false")
 }
 
-/// The reason why a proxy without tunnels cannot reach a private port.
+/// The reason why a proxy without tunnels cannot reach a private port (one whose address is only
+/// valid on its own host).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PrivatePortReason {
     /// The container does not publish this port.
@@ -24,7 +25,8 @@ pub enum PrivatePortReason {
 }
 
 impl PrivatePortReason {
-    /// Classifies the private port that a record has at `ip` and `port`.
+    /// Determines why a record's port at `ip` and `port` is only reachable from its own host: it is
+    /// either on a loopback address or unpublished.
     pub fn from_private_port_address(ip: &str, port: u16) -> Self {
         match ip.parse().is_ok_and(|ip| is_loopback(&ip)) {
             true => Self::OnLoopback,
@@ -49,8 +51,9 @@ impl PrivatePortReason {
 }
 
 impl RouteExclusion {
-    /// Converts the exclusion to a problem. Unless data is at risk, it is only a warning: every
-    /// host reports it, but only the instance's own host can fix it.
+    /// Builds the problem that reports why the instance is left out of a route. Unless data is at
+    /// risk, it is only a warning: every host reports it, but only the instance's own host can fix
+    /// it.
     pub fn to_problem(&self) -> Problem {
         let (service, host, port) = (&self.service, &self.hostname, self.service_port);
         let mut command = "";

@@ -78,7 +78,7 @@ pub struct RouteDeriver {
 }
 
 impl RouteDeriver {
-    /// Creates a deriver for a host that advertises `advertised`, see
+    /// Creates a `RouteDeriver` for a host whose advertised address is `advertised`; see
     /// [`Router::with_advertised_ip`].
     pub fn with_advertised_ip(advertised: IpAddr) -> Self {
         // Start the route version at the current time in milliseconds. It must exceed the versions
@@ -104,7 +104,8 @@ impl RouteDeriver {
         self
     }
 
-    /// Returns when the routes next change without a new snapshot, at a step of a locality ramp-up.
+    /// Returns when the routes next change without a new snapshot, which happens at each step of
+    /// the gradual shift of traffic back to nearby instances.
     pub fn next_ramp_up_step_at(&self) -> Option<Instant> {
         self.router.next_ramp_up_step_at(Instant::now())
     }

@@ -1,5 +1,5 @@
-//! Encodes routes and placements for the messages to proxy processes, which may run another
-//! version.
+//! Encodes routes and placements (which proxy serves a port, and how clients reach it) for the
+//! messages to proxy processes. Those processes may run another version.
 //!
 //! A message describes a [`PortProxyPlacement`] with four fields. One of them, `is_withheld`,
 //! assigns the port to the built-in proxy. That field is only set if the other three do not already

@@ -20,8 +20,9 @@ const LISTED_CLIENT_CONTAINERS_MAX: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProxyAddressReachability {
     Present,
-    /// The container has no such route. Either it is only on internal networks (on newer Docker
-    /// versions), or all its addresses are in a different IP family than the proxy's address.
+    /// The container has no route to the proxy's address. Either it is only on internal networks
+    /// (on newer Docker versions), or all its addresses are in a different IP family than the
+    /// proxy's address.
     Absent,
 }
 
@@ -45,11 +46,11 @@ pub struct BridgeOnlyContainer {
     pub is_in_project: bool,
 }
 
-/// Returns the newest containers that have, or lack, a route to `bind_ip`, as selected by
-/// `wanted_route`. The list is empty if the Docker daemon is remote.
+/// Lists the newest containers that could be clients of services. `wanted_route` selects either
+/// those that have a network route to the proxy's address `bind_ip`, or those that have none. The
+/// list is empty if the Docker daemon is remote.
 ///
-/// # Errors
-/// Fails if the Docker daemon is unreachable or does not respond within `timeout`.
+/// # Errors Fails if the Docker daemon is unreachable or does not respond within `timeout`.
 pub async fn client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,

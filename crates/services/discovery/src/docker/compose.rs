@@ -40,8 +40,10 @@ pub fn is_one_off(container: &Container) -> bool {
 }
 
 /// Whether `run --use-aliases` gave a one-off container its service's name as a network alias.
-/// Always false for tool services (those meant for `docker compose run`): callers reach them
-/// without a stand-in, through an alias in the override file.
+///
+/// Always false for a service that is only meant for `docker compose run`. The generated Compose
+/// override file gives such a service its own alias, through which callers reach it without a
+/// stand-in.
 pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bool {
     let service = container.label(SERVICE_LABEL).unwrap_or_default();
     aliases.iter().any(|alias| alias == service)
@@ -60,7 +62,7 @@ pub(super) fn relabel_one_off_as_instance(container: &Container) -> Container {
     instance
 }
 
-/// Returns the Compose project name of a container that Compose created.
+/// Returns the container's Compose project name; `None` if Compose did not create the container.
 pub(super) fn compose_project_name(container: &Container) -> Option<&str> {
     let is_of_compose = container.label(CONTAINER_NUMBER_LABEL).is_some();
     container.label(PROJECT_LABEL).filter(|_| is_of_compose)

@@ -1,5 +1,5 @@
-//! Lists the images that project services are running. Service records only hold the tag, which can
-//! stay the same across releases.
+//! Lists the images that the services of multi-host projects are running. Service records only hold
+//! the tag, which can stay the same across releases.
 
 use docker::{Container, DockerClient, EngineError, short_id};
 use serde::{Deserialize, Serialize};

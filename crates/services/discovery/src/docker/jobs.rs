@@ -27,7 +27,7 @@ const DOCKER_API_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Polling interval while a job is running. Docker may still list a container as running after its
 /// exit event.
 const RUNNING_JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Above this number of jobs, those that are not running are forgotten.
+/// Once more jobs than this are tracked, those that are not running are forgotten.
 const TRACKED_COMPOSE_JOBS_MAX: usize = 1024;
 
 /// The state of this host's Compose jobs (services that run to completion).

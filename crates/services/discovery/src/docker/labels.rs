@@ -125,9 +125,11 @@ pub(super) struct ContainerConversionContext<'a> {
     pub(super) naming: &'a ServiceNaming,
     /// Agent settings against which labels are validated.
     pub(super) rules: &'a LabelValidationRules,
-    /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
+    /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports
+    /// (those whose address is only valid on this host).
     pub(super) has_gossip_key: bool,
-    /// Address of the container's private ports; `None` means the container's first address.
+    /// The IP address at which this host reaches the container's private (unpublished) ports;
+    /// `None` means the container's first address.
     pub(super) private_ip: Option<IpAddr>,
     /// Private (unpublished) ports that this host cannot reach. They are left out of the service
     /// record.
@@ -219,7 +221,7 @@ pub(super) fn convert_container_to_instance(
     context: ContainerConversionContext<'_>,
 ) -> ContainerConversion {
     let mut warnings = Vec::new();
-    // A restarting container has no ports to map. The Docker watcher announces it as crashed
+    // A restarting container has no ports to announce. The Docker watcher announces it as crashed
     // instead.
     if is_hidden_from_discovery(container) || container.is_restarting() {
         return ContainerConversion {
@@ -248,7 +250,8 @@ pub(super) fn convert_container_to_instance(
         service.tags.mark_as_last_resort();
     }
     let listener = event_listener_url(container, &service, &mut warnings);
-    // A rejected container keeps its other warnings, so that one correction can fix them all.
+    // Keep the other warnings even if the container's record is rejected, so that a single
+    // suggested command can fix all its errors.
     let refused = rejection_diagnostic(container, context.naming, &service);
     let tcp_ports = container
         .ports()
@@ -322,8 +325,8 @@ fn build_service(
     service
 }
 
-/// Adds warnings for too many project ports, a bad service `name`, and an invalid `SidecarDiscover`
-/// value.
+/// Adds a warning if the container has more ports than stand-ins can forward, if its service `name`
+/// is bad, or if its `SidecarDiscover` value is invalid.
 fn warn_about_label_values(
     container: &Container,
     context: ContainerConversionContext<'_>,

@@ -89,11 +89,14 @@ pub struct DockerConfig {
     pub hostname: String,
     /// The address to announce for ports that are published on a wildcard address.
     pub advertise_ip: IpAddr,
-    /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
+    /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports
+    /// (those whose address is only valid on this host).
     pub has_gossip_key: bool,
-    /// Publishes the Docker source's status, and the index of calling containers.
+    /// Publishes the Docker source's status, and the index that identifies a client container by
+    /// its IP address or cgroup.
     pub sources_tx: watch::Sender<DiscoveryStatus>,
-    /// Publishes the host ports that containers use, and the containers with private ports.
+    /// Publishes the host ports that containers use, and the containers that have private ports
+    /// (ports that only this host can reach).
     pub host_tx: watch::Sender<LocalHost>,
 }
 

@@ -5,7 +5,8 @@
 //! equal if one port closes and another opens. Connection tests and
 //! [`UnconditionalSocketReadSchedule`] cover this case.
 //!
-//! A port that is only observed never displaces a port that the container exposes or publishes.
+//! The number of announced ports is limited. Ports that the container exposes or publishes take
+//! priority over those that were only seen listening.
 
 use std::{
     collections::BTreeSet, net::SocketAddr, ops::RangeInclusive, sync::LazyLock, time::Duration,
@@ -24,8 +25,9 @@ const FAST_POLLING_PHASE_DURATION: Duration = Duration::from_secs(60);
 /// newly opened port gets traffic within 1 s and 10 s respectively.
 const FAST_SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SOCKET_POLL_INTERVAL: Duration = Duration::from_secs(8);
-/// Intervals between forced reads ([`UnconditionalSocketReadSchedule`]) for new containers and for
-/// all others. One read takes up to 7 ms.
+/// Intervals between reads of socket tables that happen even though the socket counters are
+/// unchanged ([`UnconditionalSocketReadSchedule`]). The first applies to new containers, and the
+/// second to all others. One read takes up to 7 ms.
 const FAST_FORCED_SOCKET_READ_INTERVAL: Duration = Duration::from_millis(300);
 const FORCED_SOCKET_READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for Docker's exit event once a container's processes have disappeared.
@@ -35,8 +37,8 @@ const HIDDEN_PROCESS_SEARCH_INTERVAL: Duration = Duration::from_secs(64);
 /// How long a closed port stays announced, so that a process that restarts inside its container
 /// keeps its route.
 const CLOSED_PORT_ANNOUNCEMENT_TTL: Duration = Duration::from_secs(60);
-/// The default ephemeral port range of a new network namespace. It is the only way to tell an
-/// unconnected UDP client socket from a server socket.
+/// The default ephemeral port range of a new network namespace. A port number in this range is the
+/// only sign that an unconnected UDP socket belongs to a client rather than a server.
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 /// The instant from which all polling intervals are counted. Sharing it lets one timer wake-up poll
@@ -87,14 +89,16 @@ pub(super) struct SocketObserver {
 /// number of containers.
 #[derive(Debug, Default)]
 pub(super) struct UnconditionalSocketReadSchedule {
-    /// When the next forced read is due, for new containers and for all others.
+    /// When socket tables are next read regardless of the socket counters, for new containers and
+    /// for all others.
     next_for_new: Option<Instant>,
     next_for_others: Option<Instant>,
 }
 
 impl UnconditionalSocketReadSchedule {
-    /// If a forced read of socket tables is due, schedules it for the container whose tables were
-    /// read least recently. New containers and all others have separate schedules.
+    /// Makes one container's socket tables be read even if its socket counters are unchanged, if
+    /// such a forced read is due. Picks the container whose tables were read least recently. New
+    /// containers and all others have separate schedules.
     pub(super) fn force_due_socket_reads(
         &mut self,
         observations: &mut [SocketObserver],

@@ -27,24 +27,28 @@ pub const PLACEMENT_FORMAT_VERSION: u32 = 1;
 /// Compose's label with the comma-separated Compose files from which a container was created.
 pub const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 
-/// The fields of the placement label that all format versions share.
+/// The fields that all format versions of the placement label share. That volume label records
+/// which of a project's services run on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProjectPlacementLabelHeader {
     /// The label's format version; see [`PLACEMENT_FORMAT_VERSION`].
     pub version: u32,
     /// The Compose project name.
     pub project: String,
-    /// The placement's sequence number within its project. An interrupted command may leave two
-    /// placement volumes; the one with the higher number is used.
+    /// The sequence number of this placement (a record of which services run on this host) within
+    /// its project. An interrupted command may leave two volumes that each hold a placement. The
+    /// one with the higher number is used.
     pub number: u64,
 }
 
-/// A project's placement on this host, decoded from a volume's label.
+/// The record of which of a project's services run on this host (its placement), decoded from a
+/// volume's label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredProjectPlacement {
     /// Format version, project and sequence number.
     pub head: ProjectPlacementLabelHeader,
-    /// The placement itself; `None` if it was written in a newer format.
+    /// The placement itself, which says which of the project's services run on this host; `None` if
+    /// it was written in a newer format.
     pub body: Option<ProjectPlacementLabelBody>,
 }
 
@@ -55,8 +59,8 @@ pub struct ProjectPlacementLabelBody {
     /// File name of the project's first Compose file. Other Compose files in the same directory get
     /// the same project name by default.
     pub file: String,
-    /// Whether the user named the project explicitly. If so, the agent does not suspect that the
-    /// project is the same as one that another host deployed under a different name.
+    /// Whether the user named the project explicitly. If not, the agent may warn that another host
+    /// seems to run the same project under a different name.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_explicit_name: bool,
     /// Services that run on this host.
@@ -121,7 +125,8 @@ pub struct ComposeNetworkPeer {
 }
 
 impl StoredProjectPlacement {
-    /// Returns the latest placement of each project found on these volumes.
+    /// Decodes the placements (the records of which services run on this host) from these volumes,
+    /// and returns the latest one of each project.
     pub fn latest_by_project<'a>(
         volumes: impl IntoIterator<Item = &'a Volume>,
     ) -> BTreeMap<String, Self> {
@@ -135,7 +140,8 @@ impl StoredProjectPlacement {
         latest
     }
 
-    /// Decodes the placement from a volume's label; `None` if the volume holds no valid placement.
+    /// Decodes a project's placement (the record of which of its services run on this host) from a
+    /// volume's label; `None` if the volume holds no valid placement.
     pub fn from_volume(volume: &Volume) -> Option<Self> {
         let label: Value = sys::json::decode(volume.label(PROJECT_PLACEMENT_VOLUME_LABEL)?).ok()?;
         let head = ProjectPlacementLabelHeader::deserialize(&label).ok()?;
@@ -156,15 +162,16 @@ impl StoredProjectPlacement {
     }
 }
 
-/// The placements stored in Docker, and the running Compose containers.
+/// The placements stored in Docker (the records of which services of a project run on this host),
+/// and the running Compose containers.
 #[derive(Debug, Default)]
 pub(super) struct ComposeProjects {
     pub(super) placements: BTreeMap<String, StoredProjectPlacement>,
     /// Running Compose containers, by full ID.
     containers: BTreeMap<String, Container>,
     /// Projects that have had a container created with the Compose override file of `sidecar
-    /// compose`. This identifies multi-host projects deployed by version 0.4.0, which stores no
-    /// placement.
+    /// compose`. This identifies multi-host projects deployed by version 0.4.0, which does not
+    /// record in Docker which services run on a host.
     known_multi_host: BTreeSet<String>,
 }
 
@@ -199,8 +206,9 @@ impl ComposeProjects {
         self.containers.remove(id);
     }
 
-    /// Updates the list of project services in a container's tags, dropping the services that the
-    /// stored placement no longer has.
+    /// Updates the list of project services in a container's tags, dropping the services that are
+    /// no longer part of the project. The current services are taken from the record that `sidecar
+    /// compose` stored in Docker.
     ///
     /// The list comes from a container label, which is not updated when a service is removed from
     /// the project. With the outdated list, a new host would mistake the project for a different
@@ -211,7 +219,8 @@ impl ComposeProjects {
         }
     }
 
-    /// Whether the service of a container is one of [`ProjectPlacementLabelBody::portless`].
+    /// Whether `sidecar deploy` accepted the container's service although it was not listening on
+    /// any port ([`ProjectPlacementLabelBody::portless`]).
     pub(super) fn is_deployed_without_ports(&self, container: &Container) -> bool {
         let service = container.label(compose::SERVICE_LABEL).unwrap_or_default();
         self.placement_of(container)
@@ -286,7 +295,8 @@ impl ComposeProjects {
 
 struct MultiHostProject<'a> {
     placement: Option<&'a ProjectPlacementLabelBody>,
-    /// Whether Docker holds a placement for the project, even one in a newer format.
+    /// Whether Docker holds a placement for the project (a record of which of its services run on
+    /// this host). A placement in a newer format counts too.
     is_stored: bool,
     with_override: Vec<&'a Container>,
 }
@@ -375,8 +385,9 @@ impl MultiHostProject<'_> {
         direct.filter_map(with_ids).collect()
     }
 
-    /// Returns the `PROJECT/SERVICE` name of `callee` if it has a possible caller: a running
-    /// container of another service on one of its networks.
+    /// Returns the `PROJECT/SERVICE` name of `callee` if some container could call it, and `None`
+    /// otherwise. A possible caller is a running container of another service that shares a network
+    /// with `callee`.
     fn qualified_name_if_has_callers(&self, callee: &ComposeNetworkPeer) -> Option<String> {
         let mut callers = self.compose_network_peers().iter().filter(|caller| {
             caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
@@ -391,7 +402,8 @@ impl MultiHostProject<'_> {
         self.placement.map_or(&[], |placement| &placement.peers)
     }
 
-    /// Returns the running containers of `service` that were created with the override file.
+    /// Returns the running containers of `service` that were created with the Compose override file
+    /// that `sidecar compose` generates.
     fn running_containers(&self, service: &str) -> Vec<&Container> {
         let mut containers = self.with_override.clone();
         containers.retain(|container| container.label(compose::SERVICE_LABEL) == Some(service));

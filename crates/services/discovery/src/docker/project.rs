@@ -26,17 +26,17 @@ pub const STAND_IN_LABEL: &str = "SidecarStandIn";
 pub const PUBLISHED_BY_STAND_IN_LABEL: &str = "SidecarIngress";
 /// Label that marks a service that containers on the same host call directly, without a stand-in.
 pub const BYPASSES_STAND_IN_LABEL: &str = "SidecarDirect";
-/// Label that marks a job (a service that runs to completion) that holds a lock while it runs. The
+/// Label that marks a job: a service that runs to completion, and holds a lock while it runs. The
 /// value lists the job's dependencies, comma-separated.
 pub const JOB_LABEL: &str = "SidecarComposeJob";
 /// Label of a rollback snapshot. Its value describes the container that the snapshot was taken
 /// from. On a container created by a rollback, the label is present but empty.
 pub const ROLLBACK_SNAPSHOT_LABEL: &str = "SidecarPrevious";
-/// Label of a container that forwards a service's temporary address. The value is the Compose
-/// project and service, as in `shop/web`.
+/// Label of a helper container that forwards connections from an IP address that a service had
+/// temporarily during a deploy. The value is the Compose project and service, as in `shop/web`.
 pub const TEMPORARY_ADDRESS_FORWARDER_LABEL: &str = "SidecarForwarder";
-/// Maximum number of a container's named ports (the ports that stand-ins forward to). Each needs a
-/// socket in every stand-in.
+/// Maximum number of a container's ports that stand-ins forward to. Each port needs a socket in
+/// every stand-in.
 pub const STAND_IN_PORTS_MAX: usize = 128;
 
 /// Host-specific system directories, in which no application keeps its data.
@@ -82,8 +82,8 @@ pub(super) fn stand_in_service(container: &Container) -> Option<&str> {
 }
 
 /// Whether stand-ins forward to the container's ports. The container must be part of a multi-host
-/// project, and must not use the `host` or `none` network. Docker's DNS does not resolve such
-/// containers either.
+/// project, and must not use the `host` or `none` network. Docker's own DNS does not resolve
+/// containers on those two networks either.
 pub(super) fn is_reachable_via_stand_ins(container: &Container) -> bool {
     multi_host_service_name(container).is_some()
         && container
@@ -91,8 +91,8 @@ pub(super) fn is_reachable_via_stand_ins(container: &Container) -> bool {
             .all(|(network, _)| !["host", "none"].contains(&network))
 }
 
-/// Returns all ports that the container exposes or publishes, the lowest first. Empty unless it
-/// [has named ports](has_named_ports).
+/// Returns all ports that the container exposes or publishes, the lowest first. Empty unless
+/// [stand-ins forward to the container](is_reachable_via_stand_ins).
 fn exposed_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     let ports = container
         .ports()

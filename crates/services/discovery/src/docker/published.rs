@@ -26,7 +26,8 @@ use super::labels::HOST_NETWORK;
 use crate::DiscoveryStatus;
 
 /// If the inspection of a new container takes longer than this, Docker must be starting the
-/// container. The inspection continues, but the container's ServicePorts are marked as pending.
+/// container. The inspection continues, but the container's ServicePorts are meanwhile marked as
+/// pending, because the container may turn out to publish those port numbers.
 const NEW_CONTAINER_INSPECT_TIMEOUT: Duration = Duration::from_millis(4);
 /// Delay before retrying after a Docker API error.
 const DOCKER_API_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -273,8 +273,8 @@ impl<'a> DockerRunCommandBuilder<'a> {
         } else if mounts().count() > array_elements(&self.old["HostConfig"]["Binds"]).count() {
             self.words.push(format!("--volumes-from {}", self.id));
         }
-        // If the old container has mounts, the command must stop it gracefully, so that it can
-        // flush its data.
+        // If the old container has mounts, the command must stop that container gracefully, so that
+        // its data is flushed.
         self.needs_old |= mounts().next().is_some();
         Ok(())
     }

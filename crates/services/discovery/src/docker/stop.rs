@@ -34,7 +34,8 @@ pub(super) fn grace_period(container: &ContainerDetails) -> Duration {
     grace + KILL_AFTER_GRACE_PERIOD_MARGIN
 }
 
-/// Like [`grace_period`], for a container whose stop timeout is unknown.
+/// Returns how long a container may keep running after its stop signal if its own stop timeout is
+/// unknown. See [`grace_period`].
 pub(super) fn default_grace_period() -> Duration {
     DEFAULT_STOP_TIMEOUT + KILL_AFTER_GRACE_PERIOD_MARGIN
 }

@@ -94,7 +94,8 @@ pub(super) struct DockerWatcher {
     /// Reports the problems of Compose projects, such as a service with containers in several
     /// projects.
     projects: ProblemReporter,
-    /// The Compose containers, and the placements that `sidecar compose` stored for their projects.
+    /// The Compose containers, and the records in which `sidecar compose` stored which services of
+    /// each project run on this host.
     compose_projects: ComposeProjects,
     placements_state: StoredPlacementsReadState,
     /// The time after which the watcher stops inspecting containers in order to suggest fixes for
@@ -217,7 +218,8 @@ impl DockerWatcher {
         if self.should_retry_without_backoff(error) {
             backoff.reset();
         }
-        // Retry no later than the time at which the held instances would be withdrawn.
+        // The instances only stay announced for a limited time while the daemon is unreachable.
+        // Retry no later than the end of that time.
         let longest = left
             .unwrap_or(RECONNECT_BACKOFF_MAX)
             .max(RECONNECT_BACKOFF_MIN);
@@ -235,8 +237,8 @@ impl DockerWatcher {
         self.report
             .report_instances_expired(instances, "SIDECAR_DOCKER_HOLD");
         self.publish_status_and_host_state();
-        // Sending an empty listing also withdraws the previous agent's instances, which the cluster
-        // still holds.
+        // Send an empty listing. This also withdraws the instances that the previous agent
+        // announced, which the cluster may still have.
         self.send(SourceEvent::Init).await?;
         self.send(SourceEvent::InitDone).await
     }
@@ -366,7 +368,8 @@ impl DockerWatcher {
                 self.rechecks.schedule(&id, now);
             }
             EventAction::OutOfMemory(id) => self.handle_oom_event(&id).await?,
-            // Resync immediately: a deploy is waiting for its new placement to take effect.
+            // A deploy has changed which services run on this host, and is waiting for that to take
+            // effect. So list the containers again immediately.
             EventAction::PlacementChanged => self.resync_at = now,
             EventAction::Reloaded => self.client.refresh_daemon_settings().await?,
             EventAction::NetworkChanged(_) | EventAction::Created { .. } | EventAction::Other => {}
@@ -426,8 +429,8 @@ impl DockerWatcher {
         self.running_since(id).await > at
     }
 
-    /// Marks a container as leaving when it gets a stop signal, before it exits. On SIGKILL,
-    /// withdraws it at once.
+    /// Marks a container as stopping as soon as it gets a stop signal, without waiting for its
+    /// exit. On SIGKILL, withdraws it at once.
     async fn handle_signal(
         &mut self,
         id: &str,
@@ -474,7 +477,7 @@ impl DockerWatcher {
         self.refresh_containers_sharing_network(id).await
     }
 
-    /// Whether a container is announced, or its network is used by others.
+    /// Whether a container is announced, or other containers share its network.
     fn is_announced_or_network_shared(&self, id: &str) -> bool {
         self.announced.contains_key(short_id(id)) || self.is_network_shared_by_others(id)
     }
@@ -488,7 +491,8 @@ impl DockerWatcher {
         Ok(())
     }
 
-    /// Announces a complete listing. Sends nothing before the whole listing has arrived.
+    /// Lists all containers, and announces their instances as one complete listing. Sends nothing
+    /// until Docker's whole response has arrived.
     async fn resync(&mut self) -> Result<(), DockerSessionEndReason> {
         // Reset the deadline first, so that a resync requested during this listing is not lost.
         self.resync_at = Instant::now() + CONTAINER_RESYNC_INTERVAL;
@@ -615,8 +619,8 @@ impl DockerWatcher {
         }
         let container = listing.containers.first();
         if container.is_some_and(|container| container.network_namespace_owner().is_some()) {
-            // The container's ports are listed under the owner of its network, so a full listing is
-            // needed.
+            // The container shares another container's network, and Docker lists its ports under
+            // that other container. A full listing is therefore needed.
             return self.resync().await;
         }
         self.record_container_ips_and_cgroups(

@@ -1,8 +1,8 @@
 //! Discovery source for Kubernetes pods, on this node or on all nodes.
 //!
 //! Pods, Services and nodes are tracked with the API's watches. While the API server is
-//! unreachable, its pods stay announced until it responds again or the hold time expires. Endpoint
-//! slices are not read: they only repeat the pod's own state, ready or terminating.
+//! unreachable, its pods stay announced until it responds again or a configured time limit expires.
+//! Endpoint slices are not read: they only repeat the pod's own state, ready or terminating.
 //!
 //! The modules:
 //!
@@ -303,8 +303,9 @@ impl KubernetesSource {
 
     /// Returns when the instances are withdrawn if the API server stays unreachable.
     fn instances_expire_at(&self) -> Option<Instant> {
-        // The time limit applies even before the first listing, because other hosts still have the
-        // instances that the agent announced before it restarted.
+        // The limit on how long instances stay announced during an outage applies even before the
+        // first listing, because other hosts still have the instances that the agent announced
+        // before it restarted.
         self.lost_at
             .filter(|_| !self.is_expired)?
             .checked_add(self.hold?)

@@ -161,7 +161,8 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         }
         let retry_after = self.retry_after.take().unwrap_or_default();
         self.next_at = now + jittered(self.backoff.next_delay()).max(retry_after);
-        // Restart the grace period when the server goes from unreachable to responding, or back.
+        // Transient failures are only reported after a delay. Restart that delay when the server
+        // goes from unreachable to responding with errors, or back.
         let has_answered = matches!(error, ReflectorError::Watch(_));
         self.failing_since
             .take_if(|failure| failure.1 != has_answered);

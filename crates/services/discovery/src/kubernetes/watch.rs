@@ -35,7 +35,7 @@ pub(super) struct ObjectListFilter {
     pub(super) labels: Option<String>,
     pub(super) fields: Option<String>,
     /// Whether the first listing may come from the API server's cache. The cache returns all
-    /// objects in one page, so this is only set if there are few of them.
+    /// objects in one page, so this is only set if few objects are expected.
     pub(super) from_cache: bool,
 }
 

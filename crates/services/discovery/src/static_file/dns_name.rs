@@ -164,7 +164,8 @@ impl DnsName {
         Some(new)
     }
 
-    /// Where the server of a port listens, if this is the host's own name.
+    /// Returns the addresses on which the server of a port listens. They are only tested if this
+    /// DNS name is the host's own name; otherwise the default value is returned.
     pub(super) fn server_listen_addresses(&self, port: PortKey) -> ServerListenAddresses {
         let listening = self.own_ports.as_ref().and_then(|ports| ports.get(&port));
         listening.copied().unwrap_or_default()

@@ -230,8 +230,8 @@ impl DnsNames {
         });
     }
 
-    /// Writes the current and the former addresses into the record of `instance`. Returns whether
-    /// that has changed.
+    /// Writes the current and former addresses of the instance's DNS names into its record. Returns
+    /// whether the record has changed.
     pub fn write_resolved_addresses(&self, instance: &mut Instance) -> bool {
         let service = &mut instance.service;
         let written = instance
@@ -267,8 +267,9 @@ impl DnsNames {
             }
         }
         let mut tags = service.tags.clone();
-        // Only set this tag where it is needed: Go Sidecar drops an instance if only some instances
-        // of its service have tags.
+        // Only list the former addresses in a tag if the service closes connections to them.
+        // Needless tags do harm: Go Sidecar drops an instance if only some instances of its service
+        // have tags.
         if self.closing_services.contains(&service.name) {
             let former = former.into_iter().take(FORMER_ADDRESSES_PER_RECORD_MAX);
             tags.set_former_dns_addresses(&Vec::from_iter(former));

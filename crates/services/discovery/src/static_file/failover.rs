@@ -10,8 +10,9 @@ use std::{net::IpAddr, time::Duration};
 use sys::backoff::Backoff;
 use tokio::time::Instant;
 
-/// How long an address may refuse all connections before a failover, even though the health check
-/// passes. The check may target another address, or not connect at all.
+/// If an address refuses all connections for this long, the DNS name fails over to another address
+/// even if the health check passes. This is needed because the check may target another address, or
+/// not connect at all.
 const CLOSED_PORTS_FAILOVER_DELAY: Duration = Duration::from_secs(10);
 /// Backoff between rounds of trying all other addresses.
 const FAILOVER_ROUND_BACKOFF: Backoff =

@@ -79,8 +79,8 @@ impl FormerDnsAddresses {
         self.series = Some(series);
     }
 
-    /// Marks the DNS name as no longer rotating if its next address change is overdue. Returns
-    /// whether a rotation ended.
+    /// Stops treating the DNS name as round-robin if its address has stayed the same for long
+    /// enough. Returns whether the name has just stopped counting as round-robin.
     pub(super) fn end_rotation_if_overdue(&mut self, now: Instant) -> bool {
         self.rotates_until.take_if(|until| *until <= now).is_some()
     }
@@ -89,8 +89,8 @@ impl FormerDnsAddresses {
         self.rotates_until.is_some()
     }
 
-    /// Returns the former addresses whose connections should be closed. Empty while the name
-    /// rotates.
+    /// Returns the former addresses whose connections should be closed. Empty while the DNS name
+    /// counts as round-robin, since its earlier addresses are then still valid.
     pub(super) fn addresses_to_disconnect(&self) -> &[IpAddr] {
         if self.is_round_robin() {
             &[]

@@ -36,7 +36,8 @@ pub(super) enum ServerListenAddresses {
 }
 
 impl ServerListenAddresses {
-    /// Classifies the results of the two port tests; `None` while the server is down.
+    /// Determines where a server listens, from whether it accepted connections on the loopback
+    /// address and on the advertised address. Returns `None` if it accepted neither.
     pub(super) fn from_port_test_results(on_loopback: bool, on_advertised: bool) -> Option<Self> {
         match (on_loopback, on_advertised) {
             (true, true) => Some(Self::Both),

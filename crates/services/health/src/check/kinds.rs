@@ -91,10 +91,12 @@ pub(super) fn tcp_check(text: &str, instance: &Instance) -> Result<Check, String
     })
 }
 
-/// Builds the default check for a project's instance, which passes if any of its TCP ports is open.
+/// Builds the default check for an instance of a multi-host project. The check passes if any of the
+/// instance's TCP ports is open.
 ///
-/// Returns `None` if the container declares no TCP port. Ports that were only observed are not
-/// enough: a worker may open a port briefly, and has not failed when it closes it.
+/// Returns `None` if the container declares no TCP port. Undeclared ports on which it was seen
+/// listening are not enough: a worker may open a port briefly, and has not failed when it closes
+/// it.
 pub(super) fn any_open_port_check(instance: &Instance) -> Option<Check> {
     let ports = instance.service.port_list().iter();
     let ports =

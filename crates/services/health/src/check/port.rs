@@ -30,7 +30,8 @@ const NON_HTTP_PORTS: [u16; 34] = [
 ];
 
 /// Returns `host:port` for the instance's [`default_port`]. A port without an address is checked at
-/// `advertise_ip`. If none of a container's published ports is announced, its own address is used.
+/// `advertise_ip`. If a container publishes ports but none of them is announced, the container's
+/// own address is used.
 pub(super) fn default_check_host_port(instance: &Instance, advertise_ip: IpAddr) -> Option<String> {
     let port = default_port(instance);
     let mut endpoints = instance
@@ -55,7 +56,7 @@ pub(super) fn default_check_host_port(instance: &Instance, advertise_ip: IpAddr)
 
 /// Returns the port to check by default: the first TCP port with a ServicePort, or else the first
 /// TCP port. A container's ports are ordered by container port, since Docker lists them in any
-/// order. Private ports come last.
+/// order. Ports that only this host can reach come last.
 pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
     let ports = instance.service.port_list().iter();
     let tcp = ports.filter(|port| port.protocol() == Some(Protocol::Tcp));
@@ -72,8 +73,9 @@ pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
     })
 }
 
-/// Whether all of an instance's public ports are UDP. Such an instance gets no default check, since
-/// a failing check of a private TCP port would take the UDP ports out of service.
+/// Whether the instance has ports that other hosts can reach directly, and all of those are UDP.
+/// Such an instance gets no default check. That check would have to test an unpublished TCP port,
+/// and its failure would take the UDP ports out of service.
 pub(super) fn are_public_ports_all_udp(instance: &Instance) -> bool {
     let ports = instance.service.port_list();
     ports.iter().any(|port| !port.has_host_only_address())
@@ -139,8 +141,10 @@ pub(super) fn container_endpoints(
     (!is_own).then_some(endpoints)
 }
 
-/// Returns the ServicePort of the port that has this number in the container or on the host. If
-/// there is none, returns the ServicePorts of the protocol, up to [`SUGGESTED_PORTS_MAX`].
+/// Returns the ServicePorts to suggest when a check template names a port `number` that is not a
+/// ServicePort. If a port has that number in the container or on the host, the result is its
+/// ServicePort. Otherwise it is the instance's ServicePorts for `protocol`, up to
+/// [`SUGGESTED_PORTS_MAX`].
 fn suggest_service_ports(instance: &Instance, number: i64, protocol: Protocol) -> Vec<u16> {
     let ports = instance.service.port_list().iter();
     let offered = ports.filter(|port| port.service_port != 0 && port.protocol() == Some(protocol));
@@ -174,7 +178,8 @@ fn bracket_if_ipv6(address: IpAddr) -> String {
     }
 }
 
-/// Notice for a template call that found no port, with a suggested call.
+/// Builds the notice for a `tcp` or `udp` call in a check template that matches none of the
+/// instance's ports. The notice suggests a call that would work.
 pub(super) fn unmatched_template_port_notice(
     call: TemplatePortFunctionCall,
     instance: &Instance,

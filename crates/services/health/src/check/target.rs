@@ -158,8 +158,8 @@ fn suggest_host_port_template(
     let ports = instance.service.port_list();
     let (port, number) = match error.meant.filter(|port| port.service_port != 0) {
         Some(port) => (port, format!("{{{{ tcp {} }}}}", port.service_port)),
-        // With only private ports, `{{ host }}` is the container's address, where all its ports are
-        // reachable.
+        // If only this host can reach the instance's ports, `{{ host }}` is the container's own
+        // address, where all its ports are reachable.
         None if ports.iter().all(Port::has_host_only_address) => {
             (ports.first()?, number.to_string())
         }

@@ -31,8 +31,8 @@ pub(super) const STARTUP_FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(30
 struct CarriedOverMonitorState {
     last: Option<CheckResultReport>,
     findings: CheckResultDetails,
-    /// Carried over because a new reporter would log each ongoing problem as resolved, and then as
-    /// new.
+    /// The instance's problem reporter. It is carried over because a new reporter would log each
+    /// ongoing problem as resolved, and then as new.
     reporter: ProblemReporter,
     starting_until: Option<Instant>,
     fault: Option<ConnectionRefusalCause>,
@@ -138,12 +138,13 @@ impl<P: Probe> HealthChecker<P> {
         let container = listening::ConnectionRefusingContainer::from_instance(&instance)
             .filter(|_| plan.container_crash().is_none());
         let (fault, examination) = match container {
-            // Discovery already knows on which sockets a project container listens, so they need
-            // not be read again here.
+            // Discovery already knows on which sockets a container of a multi-host project listens,
+            // so they need not be read again here.
             Some(container) if instance.service.tags.is_in_compose_project() => {
                 (container.find_loopback_only_fault(&plan.sockets), None)
             }
-            // Keep the known fault until the container's sockets have been examined again.
+            // Keep the known reason why the container refuses connections until its sockets have
+            // been examined again.
             Some(container) => {
                 let watch =
                     container.diagnose_until_ports_open(self.generation, self.examined_tx.clone());

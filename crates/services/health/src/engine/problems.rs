@@ -8,9 +8,9 @@ use super::MonitoredInstance;
 use crate::{check::Check, flap_damping::DAMPING_RULE_TEXT};
 
 impl MonitoredInstance {
-    /// Registers the instance's problems. None are registered for an unlabelled container, or if
-    /// the source already reports a crash, a restart loop or unreachable ports, which explain
-    /// everything else.
+    /// Registers the instance's problems. None are registered for a container without a service
+    /// name or Sidecar labels. Nor are any registered if the discovery source already reports the
+    /// cause: a crash, a restart loop, or unreachable ports that make the check unusable.
     pub(super) fn report_problems(&mut self) {
         let lacks_port =
             self.guidance.is_unreachable && matches!(self.plan.check, Check::Unusable { .. });
@@ -70,8 +70,9 @@ impl MonitoredInstance {
         }
         let mut problem = self.warning_with_instance_name(" has an invalid health check");
         problem.what = format!("{}: {}", self.display_name(), texts.join("; "));
-        // Add the discovery source's fix if a notice suggests edits. Also add it for an unusable
-        // check, which may be caused by a wrong port label.
+        // Add the fix that the discovery source suggests if a diagnostic of the check proposes
+        // label changes. Also add it if the check cannot run, since a wrong port label may be the
+        // cause.
         let is_unusable = matches!(self.plan.check, Check::Unusable { .. });
         let has_edits = self.notices().any(|notice| !notice.edits.is_empty());
         Some(if has_edits || is_unusable {

@@ -77,8 +77,9 @@ impl<P: Probe> CheckTask<P> {
                 check_at = (!check.has_constant_result()).then_some(due);
                 outcome = Some(CheckTaskMessage::Checked(Box::new(checked)));
             }
-            // Test the named ports after the check, but report them before the check's outcome.
-            // Otherwise a client that waited for the instance to be healthy could be refused.
+            // Test the ports that stand-ins forward to after the check, but report them before the
+            // check's outcome. Otherwise a client that waited for the instance to be healthy could
+            // be refused.
             let refusing = self
                 .ports
                 .find_refusing_ports_if_changed(&mut self.probe)

@@ -47,8 +47,8 @@ use crate::instance_address::{
     is_loopback, is_reachable_only_from_own_host, port_target_from_record,
 };
 
-/// The state of one of this host's claims on a ServicePort. Its serialised form is part of a state
-/// file.
+/// The state of a claim: a request by a service on this host to use a ServicePort. Its serialised
+/// form is part of a state file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LocalPortClaimState {
@@ -88,11 +88,13 @@ impl LocalPortClaimState {
 pub struct LocalPortClaimant<'a> {
     /// The instance's service record.
     pub service: &'a Service,
-    /// The workload behind the instance, used to recognise it after a rename.
+    /// What identifies the instance apart from its service name, so that it can be recognised after
+    /// the service is renamed.
     pub workload: RenameStableWorkload<'a>,
     /// The creation time that the instance's record will have.
     pub created: Timestamp,
-    /// The instance's live record in the catalog, which a previous agent may have written.
+    /// The instance's live record in the catalog, if there is one. A previous agent may have
+    /// written it.
     pub announced: Option<&'a Service>,
     /// Result of this agent's health check of the instance.
     pub check: PortClaimantHealth,
@@ -111,13 +113,15 @@ pub enum PortClaimantHealth {
     Failed,
 }
 
-/// This host's port claims, and the cluster history on which they depend.
+/// This host's port claims (its services' requests to use ServicePorts), and the cluster history on
+/// which they depend.
 #[derive(Debug, Default)]
 pub struct LocalPortClaims {
     hostname: String,
     host: LocalHost,
     entries: BTreeMap<ServicePortClaim, LocalPortClaimEntry>,
-    /// The claims that this agent has put in the state [`LocalPortClaimState::Untried`].
+    /// The claims that hold their port although no instance has passed a health check yet. Only
+    /// includes those that this agent has put in that state ([`LocalPortClaimState::Untried`]).
     untried: BTreeSet<ServicePortClaim>,
     waits: WaitingPortClaims,
     reservations: ServicePortReservations,
@@ -137,13 +141,15 @@ struct LocalPortClaimEntry {
     is_unused: bool,
 }
 
-/// A summary of the live records that are relevant to a claim.
+/// A summary of the live records that compete with a given claim for its ServicePort or proxy mode,
+/// or that make the same claim.
 #[derive(Debug, Default)]
 struct CompetingPortClaims<'a> {
     has_conflict: bool,
     /// The strongest conflicting claim that is not waiting.
     holder: Option<(ServicePortOwnership, &'a Service)>,
-    /// The strongest record with the same claim that is not waiting.
+    /// Among the records that ask for the same ServicePort for the same service and are not waiting
+    /// for it, the one that ranks highest.
     sibling: Option<(ServicePortOwnership, &'a Service)>,
     /// The strongest claim state among the other instances that make the same claim, hold the port,
     /// and are alive or draining.
@@ -184,8 +190,8 @@ impl LocalPortClaims {
         }
     }
 
-    /// Stores this host's current state. It is needed to skip claims on ports that this host cannot
-    /// reach.
+    /// Stores this host's current state. It is needed to ignore the instance ports that this host
+    /// cannot reach when deciding who gets a ServicePort.
     pub fn set_host(&mut self, host: &LocalHost) {
         if self.host != *host {
             self.host = host.clone();
@@ -205,8 +211,8 @@ impl LocalPortClaims {
         changed.map(|(state, claim)| (claim, state)).collect()
     }
 
-    /// Returns the ServicePort claims of a record, each with its port. Ports that cannot receive
-    /// traffic are skipped.
+    /// Returns a record's claims (its requests to use ServicePorts), each with the port that makes
+    /// it. Ports that cannot receive traffic are skipped.
     pub fn service_port_claims_of(
         record: &Service,
     ) -> impl Iterator<Item = (ServicePortClaim, &Port)> {
@@ -225,8 +231,9 @@ impl LocalPortClaims {
                 .is_some()
     }
 
-    /// Whether `record` has a claim that conflicts with `claim`, ignoring ports that only another
-    /// host can route to.
+    /// Whether `record` conflicts with `claim`: it asks for the same ServicePort for another
+    /// service, or for another proxy mode for the same service. Ports that only another host can
+    /// route to are ignored.
     pub fn record_has_conflicting_claim(&self, record: &Service, claim: &ServicePortClaim) -> bool {
         let mut claims = self.routable_port_claims(record);
         claims.any(|(other, _)| other.conflicts_with(claim))
@@ -249,9 +256,10 @@ impl LocalPortClaims {
         }
     }
 
-    /// Processes a catalog change, and returns this host's claims that must be decided again.
-    /// `is_own` means that this host announces the changed instance. `has_conflicting_claim` tells
-    /// whether the catalog has a claim that conflicts with a given one.
+    /// Processes a catalog change, and returns this host's claims on ServicePorts that may now have
+    /// to hold or wait differently. `is_own` means that this host announces the changed instance.
+    /// `has_conflicting_claim` tells whether the catalog has a claim that conflicts with a given
+    /// one.
     pub fn port_claims_affected_by_change(
         &mut self,
         change: &CatalogInstanceChange,
@@ -283,10 +291,10 @@ impl LocalPortClaims {
                 }
             }
             if has_conflicting_claim(&claim) {
-                // A claim that is waiting can only affect those conflicting claims that have never
-                // passed a health check, so only they are decided again. If all conflicting claims
-                // were decided again, each of many such claims would trigger a new decision for all
-                // the others.
+                // A claim that is waiting for its port can only affect conflicting claims that have
+                // never passed a health check, so only those are decided again. Otherwise, with
+                // many claims waiting for one port, each would trigger a new decision for all the
+                // others.
                 let is_conflicting = |own: &&ServicePortClaim| own.conflicts_with(&claim);
                 match claim_state {
                     ServicePortOwnership::Waiting => {
@@ -307,7 +315,8 @@ impl LocalPortClaims {
         due
     }
 
-    /// Returns the claims whose wait has ended by now. They have to be decided again.
+    /// Returns the claims whose wait for a ServicePort has ended by now. The caller must decide
+    /// again whether each gets its port.
     pub fn take_claims_with_expired_wait(&mut self, now: Instant) -> Vec<ServicePortClaim> {
         let ended = self
             .waits
@@ -327,14 +336,14 @@ impl LocalPortClaims {
         self.waits.wait_deadlines().next().map(|(until, _)| *until)
     }
 
-    /// Decides whether `claim` holds its port or waits. `contenders` are this host's instances that
-    /// make the claim, and `records` are all live records that concern the claim. Returns whether
-    /// the claim's state has changed.
+    /// Decides whether `claim`, a service's request to use a ServicePort, gets the port or has to
+    /// wait for it. `contenders` are this host's instances that make the claim, and `records` are
+    /// all live records that concern the claim. Returns whether the claim's state has changed.
     ///
     /// An instance that was running before this agent started may already have held the port, even
     /// if the previous agent left no record of that. Such an instance does not wait like a new one.
-    /// If `may_be_newer` returns true for the current holder, the instance and the holder are
-    /// ranked by age instead.
+    /// If `may_be_newer` returns true for the instance that currently holds the port, the two
+    /// instances are ranked by age instead.
     pub fn decide_hold_or_wait_for_port(
         &mut self,
         claim: &ServicePortClaim,
@@ -364,22 +373,23 @@ impl LocalPortClaims {
         // whether a conflicting claim blocks it.
         let check = best_claimant_health(contenders);
         let wanted = port_claim_state_if_unblocked(current, check, &related, &reserved, &wait, now);
-        // If the service holds the port, or did a moment ago, the claim is not new. It then need
-        // not wait for a conflicting holder (rule 1 in the module documentation).
+        // A claim is not new if its service holds the port, or did a moment ago. Unlike a new
+        // claim, it does not automatically wait when a conflicting claim holds the port too.
         let is_established = related.sibling.is_some() || reserved.own.is_some();
         let is_unknown =
             |own: &LocalPortClaimant<'_>| own.is_found_at_start && own.announced.is_none();
         let has_unknown_past = is_first && contenders.iter().any(is_unknown);
         let may_contend = |holder| is_established || has_unknown_past && may_be_newer(holder);
         let is_blocked = match related.holder {
-            // Another claim holds the port (rules 1 and 5 in the module documentation). An
-            // established claim waits only if the holder outranks it. A new claim always waits:
-            // rank depends on the instance's age, so an old container that starts again would
-            // otherwise take the port.
+            // Another service or proxy mode holds the port. If this claim's service also holds the
+            // port, or recently did, the claim only waits if the other holder outranks it. A new
+            // claim always waits, whatever its rank. Rank depends on the instance's age, so an old
+            // container that starts again would otherwise take the port.
             Some((_, holder)) => {
                 !may_contend(holder) || related.holder_outranks_all_claimants(wanted, contenders)
             }
-            // Rule 2: without a holder, only another service's reservation blocks a new claim.
+            // No conflicting claim holds the port. A new claim then only waits if the port is still
+            // reserved for another service.
             None => !is_established && reserved.conflicting.is_some(),
         };
         let decided = match is_blocked {
@@ -460,9 +470,9 @@ impl LocalPortClaims {
                 .filter_map(|port| service_port_claim_of(record, port))
                 .filter(|(other, _)| other == claim);
             // Without a state file, assume that the instance was healthy before the restart, and
-            // let it keep the port. There is one exception: the instance is not serving, and only
-            // its own host can reach the port. Other hosts have never routed such a claim, so it
-            // must not start to block the port's owner.
+            // let it keep the port. Do not assume that if the instance is not serving and only its
+            // own host can reach the port. Other hosts have never routed to such an instance, so it
+            // must not start to block the service that they route the port to.
             let is_doubtful = |port| {
                 self.is_routable_only_from_own_host(record, port) && !is_alive_or_draining(record)
             };
@@ -476,8 +486,8 @@ impl LocalPortClaims {
             _ => LocalPortClaimState::Untried,
         };
         if state == LocalPortClaimState::Waiting {
-            // Wait for a full reservation period: the holder may have only just gone away, or its
-            // agent may be restarting too.
+            // Wait for as long as a port stays reserved: the instance that held the port may have
+            // only just gone away, or its agent may be restarting too.
             let wait = PortClaimWait {
                 until: Some(now + RESERVATION_TTL),
                 is_holder_lost: true,
@@ -540,8 +550,8 @@ impl LocalPortClaims {
         }
     }
 
-    /// Returns a record's claims with their states. If the record belongs to another host, ports
-    /// that only that host can reach are left out.
+    /// Returns the ServicePorts that a record asks for (its claims), each with the claim's state.
+    /// If the record belongs to another host, ports that only that host can reach are left out.
     fn routable_port_claims(
         &self,
         record: &Service,
@@ -601,7 +611,8 @@ impl LocalPortClaims {
     }
 }
 
-/// Returns the state that a claim gets unless a holder or a reservation blocks it.
+/// Returns the state that a claim on a ServicePort gets if nothing blocks it. The caller then
+/// checks whether another service holds the port or has reserved it.
 fn port_claim_state_if_unblocked(
     current: LocalPortClaimState,
     check: PortClaimantHealth,
@@ -621,11 +632,11 @@ fn port_claim_state_if_unblocked(
         // state without passing a check first.
         (_, Some(inherited), _) => LocalPortClaimState::from_claim_state(inherited),
         (Untried, None, PortClaimantHealth::Passed) => Holding,
-        // Rule 4 in the module documentation: an instance that has never passed a check gives up
-        // the port, so that a conflicting one can try.
+        // An instance that has failed its check and never passed one gives up the port, so that a
+        // competing instance can try.
         (Untried, None, PortClaimantHealth::Failed) if related.has_conflict => Waiting,
-        // Rule 3 in the module documentation: only a healthy instance takes a free port. Otherwise
-        // two failing claims would pass the port back and forth under rule 4.
+        // Only a healthy instance takes a free port. A failing instance gives the port up to a
+        // competitor, so two failing instances would otherwise pass it back and forth.
         (Waiting, None, PortClaimantHealth::Passed) if is_free => wait.claim_state_on_taking_port(),
         (Untried | Waiting, None, _) => current,
     }
@@ -650,8 +661,8 @@ impl CompetingPortClaims<'_> {
     }
 }
 
-/// Returns the port's claim on its ServicePort; `None` if it has no ServicePort or cannot receive
-/// traffic.
+/// Returns the claim that `port` makes, that is, its service's request to use the port's
+/// ServicePort. Returns `None` if the port has no ServicePort or cannot receive traffic.
 fn service_port_claim_of<'a>(
     record: &Service,
     port: &'a Port,
@@ -671,8 +682,8 @@ impl PortClaimWait {
         !self.is_holder_portless && self.until.is_none_or(|until| until <= now)
     }
 
-    /// Extends the wait if the holder's record no longer has the contested port, as for a container
-    /// in a restart loop (rule 6 in the module documentation). A reservation would not cover this
+    /// Extends the wait if the instance that held the port still exists but its record no longer
+    /// lists the port, as for a container in a restart loop. A reservation would not cover this
     /// case, since a tombstone only reserves the ports that it still lists.
     fn extend_if_holder_lost_port(
         &mut self,
@@ -700,8 +711,9 @@ impl PortClaimWait {
         }
     }
 
-    /// Returns this wait updated to wait for `holder` or, if there is none, for the end of
-    /// `reservation`. With neither, the wait keeps its deadline.
+    /// Returns this wait, updated with what the claim now has to wait for. That is `holder`, the
+    /// instance that holds the port, if there is one. Otherwise it is the end of `reservation`.
+    /// With neither, the wait keeps its deadline.
     fn waiting_for_holder_or_reservation(
         self,
         holder: Option<&Service>,

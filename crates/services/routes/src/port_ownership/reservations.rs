@@ -23,7 +23,8 @@ const RESERVATIONS_MAX: usize = 1 << 17;
 pub(super) struct ServicePortReservation {
     claim_state: ServicePortOwnership,
     pub(super) until: Instant,
-    /// Whether contact with the holder's host was lost, so that the holder may still be running.
+    /// Whether contact was lost with the host of the instance that held the port, so that the
+    /// instance may still be running.
     pub(super) is_holder_lost: bool,
     /// Whether the service has the default name, its image reference, which changes with each
     /// version.
@@ -35,8 +36,8 @@ pub(super) struct ServicePortReservation {
 #[derive(Debug, Default)]
 pub(super) struct ServicePortReservations {
     by_claim: BTreeMap<ServicePortClaim, ServicePortReservation>,
-    /// The workloads that recently gave up a claim, each with the time at which any resulting
-    /// reservation expires.
+    /// The containers and static entries that recently stopped asking for a ServicePort, each with
+    /// the time at which any resulting reservation expires.
     ended: BTreeMap<(ServicePortClaim, WorkloadNameOrAddress), Instant>,
 }
 
@@ -52,8 +53,8 @@ impl ServicePortReservations {
         own.map(|own| own.claim_state)
     }
 
-    /// Handles the end of an instance that held a claim. Returns whether the port is now reserved
-    /// for its service.
+    /// Handles the end of an instance that held a ServicePort. Returns whether the port is now
+    /// reserved for the instance's service.
     pub(super) fn reserve_port_of_ended_instance(
         &mut self,
         claim: &ServicePortClaim,
@@ -92,7 +93,7 @@ impl ServicePortReservations {
         true
     }
 
-    /// Returns the reservations of the claim's port for other services.
+    /// Returns the reservations that other services have on the ServicePort that `claim` asks for.
     pub(super) fn held_by_other_services(
         &self,
         claim: &ServicePortClaim,
@@ -130,7 +131,7 @@ impl ServicePortReservations {
         self.by_claim.remove(claim);
     }
 
-    /// Records that a workload on this host is giving up a claim.
+    /// Records that a container or static entry on this host no longer asks for a ServicePort.
     pub(super) fn record_port_claim_release(
         &mut self,
         claim: &ServicePortClaim,

@@ -1,5 +1,5 @@
-//! Tracks what each waiting claim waits for. The indexes keep the cost of a change independent of
-//! the number of claims.
+//! Tracks the claims (requests to use a ServicePort) that are waiting for their port, and what each
+//! waits for. The indexes keep the cost of a change independent of the number of claims.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -89,7 +89,8 @@ impl WaitingPortClaims {
         claims.into_iter().flatten().cloned().collect()
     }
 
-    /// Returns the claims that wait for the end of a reservation, the earliest first.
+    /// Returns the claims that wait until a port's reservation for another service expires, each
+    /// with that time, the earliest first.
     pub(super) fn wait_deadlines(&self) -> impl Iterator<Item = &(Instant, ServicePortClaim)> {
         self.by_end.iter()
     }

@@ -23,7 +23,8 @@ pub(super) enum WorkloadNameOrAddress {
 }
 
 impl RenameStableWorkload<'_> {
-    /// Returns the identities of the workload behind a claim of `record`.
+    /// Returns the names or addresses by which the instance behind `record` can be recognised after
+    /// its service is renamed.
     pub(super) fn identifying_attributes(
         self,
         record: &Service,

@@ -38,7 +38,8 @@ const BINDINGS_PER_CONTAINER_MAX: usize = 1024;
 /// bindings.
 #[derive(Debug, Default)]
 pub(super) struct ContainerPorts {
-    /// Ports of the service record, deduplicated, in Docker's order with private ports last.
+    /// The ports of the service record, without duplicates. They are in Docker's order, except that
+    /// private ports (those that only this host can reach) come last.
     pub(super) announced: Vec<Port>,
     /// All TCP bindings, sorted.
     pub(super) bindings: Vec<PublishedTcpPort>,
@@ -65,7 +66,8 @@ pub(super) fn collect_published_or_direct_ports(
     ports.sorted()
 }
 
-/// Returns a container's private ports, which this host reaches at the container's own IP address.
+/// Returns a container's private ports: those that only this host can reach, at the container's own
+/// IP address.
 pub(in crate::docker) fn private_ports(
     container: &Container,
     observed: &[(u16, Protocol)],
@@ -101,9 +103,12 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     private
 }
 
-/// Returns a copy of the container that also has those `inspected` ports that may be private ports.
-/// This is needed because Docker's listing omits all ports of a container that is on an internal
-/// network or shares another container's network.
+/// Returns a copy of the container with ports added from its inspection (`inspected`). If stand-ins
+/// forward to the container, all those ports are added. Otherwise only the unpublished ports with a
+/// `ServicePort_` label are added.
+///
+/// Docker's listing omits all ports of a container that is on an internal network or shares another
+/// container's network.
 pub(in crate::docker) fn with_ports_omitted_from_listing(
     container: &Container,
     inspected: &[PublishedPort],
@@ -121,8 +126,9 @@ pub(in crate::docker) fn with_ports_omitted_from_listing(
     )
 }
 
-/// Whether the container may have private ports: a `ServicePort_` label names an unpublished port,
-/// or stand-ins forward to the container's ports.
+/// Whether the container may have private ports, which only this host can reach. That is the case
+/// if a `ServicePort_` label names an unpublished port, or if stand-ins forward to the container's
+/// ports.
 pub(in crate::docker) fn may_have_private_ports(container: &Container) -> bool {
     let labels = container.labels();
     let mut ports = labels
@@ -131,8 +137,8 @@ pub(in crate::docker) fn may_have_private_ports(container: &Container) -> bool {
         || project::is_reachable_via_stand_ins(container)
 }
 
-/// Returns the labelled ports that are not published in the IP family of the advertise address, and
-/// that adding a `-p` option may not fix.
+/// Returns the ports with a `ServicePort_` label that are not published in the IP family of the
+/// advertise address, and that adding a `-p` option may not fix.
 ///
 /// Docker ignores `-p` for an IP family in which the container has no address, except for IPv6 with
 /// the userland proxy. Since Docker 27, it also ignores `-p` if the network's gateway mode is
@@ -163,8 +169,8 @@ pub(in crate::docker) fn unpublishable_ports(
 }
 
 impl ContainerPorts {
-    /// Adds the container's [`private_ports`]. A crashed container has no IP address, so its ports
-    /// get `0.0.0.0`.
+    /// Adds the container's [`private_ports`], which only this host can reach, to the ports to
+    /// announce. A crashed container has no IP address, so its ports get `0.0.0.0`.
     pub(super) fn add_private_ports(
         &mut self,
         container: &Container,
@@ -261,7 +267,8 @@ impl ContainerPorts {
         }
     }
 
-    /// Adds the exposed and the labelled ports, at the container's own address.
+    /// Adds the ports that the container exposes or that have a `ServicePort_` label. They are
+    /// announced at the container's own IP address.
     fn add_ports_at_container_ip(&mut self, container: &Container, ip: &str) {
         let exposed = container.ports().iter().filter_map(|listed| {
             let protocol = Protocol::parse(listed.protocol_name())?;

@@ -77,11 +77,11 @@ pub(super) fn suggest_unused_service_port(service: &str, port: u16) -> u16 {
 }
 
 /// Diagnoses the `ServicePort_` label of a container port that is not published. Returns `None` if
-/// the label validly declares a private port.
+/// the label is valid, in which case the port is announced at the container's own address.
 ///
 /// The label is an error if the port is not exposed either and the label appears to be meant for
-/// another port. Such a label claims no ServicePort, since that ServicePort could belong to a
-/// working service. Exposing the port with `--expose` makes the label valid.
+/// another port. The label's ServicePort is then not announced, since it could belong to a working
+/// service. Exposing the port with `--expose` makes the label valid.
 pub(super) fn diagnose_unpublished_port_label(
     container: &Container,
     port: u16,

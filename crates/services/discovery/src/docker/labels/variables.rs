@@ -1,9 +1,9 @@
 //! Detects environment variables that were meant as labels: `-e` used instead of `-l`, or
 //! Registrator's variables. Pure.
 //!
-//! Many images use `SERVICE_NAME` or `ServiceName` themselves, so a name alone is not reported.
-//! Other variables may be secrets, so [`select_label_like_variables`] keeps only the few that are
-//! needed.
+//! Many images use `SERVICE_NAME` or `ServiceName` themselves, so one of these variables alone is
+//! not reported. Other variables may be secrets, so [`select_label_like_variables`] keeps only the
+//! few that are needed.
 
 use docker::Container;
 

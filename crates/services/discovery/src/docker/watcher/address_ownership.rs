@@ -1,4 +1,4 @@
-//! Records which container owns the IP address of a private port
+//! Records which container has the IP address at which this host reaches an unpublished port
 //! ([`ContainerIpOwnershipEvidence`]). The proxy uses this to avoid connecting to a later container
 //! that reuses the address.
 

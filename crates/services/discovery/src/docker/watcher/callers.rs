@@ -93,8 +93,9 @@ impl DockerWatcher {
             && event_override != Some(EventReportedContainerState::Ended)
     }
 
-    /// Builds a container's entry for the caller index. A container that shares another container's
-    /// network has the same IP address, so it gets that container's service name too.
+    /// Builds a container's entry for the index that identifies client containers by IP address and
+    /// cgroup. A container that shares another container's network has the same IP address, so it
+    /// gets that container's service name too.
     fn build_caller_index_entry(
         &self,
         container: &Container,

@@ -6,8 +6,8 @@
 //! is known, and a code that indicates a signal counts as a stop.
 //!
 //! Docker removes a `--rm` container immediately, which would hide the outage of its service. Its
-//! crash therefore stays announced until it is replaced, or until a time limit, since no command
-//! can clear it.
+//! crash therefore stays announced until another instance replaces the container. A time limit also
+//! applies, because no command can clear the crash of a removed container.
 
 use std::time::Duration;
 
@@ -204,8 +204,8 @@ impl DockerWatcher {
             && !labels::is_hidden_from_discovery(container)
     }
 
-    /// Returns the exit code of a project container that Docker could not start, e.g. because a
-    /// port is in use. Only an inspection shows this code.
+    /// Returns the exit code of a container of a multi-host project if Docker could not start it,
+    /// e.g. because a port is in use. Only an inspection shows this code.
     ///
     /// Stateful containers are skipped. Announcing one would make this host the service's home (the
     /// host that holds its data), although the data was never on this host.

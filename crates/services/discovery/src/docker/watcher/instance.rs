@@ -80,8 +80,8 @@ impl DockerWatcher {
         (container, unpublishable)
     }
 
-    /// Maps a container that has not exited: finds its private ports, reads its labels, and reports
-    /// its problems.
+    /// Converts a container that has not exited to an instance. Finds out how this host reaches its
+    /// unpublished ports, reads its labels, and reports its problems.
     async fn running_container_to_instance(
         &mut self,
         container: &Container,
@@ -129,8 +129,8 @@ impl DockerWatcher {
             .instance
             .as_ref()
             .and_then(|instance| instance.engine_health.as_ref());
-        // All problems share one correction, so that the user only has to recreate the container
-        // once.
+        // Compute one set of changes that fixes all problems, so that the user only has to recreate
+        // the container once.
         let correction = ContainerCorrection::for_container(
             container,
             self.config.conversion_context(),

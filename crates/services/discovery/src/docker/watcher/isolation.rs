@@ -8,8 +8,8 @@
 //! namespace; see the `reachability` module. If that fails too, those ports are left out of the
 //! service record. No event reports a firewall change, so reachability is retested every 3 s.
 //!
-//! Public ports stay in the record and only get a notice: other hosts can reach them, but health
-//! checks from this host fail.
+//! Ports that are open to other hosts stay in the record and only get a notice: other hosts can
+//! reach them, but health checks from this host fail.
 //!
 //! A container without a unique address, as with pasta or slirp4netns, is listed with a placeholder
 //! from 240.0.0.0/4.
@@ -123,8 +123,8 @@ impl ReachabilityTests {
 }
 
 impl PrivatePortReachability {
-    /// Returns what routing needs to reach the container: its IP address, the ownership of that
-    /// address, and its network namespace.
+    /// Returns what routing needs to reach the container: its IP address, the evidence that the
+    /// address still belongs to this container, and its network namespace.
     pub(super) fn to_private_container_address(&self) -> ContainerWithPrivatePorts {
         ContainerWithPrivatePorts {
             ip: self.ip,
@@ -178,8 +178,8 @@ impl PrivatePortReachability {
         ports.into_iter().map(publish).collect()
     }
 
-    /// Describes the unreachable ports as a problem, if there are any. `remedy` and `command` come
-    /// from the container's correction.
+    /// Describes the unreachable ports as a problem, if there are any. `remedy` and `command` are
+    /// the suggested fix for the container's configuration, in words and as a shell command.
     pub(super) fn unreachable_problem(
         &self,
         container: &Container,
@@ -260,10 +260,10 @@ impl PrivatePortReachability {
 }
 
 impl DockerWatcher {
-    /// Determines how to reach a container's private ports, and records that the container owns its
-    /// IP address. Returns `None` if the container is hidden or has no private ports. A stopping or
-    /// paused container (`is_leaving`) keeps its previous result for as long as it owns its
-    /// address.
+    /// Determines how this host can reach a container's private (unpublished) ports, and records
+    /// that the container owns its IP address. Returns `None` if the container is hidden or has no
+    /// private ports. A stopping or paused container (`is_leaving`) keeps its previous result for
+    /// as long as it owns its address.
     pub(super) async fn determine_private_port_access(
         &mut self,
         container: &Container,
@@ -323,8 +323,8 @@ impl DockerWatcher {
             .unwrap_or(reachability.ip)
     }
 
-    /// Tests how this host can reach the container's private ports. Reuses the `previous` result
-    /// instead if there is one and the container has not changed.
+    /// Tests how this host can reach the container's private (unpublished) ports. Reuses the
+    /// `previous` result instead if there is one and the container has not changed.
     async fn test_private_port_reachability(
         &mut self,
         container: &Container,
@@ -531,9 +531,12 @@ impl DockerWatcher {
         &self.networks[name]
     }
 
-    /// Returns a notice for a container with public ports on a macvlan or ipvlan network in which
-    /// this host has no interface. The notice includes a fix if the health check needs a
-    /// connection. For a routed bridge, returns [`diagnose_routed_bridge_ports`] instead.
+    /// Diagnoses a container that is announced at its own address in a macvlan or ipvlan network.
+    /// If this host has no interface in that network, it cannot connect to the container, and a
+    /// notice says so. The notice includes a fix if the health check needs a connection.
+    ///
+    /// If the network is a bridge in gateway mode `routed`, returns the result of
+    /// [`diagnose_routed_bridge_ports`] instead.
     pub(super) async fn diagnose_isolated_network(
         &mut self,
         container: &Container,

@@ -1,5 +1,5 @@
-//! Queries Docker about multi-host projects: the placements stored by `sidecar compose`, and the
-//! aliases of one-off containers.
+//! Queries Docker about multi-host projects. It reads the placements, in which `sidecar compose`
+//! records which services run on this host, and the network aliases of one-off containers.
 
 use std::time::Duration;
 
@@ -21,13 +21,15 @@ use super::{
 /// slow because Docker queries every volume plugin.
 const LIST_VOLUMES_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether the watcher has read the stored project placements since its last container listing.
+/// Whether the watcher has read the stored project placements (the records of which services run on
+/// this host) since its last container listing.
 #[derive(Debug)]
 pub(super) enum StoredPlacementsReadState {
     Due,
     Read,
-    /// The placements could not be read, for this reason. The watcher keeps the previous
-    /// placements, and tries again at the next container listing.
+    /// The placements (the records of which services run on this host) could not be read, for this
+    /// reason. The watcher keeps the previous placements, and tries again at the next container
+    /// listing.
     Failed(String),
 }
 
@@ -73,8 +75,9 @@ impl DockerWatcher {
         (*known == Some(true)).then(|| compose::relabel_one_off_as_instance(container))
     }
 
-    /// Reads the project placements from Docker's volumes. Does nothing if they were already
-    /// requested since the last container listing, or if no Compose container is running.
+    /// Reads the project placements (the records of which services run on this host) from Docker's
+    /// volumes. Does nothing if they were already requested since the last container listing, or if
+    /// no Compose container is running.
     pub(super) async fn load_placements_if_due(&mut self) {
         if !matches!(self.placements_state, StoredPlacementsReadState::Due)
             || !self.compose_projects.has_containers()

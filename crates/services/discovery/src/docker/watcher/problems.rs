@@ -1,5 +1,5 @@
 //! Reports container problems: invalid labels (with a command that fixes them), crashes, restart
-//! loops, and projects that share a service.
+//! loops, and services that have containers in several Compose projects.
 //!
 //! A restart loop raises one warning on its host, which clears once the container has run for 60 to
 //! 90 s.
@@ -88,8 +88,9 @@ impl DockerWatcher {
         advice
     }
 
-    /// Returns a diagnostic for environment variables that were meant as labels. Only containers
-    /// that lack a name or a service port are inspected, and only once.
+    /// Returns a diagnostic for environment variables that were meant as labels. Reading the
+    /// variables needs an inspection, so this is done once per container, and only if the container
+    /// lacks a service name or a service port.
     pub(super) async fn diagnose_label_like_env_vars(
         &mut self,
         container: &Container,

@@ -35,9 +35,9 @@ pub(super) enum DaemonRestartState {
 }
 
 impl DockerWatcher {
-    /// Records that the Docker daemon has exited, if `error` indicates an exit. If the daemon
-    /// exited while it was starting, announces again the instances that were withdrawn for that
-    /// start.
+    /// Records that the Docker daemon has exited, if `error` indicates an exit. Instances are
+    /// withdrawn while a daemon starts. If the daemon exits before it has finished starting, they
+    /// are announced again.
     pub(super) async fn handle_possible_daemon_exit(
         &mut self,
         error: &EngineError,
@@ -101,8 +101,9 @@ impl DockerWatcher {
         self.delete_instance(id).await
     }
 
-    /// While a daemon restart is expected, withdraws all instances if the daemon accepts a ping but
-    /// does not respond.
+    /// Withdraws all instances if a new Docker daemon is starting, because it may give the
+    /// containers new ports. A daemon counts as starting if the previous one has exited and a ping
+    /// times out.
     pub(super) async fn withdraw_instances_if_daemon_starting(
         &mut self,
     ) -> Result<(), DockerSessionEndReason> {

@@ -54,9 +54,9 @@ impl DockerWatcher {
 
     /// Adds a container's listening sockets to its instance.
     ///
-    /// A worker may inherit `EXPOSE` from a server's image without ever opening those ports. If the
-    /// deploy accepted the service without a listening port, the exposed ports therefore count as
-    /// undeclared until the container listens on one of them.
+    /// A worker may inherit `EXPOSE` from a server's image without ever opening those ports. If
+    /// `sidecar deploy` accepted the service without a listening port, the default health check
+    /// therefore ignores the exposed ports until the container listens on one of them.
     pub(super) fn add_observed_sockets_to_instance(
         &mut self,
         container: &Container,

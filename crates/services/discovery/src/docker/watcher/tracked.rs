@@ -1,8 +1,9 @@
 //! The watcher's per-container state. Pure.
 //!
 //! The state is updated as a whole when its container has [started](TrackedContainer::on_start),
-//! has [exited](TrackedContainer::on_exit) or is [listed](TrackedContainer::apply_listing). It is
-//! dropped when a listing no longer has the container.
+//! has [exited](TrackedContainer::on_exit) or is
+//! [listed](TrackedContainer::reconcile_with_docker_listing). It is dropped when a listing no
+//! longer has the container.
 //!
 //! Docker sends an exit event before its listings reflect the exit, and listings never show a stop
 //! signal. So an event overrides the listing for a limited time. A container that was withdrawn but
@@ -53,7 +54,8 @@ pub(super) struct TrackedContainer {
     /// The suggested fix for the container's configuration, as text and as a command. Cached
     /// because building it requires an inspection.
     pub(super) cached_fix: Option<CachedFixSuggestion>,
-    /// The environment variables that resemble labels; `None` until inspected.
+    /// The container's environment variables that look like Sidecar labels, and may have been meant
+    /// as labels; `None` until the container is inspected.
     pub(super) variables: Option<EnvVariables>,
     /// For a one-off container, whether it has its service's name as a network alias; `None` until
     /// inspected.
@@ -64,12 +66,14 @@ pub(super) struct TrackedContainer {
     pub(super) connected_at: Option<SystemTime>,
     /// How the private ports of the current run are reached.
     pub(super) private: Option<PrivatePortReachability>,
-    /// The listening sockets of the current run, if the container is part of a project.
+    /// Observes the sockets on which the container has listened since it last started. Only set if
+    /// the container is part of a multi-host project.
     pub(super) observation: Option<SocketObserver>,
 }
 
-/// A cached fix suggestion, as `((subject, correction), (remedy, command))`. The first pair is the
-/// cache key, and the second is the value.
+/// A cached suggestion for fixing a container's configuration, as `((subject, correction), (remedy,
+/// command))`. The first pair is the cache key. The second is the fix, in words and as a shell
+/// command.
 pub(super) type CachedFixSuggestion = ((String, String), (String, String));
 
 /// A container state that an event reported. It overrides Docker's listings, which may lag behind.

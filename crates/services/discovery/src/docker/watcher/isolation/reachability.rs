@@ -1,4 +1,5 @@
-//! Determines by connection tests how this host can reach a container's private ports.
+//! Determines by connection tests how this host can reach a container's private (unpublished)
+//! ports.
 //!
 //! Only addresses on this host's bridges are tested directly, since any other may belong to another
 //! machine. A refused connection proves that packets arrive, so UDP ports are also tested over TCP.
@@ -182,8 +183,8 @@ impl ReachabilityTarget {
             .collect()
     }
 
-    /// Returns the bridged address with the best test results, together with those results; `None`
-    /// if no address is on a bridge of this host.
+    /// Tests the container's addresses that are on a bridge of this host, and returns the one with
+    /// the best results, together with those results. Returns `None` if there is no such address.
     async fn best_direct_address(
         &self,
         current: Option<IpAddr>,
