@@ -144,7 +144,7 @@ impl Metrics {
         self.write_process_metrics(&mut text);
         self.write_catalog_metrics(&mut text);
         self.write_catalog_sync_metrics(&mut text);
-        self.write_writer_timing_metrics(&mut text);
+        self.write_catalog_writer_timings(&mut text);
         self.write_gossip_metrics(&mut text);
         plane::write_builtin_proxy_metrics(&self.status.proxy_status(), &mut text);
         self.write_client_traffic_metrics(&mut text);
@@ -180,7 +180,7 @@ impl Metrics {
         outages::write_outage_metrics(&view, text);
     }
 
-    fn write_writer_timing_metrics(&self, text: &mut MetricsText) {
+    fn write_catalog_writer_timings(&self, text: &mut MetricsText) {
         let timings = &self.counters.timings;
         let steps = [
             ("message", &timings.message),

@@ -20,7 +20,7 @@ pub struct EnvVariableSpec {
     /// Variable that `sidecar haproxy-api` reads instead of `name` and `fallbacks`.
     pub haproxy_api_name: Option<&'static str>,
     /// Command line flag that overrides the variable.
-    pub flag: Option<Flag>,
+    pub flag: Option<CliFlag>,
     /// Default value as text; empty for "none".
     pub default: &'static str,
     /// Description of the setting, for `sidecar help variables`.
@@ -34,7 +34,7 @@ pub struct EnvVariableSpec {
 
 /// Command line flag of a setting.
 #[derive(Debug, Clone, Copy)]
-pub struct Flag {
+pub struct CliFlag {
     /// Position in `sidecar --help`.
     pub(super) position: u8,
     pub(super) short: Option<char>,
@@ -98,7 +98,7 @@ impl<T> SettingRow<T> {
         argument: FlagArgument,
         help: &'static str,
     ) -> Self {
-        self.variable.flag = Some(Flag {
+        self.variable.flag = Some(CliFlag {
             position,
             short,
             long,

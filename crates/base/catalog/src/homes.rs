@@ -199,18 +199,15 @@ impl Home {
     /// decision is one that lost to the current decision, although neither was made with knowledge
     /// of the other.
     pub fn conflicting_hosts(&self) -> Vec<&str> {
-        self.other_hosts_in_matching_decisions(|decision| !decision.is_replaced)
+        self.former_home_hosts_where(|decision| !decision.is_replaced)
     }
 
     /// Returns the other hosts that were once the service's home, most recent first.
     pub fn former_hosts(&self) -> Vec<&str> {
-        self.other_hosts_in_matching_decisions(|_| true)
+        self.former_home_hosts_where(|_| true)
     }
 
-    fn other_hosts_in_matching_decisions(
-        &self,
-        is_wanted: impl Fn(&HomeDecision) -> bool,
-    ) -> Vec<&str> {
+    fn former_home_hosts_where(&self, is_wanted: impl Fn(&HomeDecision) -> bool) -> Vec<&str> {
         let wanted = self.0.iter().filter(|decision| is_wanted(decision));
         let mut hosts = Vec::new();
         for host in wanted.filter_map(|decision| decision.host.as_deref()) {

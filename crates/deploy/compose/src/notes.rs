@@ -592,9 +592,11 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     ))
 }
 
-/// Warns if a service's current container has variables or an image that its next container would
-/// lose, also when the service moves to another host. If plain Compose created the current
-/// container, the values may have come from a shell, so every change causes the warning.
+/// Warns if a service's next container, on this host or another, would lack a variable's value or
+/// the image of its current container.
+///
+/// For a container that plain Compose created, any changed value causes the warning. The old value
+/// may have come from a variable in the user's shell, which the deploy does not have.
 pub fn lost_env_or_image_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (service, container) = (
         &plan.project.services[name],

@@ -30,7 +30,7 @@ pub struct Destination {
     /// The instance's port at the far end of the tunnel; `None` for a direct connection.
     pub tunnel: Option<TunneledPort>,
     /// If the destination is an unpublished port of a container on this host, identifies the
-    /// container that must still have the address ([`TunnelTarget::residence`]).
+    /// container that must still have the address ([`TunnelTarget::address_ownership`]).
     pub address_ownership: Option<ContainerIpOwnershipEvidence>,
 }
 

@@ -52,8 +52,8 @@ impl<'a> ProjectReleaseOnHost<'a> {
             self.services()
                 .filter(|name| self.is_job(name) && self.replica_count(name) > 0),
         );
-        // If `sidecar up` drives the deploy, it has already decided which jobs run, so treat all
-        // jobs as due.
+        // A stage comes from `sidecar up`, which names only the jobs that have to run. So every job
+        // of a stage is due.
         let are_due = has_changes
             || changes.stage.is_some()
             || jobs.iter().any(|job| self.must_run_job(job, changes));

@@ -175,7 +175,7 @@ impl SidecarYamlSettings {
                             service: service.clone(),
                             name: (*label).to_owned(),
                             value: values[usize::from(is_set)].to_owned(),
-                        })
+                        });
                     }
                 }
             }

@@ -26,13 +26,13 @@ const OUTSIDE_PROJECT_ADVICE: &str = "files outside the directory of sidecar.yam
      or use an absolute path if they belong to the host";
 
 /// Compares the mount sources on the hosts with the same paths on the user's machine.
-pub(crate) struct MountComparison<'a> {
+pub(crate) struct CheckoutMountComparer<'a> {
     pub(crate) checkout: &'a Checkout,
     pub(crate) manifest: &'a Manifest,
     pub(crate) options: &'a UpOptions,
 }
 
-impl MountComparison<'_> {
+impl CheckoutMountComparer<'_> {
     /// Compares the mounts of all hosts with the user's machine. Returns the failed checks that
     /// `--force` can override, and adds all other problems to `hosts`.
     pub(super) fn compare_mounts_on_all_hosts(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {

@@ -9,7 +9,7 @@ use compose::{
 use problem::{Error, Problem};
 
 use super::{
-    comparison::{self, MountComparison},
+    comparison::{self, CheckoutMountComparer},
     files,
     hosts::{Hosts, NOTHING_CHANGED_MESSAGE},
 };
@@ -134,7 +134,7 @@ pub(super) fn run_preflight_checks(
     let build_warnings =
         comparison::unsent_build_file_warnings(facts, checkout, &manifest, options);
     problems.extend_from_slice(&build_warnings);
-    let comparison = MountComparison {
+    let comparison = CheckoutMountComparer {
         checkout,
         manifest: &manifest,
         options,

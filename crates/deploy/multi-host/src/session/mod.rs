@@ -190,7 +190,7 @@ impl SessionState {
             Request::Begin { revision, hosts } => {
                 deployment?
                     .record_desired_state_in_agent(machine, revision, hosts)
-                    .await
+                    .await;
             }
             Request::Release(request) => deployment?.run_stage(machine, request, inbox).await?,
             Request::Finish(request) => deployment?.finish_deploy(machine, &request, inbox).await?,

@@ -33,7 +33,7 @@ impl PathSearchSchedule {
         is_reached: bool,
         now: Instant,
     ) -> Vec<ReachabilityTestPeer> {
-        let Some(interval) = path_search_interval(context, is_reached) else {
+        let Some(interval) = lost_host_search_interval(context, is_reached) else {
             return Vec::new();
         };
         let mut lost = Vec::from_iter(&context.lost);
@@ -68,7 +68,10 @@ impl PathSearchSchedule {
 }
 
 /// Returns the time between path searches, or `None` if this host has no reason to search.
-fn path_search_interval(context: &GossipAndCatalogSnapshot, is_reached: bool) -> Option<Duration> {
+fn lost_host_search_interval(
+    context: &GossipAndCatalogSnapshot,
+    is_reached: bool,
+) -> Option<Duration> {
     let is_alone = context.members.len() == 1;
     if is_alone || !context.is_current || !is_reached && context.this_host_has_instances() {
         return Some(URGENT_PATH_SEARCH_INTERVAL);

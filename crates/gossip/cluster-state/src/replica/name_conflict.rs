@@ -231,7 +231,7 @@ impl CatalogReplica {
             return;
         }
         if stored.differs_ignoring_timestamp(&record) {
-            if self.accept_conflict_or_count_refutation(key, &record, now) {
+            if self.decide_to_yield_to_remote_record(key, &record, now) {
                 // Report a name conflict only for records under this host's own name. Several hosts
                 // may legitimately announce the instances of a third host, and the next refresh
                 // then shows which record is right.
@@ -278,7 +278,7 @@ impl CatalogReplica {
     /// instance. Returns `true` (accept) after [`REFUTATIONS_PER_WINDOW_MAX`] refutations, or at
     /// once if another live host is known to use this host's name. Otherwise counts one more
     /// refutation and returns `false`.
-    fn accept_conflict_or_count_refutation(
+    fn decide_to_yield_to_remote_record(
         &mut self,
         key: &InstanceKey,
         record: &Service,

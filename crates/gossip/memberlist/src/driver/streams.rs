@@ -195,7 +195,7 @@ impl TcpConnectionContext {
             ..
         } = exchange;
         if exchange.may_omit_table
-            && let Some(brief) = self.encode_push_pull_without_table(&role).await?
+            && let Some(brief) = self.encode_push_pull_without_members(&role).await?
         {
             return Ok(brief);
         }
@@ -230,7 +230,7 @@ impl TcpConnectionContext {
 
     /// Encodes only the application's state, if the application knows that the peer does not need
     /// the table.
-    async fn encode_push_pull_without_table(
+    async fn encode_push_pull_without_members(
         &self,
         role: &ExchangeRole,
     ) -> Result<Option<Vec<u8>>, StreamError> {

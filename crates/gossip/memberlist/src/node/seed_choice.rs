@@ -9,8 +9,8 @@
 //!    nodes with this seed list make the same choice.
 //! 3. Otherwise prefer the cluster with the most seeds, then the current cluster.
 //!
-//! A running node does not follow a seed that moved away because its own seed list was changed. So
-//! a configuration error on one host moves only that host.
+//! A seed may move to another cluster after an operator has given that seed a new seed list. A
+//! running node does not follow it. So a configuration error on one host moves only that host.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 //! listening ports and its number of pools (pre-allocated backends).
 //!
 //! Ports that another program uses are left out, because HAProxy does not start if it cannot bind
-//! one of its ports. Each layout has a unique `description` string in the configuration. HAProxy
+//! one of its ports. Each layout has a unique `identifying_description` string in the configuration. HAProxy
 //! reports it on its admin socket, which tells the agent which layout is running.
 //!
 //! HAProxy releases a port when a new container publishes it, and binds occupied ports once they

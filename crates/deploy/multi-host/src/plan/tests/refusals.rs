@@ -17,7 +17,7 @@ use crate::{
     name,
     plan::{self, variables},
     project::{Checkout, ComposeReferences, SidecarYamlSettings},
-    run::comparison::MountComparison,
+    run::comparison::CheckoutMountComparer,
     transport::login_error,
 };
 
@@ -249,7 +249,7 @@ fn files() -> String {
     let root = tempfile::tempdir().unwrap();
     let checkout = &checkout(root.path());
     let hosts = shop(|hosts| hosts[0].teardown.services.push("blog".into()));
-    let comparison = MountComparison {
+    let comparison = CheckoutMountComparer {
         checkout,
         manifest: &checkout.build_manifest().unwrap(),
         options: &UpOptions::default(),
