@@ -65,7 +65,7 @@ fn verdict(text: &str, request: &RequestProperties) -> String {
 fn ambiguous_responses_are_rejected() {
     let (length, chunked) = ("Content-Length: 3\r\n", "Transfer-Encoding: chunked\r\n");
     for (line, fields, expected) in [
-        ("HTTP/1.0 200 OK", "", "UntilEnd"),
+        ("HTTP/1.0 200 OK", "", "UntilEof"),
         ("HTTP/1.0 200 OK", chunked, "invalid"),
         ("HTTP/1.1 200", length, "Length(3)"),
         ("HTTP/1.1 200 ", length, "Length(3)"),
@@ -90,7 +90,7 @@ fn ambiguous_responses_are_rejected() {
     for (fields, expected) in [
         (length, "Length(3)"),
         ("Content-Length: 0\r\n", "Empty"),
-        ("", "UntilEnd"),
+        ("", "UntilEof"),
         (chunked, "Chunked"),
         (&format!("{chunked}{length}"), "Chunked"),
         ("Transfer-Encoding: gzip\r\n", "invalid"),
@@ -100,8 +100,8 @@ fn ambiguous_responses_are_rejected() {
         ("Content-Length: -1\r\n", "invalid"),
         ("Content-Length: 1, 1\r\n", "invalid"),
         ("Content-Length : 1\r\n", "Length(1)"),
-        ("X: a\r\n b\r\n", "UntilEnd"),
-        ("X: a\r\n Content-Length: 3\r\n b\r\n", "UntilEnd"),
+        ("X: a\r\n b\r\n", "UntilEof"),
+        ("X: a\r\n Content-Length: 3\r\n b\r\n", "UntilEof"),
         (&format!("X: a\r\n \r\n{length}"), "Length(3)"),
         (" X: a\r\n", "invalid"),
         ("Content-Length:\r\n 3\r\n", "invalid"),
