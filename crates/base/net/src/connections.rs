@@ -18,7 +18,7 @@ pub use self::tables::connection_ports_of_process;
 
 /// Always returns `None`: only Linux has cgroups.
 #[cfg(not(target_os = "linux"))]
-pub fn control_group_of(
+pub fn socket_cgroup_id(
     _protocol: catalog::Protocol,
     _from: SocketAddr,
     _to: SocketAddr,

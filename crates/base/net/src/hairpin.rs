@@ -53,11 +53,11 @@ pub fn is_reached_via_host_bridge(container: IpAddr) -> bool {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn has_datagram_socket(_address: SocketAddr) -> bool {
+fn is_udp_address_bound(_address: SocketAddr) -> bool {
     false
 }
 
 #[cfg(not(target_os = "linux"))]
-fn has_inbound_connection(_from: u16, _to: u16) -> bool {
+fn has_tcp_connection_between_ports(_from: u16, _to: u16) -> bool {
     false
 }

@@ -43,9 +43,9 @@ impl StandIns {
 }
 
 #[derive(Debug)]
-pub(super) enum Steering {}
+pub(super) enum SteeringBpfProgram {}
 
-impl Steering {
+impl SteeringBpfProgram {
     pub(super) fn attach(_bind: IpAddr) -> io::Result<Self> {
         Err(io::ErrorKind::Unsupported.into())
     }

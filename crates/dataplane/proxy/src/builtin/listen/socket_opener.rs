@@ -18,7 +18,7 @@ use tracing::{debug, warn};
 
 use super::listener::{self, LISTEN_BACKLOG, OpenSocket};
 #[cfg(not(target_os = "linux"))]
-use crate::builtin::non_linux::{Redirects, Steering};
+use crate::builtin::non_linux::{Redirects, SteeringBpfProgram};
 use crate::builtin::{ListenError, udp::ServiceSocket};
 #[cfg(target_os = "linux")]
 use crate::{nft::redirects::Redirects, steering::SteeringBpfProgram};
