@@ -52,7 +52,7 @@ the same over HTTP/2, after a status of 400 or more | dataplane/proxy/src/builti
 queued access log lines | dataplane/proxy/src/builtin/access_log.rs QUEUED_LINES_MAX
 UDP session without a datagram | dataplane/proxy/src/builtin/udp.rs SESSION_IDLE_TIMEOUT
 the same after only one datagram | dataplane/proxy/src/builtin/udp.rs SINGLE_DATAGRAM_IDLE_TIMEOUT
-datagrams waiting in a socket | dataplane/proxy/src/builtin/udp.rs SOCKET_BUFFER_BYTES
+datagrams waiting in a socket | dataplane/proxy/src/builtin/udp/socket_options.rs SOCKET_BUFFER_BYTES
 HAProxy, runtime mode: pools of each kind | dataplane/drivers/src/haproxy/settings.rs MAX
 HAProxy, runtime mode: connections | dataplane/drivers/src/haproxy/runtime/layout.rs CONNECTIONS_MAX
 HAProxy, classic mode: time for a command | dataplane/drivers/src/haproxy/command.rs COMMAND_TIMEOUT
