@@ -54,7 +54,7 @@ UDP session without a datagram | dataplane/proxy/src/builtin/udp.rs SESSION_IDLE
 the same after only one datagram | dataplane/proxy/src/builtin/udp.rs SINGLE_DATAGRAM_IDLE_TIMEOUT
 datagrams waiting in a socket | dataplane/proxy/src/builtin/udp/socket_options.rs SOCKET_BUFFER_BYTES
 HAProxy, runtime mode: pools of each kind | dataplane/drivers/src/haproxy/settings.rs MAX
-HAProxy, runtime mode: connections | dataplane/drivers/src/haproxy/runtime/layout.rs CONNECTIONS_MAX
+HAProxy, runtime mode: connections | dataplane/drivers/src/haproxy/runtime/layout.rs PREFERRED_MAXCONN
 HAProxy, classic mode: time for a command | dataplane/drivers/src/haproxy/command.rs COMMAND_TIMEOUT
 kernel: services | dataplane/drivers/src/kernel/tables.rs SERVICES_MAP_CAPACITY
 kernel: endpoints | dataplane/drivers/src/kernel/tables.rs ENDPOINTS_MAP_CAPACITY
