@@ -366,6 +366,9 @@ fn operation_pages_work_as_shown() {
     agent(&mut reader, 1, &second, variables);
     let list = "curl -f localhost:7777/ready && sidecar services web";
     await_output(&reader, 0, list, " Alive ", 2);
+    // `history web` needs an event, and instances that an agent finds at its start are none.
+    let drain = "sidecar drain web --wait && sidecar undrain web --wait";
+    reader.types(0, drain, 0).expect("web is drained and back");
     for page in [
         "docs/reference/commands.md",
         "docs/discovery/drains.md",
