@@ -16,6 +16,8 @@ use crate::{compose_cli::variables::UNSET_WARNING_SUFFIX, console::Console};
 /// Maximum number of buffered lines. The latest are kept, since the cause of a failure is at the
 /// end.
 const BUFFERED_OUTPUT_LINES_MAX: usize = 2000;
+/// Maximum line length. Longer lines are split, so that the buffer holds about 32 MiB at most.
+const LINE_BYTES_MAX: u64 = 16 << 10;
 
 /// Runs a Compose build or pull without a timeout. On a terminal, only the latest output line is
 /// shown. Otherwise all lines are printed once an uncached build step runs, so that CI keeps the
@@ -36,7 +38,7 @@ pub(super) async fn run_with_buffered_output(
     let mut output = BufReader::new(pipe::Receiver::from_owned_fd(output.into())?);
     let mut held = VecDeque::new();
     let mut is_shown = false;
-    while let Some(line) = next_line_async(&mut output).await? {
+    while let Some(line) = next_line_async(&mut output, LINE_BYTES_MAX).await? {
         if line.contains(UNSET_WARNING_SUFFIX) {
             continue;
         }
