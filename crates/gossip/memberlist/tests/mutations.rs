@@ -3,15 +3,29 @@
 
 use std::{fs, path::Path};
 
+use toml::Value;
+
+/// Returns the file and the search text of each edit that plants the bug.
+fn edits(mutant: &Value) -> Vec<(&Value, &Value)> {
+    let mut edits = vec![(&mutant["file"], &mutant["search"])];
+    if let Some(more) = mutant.get("also") {
+        let more = more.as_array().expect("`also` is a list").iter();
+        edits.extend(more.map(|edit| (&edit[0], &edit[1])));
+    }
+    edits
+}
+
 #[test]
 fn each_planted_bug_matches_exactly_one_place() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let text = fs::read_to_string(root.join("mutations/mutants.toml")).unwrap();
-    let file: toml::Table = text.parse().unwrap();
-    for mutant in file["mutant"].as_array().unwrap() {
-        let field = |key: &str| mutant[key].as_str().unwrap();
-        let source = fs::read_to_string(root.join("src").join(field("file"))).unwrap();
-        let places = source.matches(field("search")).count();
-        assert_eq!(places, 1, "{}", field("name"));
+    let table: toml::Table = text.parse().unwrap();
+    for mutant in table["mutant"].as_array().unwrap() {
+        for (file, search) in edits(mutant) {
+            let path = root.join("src").join(file.as_str().unwrap());
+            let source = fs::read_to_string(path).unwrap();
+            let places = source.matches(search.as_str().unwrap()).count();
+            assert_eq!(places, 1, "{:?}", mutant["name"]);
+        }
     }
 }
