@@ -23,13 +23,13 @@ tombstones of one host | base/catalog/src/state.rs TOMBSTONES_PER_HOST_MAX
 time since a host died or left | base/catalog/src/departed.rs DEPARTED_HOST_LIFESPAN
 hosts that died or left | base/catalog/src/departed.rs DEPARTED_HOSTS_MAX
 instances of a dead host | base/catalog/src/departed.rs DEAD_HOST_INSTANCES_MAX
-instances of one host | base/catalog/src/load.rs LIVE_INSTANCES_PER_HOST_MAX
-instance ports per host | base/catalog/src/load.rs PORTS_PER_HOST_MAX
+instances of one host | base/catalog/src/host_limits.rs LIVE_INSTANCES_PER_HOST_MAX
+instance ports per host | base/catalog/src/host_limits.rs PORTS_PER_HOST_MAX
 name, image or other text | base/catalog/src/service.rs TEXT_FIELD_BYTES_MAX
 ports of an instance | base/catalog/src/service.rs PORTS_PER_INSTANCE_MAX
 size of the static file | services/discovery/src/static_file.rs STATIC_FILE_BYTES_MAX
 entries of the static file | services/discovery/src/static_file/schema.rs STATIC_FILE_ENTRIES_MAX
-static ports with another `Hostname` | base/catalog/src/load.rs PORTS_PER_HOST_MAX
+static ports with another `Hostname` | base/catalog/src/host_limits.rs PORTS_PER_HOST_MAX
 argument of a static check | services/discovery/src/static_file/schema.rs CHECK_ARGS_BYTES_MAX
 value of a `HealthCheck…` label | services/discovery/src/docker/labels.rs CHECK_LABEL_BYTES_MAX
 header fields of a check | services/health/src/check/kinds.rs CONFIGURED_HTTP_HEADERS_MAX

@@ -5,7 +5,6 @@
 //! as the catalog writer.
 
 pub mod api_tokens;
-mod audience;
 pub mod cluster_problems;
 pub mod durations;
 pub mod explain;
@@ -15,6 +14,7 @@ pub mod local_status;
 pub mod metrics;
 #[cfg(target_os = "linux")]
 pub mod profiler;
+mod redaction;
 pub mod schema;
 pub mod webhooks;
 

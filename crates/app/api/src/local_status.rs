@@ -13,7 +13,7 @@ use health::CheckStatuses;
 use proxy::{builtin::BuiltinProxyStatus, plane::PlaneReports};
 
 use crate::{
-    audience::ClientTrustLevel,
+    redaction::ClientTrustLevel,
     schema::{CheckStatus, LocalStatusResponse, SourceStatus},
     webhooks::ListenerStatus,
 };

@@ -22,8 +22,8 @@ mod fingerprint;
 mod guest;
 mod homes;
 mod host_digest;
+mod host_limits;
 pub mod json;
-mod load;
 mod local_host;
 mod local_projects;
 mod locality;
@@ -58,7 +58,7 @@ pub use homes::{
     Home, HomeDecision, HomeDecisionMetadata, HomeError, HomeReason, Homes, SERVICES_WITH_HOME_MAX,
 };
 pub use host_digest::{HOST_DIGEST_BYTES, HostDigestComparison, HostDigests};
-pub use load::{HostInstanceAndPortCounts, LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX};
+pub use host_limits::{HostInstanceAndPortCounts, LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX};
 pub use local_host::LocalHost;
 pub use local_projects::{
     LocalComposeContainerIssues, ServiceHostAssignment, UnmanagedComposeContainer,

@@ -5,7 +5,7 @@ use deploy_state::ServiceStatus;
 use problem::{Problem, Severity};
 use sys::text::format_list_up_to;
 
-use super::{differences, dropped_hosts, host_report::HostProblemsAndDeploysReport, releases};
+use super::{deploy_warnings, dropped_hosts, host_report::HostProblemsAndDeploysReport, releases};
 use crate::schema::{ClusterProblem, ClusterProblems};
 
 /// Maximum number of problems listed for one host, and for the whole cluster. If there are more,
@@ -75,7 +75,7 @@ pub(super) fn merge_reports(
             .any(|problem| problem.subject == id)
     };
     let in_transition =
-        differences::add_deploy_warnings(&statuses, &is_reported, &is_dropped, &mut document);
+        deploy_warnings::add_deploy_warnings(&statuses, &is_reported, &is_dropped, &mut document);
     running.retain(|(_, release)| !in_transition.contains(&&*release.image.project));
     releases::add_release_mismatch_warnings(&running, now, &mut document);
     if let Some(hosts) = hosts_with(|response| {

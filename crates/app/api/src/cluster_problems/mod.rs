@@ -7,10 +7,10 @@
 //! - `merge`: builds the API response from the members' reports
 //! - `left_hosts`: hosts that have left with the last instances of a service
 //! - `releases`: checks whether the hosts of a service run the same image and revision
-//! - `differences`: unfinished deploys, and services that are not running
+//! - `deploy_warnings`: unfinished deploys, and services that are not running
 //! - `dropped_hosts`: hosts that a project no longer uses
 
-mod differences;
+mod deploy_warnings;
 mod dropped_hosts;
 
 mod host_report;
@@ -47,8 +47,8 @@ use self::{
     host_report::HostProblemsAndDeploysReport, merge::HostReportResponse, releases::ServiceRelease,
 };
 use crate::{
-    audience::ClientTrustLevel,
     explain::DockerSettings,
+    redaction::ClientTrustLevel,
     schema::{ClusterProblems, encode},
 };
 

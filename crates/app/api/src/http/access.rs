@@ -36,7 +36,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::response::{json_error_response, with_header};
-use crate::{api_tokens::ApiTokens, audience::ClientTrustLevel, schema::ClientWriteAccess};
+use crate::{api_tokens::ApiTokens, redaction::ClientTrustLevel, schema::ClientWriteAccess};
 use net::{api_alias::is_api_alias, public_address::is_public};
 use sys::log::log_limiter::LogLimiter;
 

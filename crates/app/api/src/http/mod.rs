@@ -96,9 +96,9 @@ pub use ui::WebUi;
 pub use v2::{EventLog, HostListCache, RETAINED_CHANGES_MAX, poll_status};
 
 use crate::{
-    audience::{ClientTrustLevel, REDACTED_PLACEHOLDER},
     explain::DockerSettings,
     local_status::ComponentStatusReceivers,
+    redaction::{ClientTrustLevel, REDACTED_PLACEHOLDER},
     schema::{DataPlaneInfo, HealthCheckFailures},
 };
 

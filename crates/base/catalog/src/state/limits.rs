@@ -8,7 +8,7 @@ use super::{
 use crate::{
     HostInstanceAndPortCounts, HostRecords, LIVE_INSTANCES_PER_HOST_MAX, Service,
     entry::{HostMembership, RecordEntry},
-    load::{first_record_beyond_port_limit, port_retention_sort_key},
+    host_limits::{first_record_beyond_port_limit, port_retention_sort_key},
 };
 
 impl CatalogState {

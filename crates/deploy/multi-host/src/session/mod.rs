@@ -6,7 +6,7 @@
 //! process rolls back its current step. A service that was stopped for a data move then starts
 //! again (module `departure`).
 
-mod arrival;
+mod abort_move;
 mod backup;
 mod commands;
 mod containers;
@@ -262,7 +262,7 @@ impl SessionState {
             Request::RemoveProbe => self.probe = None,
             Request::AbortMove(names) => {
                 return to_frame(
-                    arrival::stop_moved_services_if_unwritten(
+                    abort_move::stop_moved_services_if_unwritten(
                         machine,
                         deployment?,
                         &self.received,

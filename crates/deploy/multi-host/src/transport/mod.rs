@@ -5,10 +5,10 @@
 //! argument.
 
 pub mod frames;
-pub mod inbox;
 pub(crate) mod login_error;
 pub mod session;
+pub mod session_input;
 pub mod ssh;
 mod ssh_config;
 
-pub use self::{frames::Frame, inbox::SessionInput, session::Session};
+pub use self::{frames::Frame, session::Session, session_input::SessionInput};

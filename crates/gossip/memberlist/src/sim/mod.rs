@@ -14,7 +14,7 @@
 //! | `network` | event scheduler |
 //! | `faults`, `clock`, `host` | faults of links, clocks and machines |
 //! | `streams`, `digest_exchange` | connections and state exchanges |
-//! | `application`, `catalogue` | applications on top of the nodes |
+//! | `application`, `record_app` | applications on top of the nodes |
 //! | `checker`, `go_sidecar` | invariants after every step |
 //!
 //! Verified properties and the modules that check them, here and in `tests/simulation`. The name
@@ -46,7 +46,6 @@
 //! a time, and `mutations/RESULTS.md` lists the detected ones with the invariant that failed.
 
 mod application;
-mod catalogue;
 mod checker;
 mod clock;
 mod datagrams;
@@ -55,11 +54,11 @@ mod faults;
 pub mod go_sidecar;
 mod host;
 mod network;
+mod record_app;
 mod stats;
 mod streams;
 
 pub use self::application::Application;
-pub use self::catalogue::VersionedRecordApp;
 pub use self::checker::{
     InvariantChecker, InvariantViolation, OptionalInvariants, is_probe_message,
     suspicion_timeout_range,
@@ -67,6 +66,7 @@ pub use self::checker::{
 pub use self::faults::{Firewall, NetworkFaults};
 pub use self::host::SentTraffic;
 pub use self::network::Network;
+pub use self::record_app::VersionedRecordApp;
 pub use self::stats::SimEventCounts;
 
 /// Number of a host, in the order of [`Network::add_host`].

@@ -11,11 +11,11 @@ use rand_pcg::Pcg64Mcg;
 
 use super::HostId;
 use super::application::Application;
-use super::catalogue::VersionedRecordApp;
 use super::checker::{InvariantChecker, NodeStepInput};
 use super::clock::Clock;
 use super::faults::{Firewall, LinkFaults, LinkFaultsAndPartition, NetworkFaults};
 use super::host::{DATAGRAMS_BEFORE_TIMERS_MAX, Host, InFlightMessage, SentTraffic};
+use super::record_app::VersionedRecordApp;
 use super::stats::SimEventCounts;
 use crate::node::{Config, ConfigError, Event, Node, SharedMemberTable, StreamRequest};
 use crate::wire::message::NodeState;

@@ -7,7 +7,6 @@ use sys::task::run_blocking_work;
 
 use super::{overview, uncached_json};
 use crate::{
-    audience::ClientTrustLevel,
     explain::{ExplainContext, explain},
     http::{
         Api,
@@ -18,6 +17,7 @@ use crate::{
         response_cache::SnapshotBodyCache,
         routes_response,
     },
+    redaction::ClientTrustLevel,
     schema::{Instance, encode},
 };
 

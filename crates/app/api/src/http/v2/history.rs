@@ -15,8 +15,8 @@ use history::{
 
 use super::{admissions, uncached_json};
 use crate::{
-    audience::{ClientTrustLevel, REDACTED_PLACEHOLDER},
     http::{Api, homes, query::QueryParameters, response::HandlerResult},
+    redaction::{ClientTrustLevel, REDACTED_PLACEHOLDER},
     schema::{ClusterEventHistory, encode},
 };
 

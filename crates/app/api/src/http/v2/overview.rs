@@ -7,8 +7,8 @@ use catalog::{Snapshot, Timestamp};
 use super::AGENT_VERSION;
 use crate::http::service_responses::CatalogTotals;
 use crate::{
-    audience::ClientTrustLevel,
     http::{Api, ProcessRole},
+    redaction::ClientTrustLevel,
     schema::{AgentStatus, Overview},
 };
 use problem::Severity;

@@ -22,12 +22,12 @@ use tokio::{
 
 use super::{to_millis, uncached_json};
 use crate::{
-    audience::ClientTrustLevel,
     http::{
         Api,
         query::{QueryParameters, invalid_parameter},
         response::HandlerResult,
     },
+    redaction::ClientTrustLevel,
     schema::{
         AwaitedInstanceState, ConfirmedHost, Instance, InstanceWaitResponse, WaitOutcome, encode,
     },
