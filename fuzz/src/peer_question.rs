@@ -6,7 +6,7 @@ use cluster_state::{
     data_homes::{HomesQuery, HomesResponse, machine_copy::ClonedMachineQuery},
     locks::LockGrantor,
     peer_query::QueryResponder,
-    sync::anti_entropy::{Message, MessageHeader},
+    sync::message::{Message, MessageHeader},
 };
 use history::History;
 use serde_json::Value;

@@ -9,7 +9,7 @@ use sys::release_fixtures;
 
 use crate::{
     member_meta::{Feature, MemberMeta},
-    sync::{anti_entropy::Message, short_status_message::StatusUpdate},
+    sync::{message::Message, short_status_message::StatusUpdate},
 };
 
 /// Returns the payloads of one kind. Those that are not JSON were recorded in hexadecimal.

@@ -13,7 +13,10 @@ use crate::{
     detached::change_feed::ChangeFeed,
     member_meta,
     peer_query::{QueryResponder, QueryTopic},
-    sync::anti_entropy::{self, ChangeFeedPosition},
+    sync::{
+        anti_entropy,
+        message::{ChangeFeedPosition, Message},
+    },
     writer::suspend::SuspendDetector,
 };
 
@@ -60,7 +63,7 @@ impl memberlist::Delegate for CatalogDelegate {
                 .encode_reply_for_position(position)
                 .unwrap_or_default();
         }
-        if !anti_entropy::Message::starts_with_magic_byte(theirs) {
+        if !Message::starts_with_magic_byte(theirs) {
             return self.local_state(join);
         }
         let snapshot = self.view_rx.borrow().catalog.clone();
@@ -72,8 +75,8 @@ impl memberlist::Delegate for CatalogDelegate {
     }
 
     fn is_query_allowed_while_detached(&self, theirs: &Bytes) -> bool {
-        let message = anti_entropy::Message::decode(theirs);
-        matches!(message, Ok((_, anti_entropy::Message::Reach { .. })))
+        let message = Message::decode(theirs);
+        matches!(message, Ok((_, Message::Reach { .. })))
     }
 
     fn long_poll_wait(&self, theirs: &Bytes) -> Option<BoxFuture<'_, bool>> {

@@ -25,7 +25,7 @@ use tracing::debug;
 
 use crate::{
     member_meta::{Feature, MemberMeta},
-    sync::anti_entropy::{Message, MessageHeader},
+    sync::message::{Message, MessageHeader},
     writer::now,
 };
 

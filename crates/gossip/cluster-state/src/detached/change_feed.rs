@@ -21,7 +21,7 @@ use sys::lock;
 use tokio::sync::{Semaphore, watch};
 
 use crate::{
-    sync::anti_entropy::{ChangeFeedPosition, Message, MessageHeader},
+    sync::message::{ChangeFeedPosition, Message, MessageHeader},
     writer::now,
 };
 

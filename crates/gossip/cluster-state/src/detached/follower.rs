@@ -36,7 +36,7 @@ use crate::{
     join::{GossipKeyFetcher, KeyRenewalOutcome},
     member_meta,
     peer_query::{malformed_response_error, timeout_error},
-    sync::anti_entropy::{ChangeFeedPosition, MemberTableComparison, Message, MessageHeader},
+    sync::message::{ChangeFeedPosition, MemberTableComparison, Message, MessageHeader},
     writer::{WriterCommand, now, suspend::time_since_boot},
 };
 

@@ -12,7 +12,10 @@ use crate::{
         AppliedRoutes, RecordCatalogAndRouteState, RecordExpectedInRoutes, RouteAckPeers,
         RouteAckSubject, RouteAckTrackerOutput,
     },
-    sync::anti_entropy,
+    sync::{
+        anti_entropy,
+        message::{Message, MessageHeader},
+    },
 };
 
 impl ClusterStateMachine {
@@ -92,8 +95,7 @@ impl ClusterStateMachine {
             .route_acks
             .poll(replica.snapshot(), settled, lookup, now.monotonic);
         for output in outputs {
-            let head =
-                anti_entropy::MessageHeader::from_snapshot(self.replica.snapshot(), self.own_clock);
+            let head = MessageHeader::from_snapshot(self.replica.snapshot(), self.own_clock);
             let (to, message) = match output {
                 RouteAckTrackerOutput::Request {
                     to,
@@ -117,7 +119,7 @@ impl ClusterStateMachine {
                     )
                 }
                 RouteAckTrackerOutput::Confirm { to, query_id } => {
-                    (to, anti_entropy::Message::Confirmed { number: query_id })
+                    (to, Message::Confirmed { number: query_id })
                 }
                 RouteAckTrackerOutput::Done {
                     query_id,

@@ -9,7 +9,7 @@ use tracing::warn;
 use super::ClusterStateMachine;
 use crate::{
     cluster_time::{self, ClockOffset},
-    sync::anti_entropy,
+    sync::message::MessageHeader,
 };
 
 /// If the process or machine was paused for this long, it drops all records of other hosts, because
@@ -115,7 +115,7 @@ impl ClusterStateMachine {
     /// cluster time.
     pub(super) fn record_peer_clock(
         &mut self,
-        head: &anti_entropy::MessageHeader,
+        head: &MessageHeader,
         now: WallAndMonotonicTime,
     ) -> WallAndMonotonicTime {
         if !self.is_peer_agent(&head.from) {

@@ -11,7 +11,8 @@ use crate::{
     attachment_state::GossipAttachmentState,
     route_ack::RecordExpectedInRoutes,
     sync::{
-        anti_entropy::{self, MemberTableComparison, Message},
+        anti_entropy,
+        message::{MemberTableComparison, Message, MessageHeader},
         short_status_message::StatusUpdate,
     },
 };
@@ -273,7 +274,7 @@ impl ClusterStateMachine {
     /// buckets.
     fn handle_digest(
         &mut self,
-        head: &anti_entropy::MessageHeader,
+        head: &MessageHeader,
         digest: Box<Digest>,
         join: bool,
         now: WallAndMonotonicTime,
@@ -369,8 +370,7 @@ impl ClusterStateMachine {
     }
 
     pub(super) fn send_records(&mut self, to: &str, records: &[Arc<Service>]) {
-        let head =
-            anti_entropy::MessageHeader::from_snapshot(self.replica.snapshot(), self.own_clock);
+        let head = MessageHeader::from_snapshot(self.replica.snapshot(), self.own_clock);
         let batches = anti_entropy::encode_record_batches(&head, records);
         self.send(to, batches);
     }

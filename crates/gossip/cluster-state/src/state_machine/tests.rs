@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     route_ack::{RouteAckSubject, RoutingStateToConfirm},
-    sync::anti_entropy::{self, MemberTableComparison},
+    sync::message::{MemberTableComparison, Message, MessageHeader},
     test_cluster::{
         PauseKind, TestCluster, agent_member, gossip_address, health_checked_update, member, now,
         service,
@@ -460,11 +460,11 @@ fn many_joins_cause_exchanges_until_the_member_tables_agree() {
             .count()
     };
     let replied = |core: &mut ClusterStateMachine, members: MemberTableComparison, at: u64| {
-        let head = anti_entropy::MessageHeader {
+        let head = MessageHeader {
             from: "m1".to_owned(),
             clock: now(at).wall,
         };
-        let state = anti_entropy::Message::Same { members }.encode(&head);
+        let state = Message::Same { members }.encode(&head);
         core.handle_gossip_event(Event::RemoteState { state, join: false }, now(at));
     };
     for few in 1..JOIN_BURST_SYNC_THRESHOLD {

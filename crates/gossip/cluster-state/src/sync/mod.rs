@@ -3,6 +3,7 @@
 
 pub mod anti_entropy;
 pub mod initial_sync;
+pub mod message;
 pub mod new_member_sync;
 pub mod short_status_message;
 pub mod sync_scheduler;

@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use catalog::{Service, Status, Timestamp, content_hash};
 
-use super::anti_entropy::MAGIC_BYTE;
+use super::message::MAGIC_BYTE;
 
 const MESSAGE_KIND_STATUS_UPDATE: u8 = b'U';
 const FIXED_HEADER_BYTES: usize = 16;

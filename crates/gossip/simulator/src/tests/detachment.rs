@@ -15,7 +15,7 @@ use cluster_state::{
         source_selection::{SourceCandidate, SourceCandidates, SourceSelector},
     },
     reachability::{REACH_REPORT_TIMEOUT, ReachabilityReportSender, ReachabilityTestReport},
-    sync::anti_entropy::{ChangeFeedPosition, MessageHeader},
+    sync::message::{ChangeFeedPosition, MessageHeader},
 };
 use memberlist::{node::StreamRequest, sim::HostId};
 use rand_pcg::Pcg64Mcg;
