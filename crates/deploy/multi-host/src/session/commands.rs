@@ -34,7 +34,7 @@ pub(super) async fn run_compose_logs(
     project: &str,
     flags: &[String],
     services: &[String],
-    inbox: &SessionInput,
+    input: &SessionInput,
 ) -> Result<(), Error> {
     if services.is_empty() {
         return Ok(());
@@ -56,8 +56,8 @@ pub(super) async fn run_compose_logs(
         .arg("--")
         .args(services);
     let child = command.stdin(Stdio::null()).stdout(io::stderr()).spawn()?;
-    inbox.terminate_child_on_close(&child);
-    let status = inbox.wait_for_child(child)?;
+    input.terminate_child_on_close(&child);
+    let status = input.wait_for_child(child)?;
     if !status.success() {
         return Err(Error::msg(format!(
             "`docker compose logs` failed ({status})"

@@ -100,7 +100,7 @@ pub(super) async fn receive_copy(
     machine: &SessionContext<impl MemberAgent>,
     deployment: &mut HostDeployment,
     mount: DataMount,
-    inbox: &SessionInput,
+    input: &SessionInput,
 ) -> Result<ReceivedMountData, Error> {
     // Write the uploaded files to the project directory first, since they may include a symlink
     // that changes where the mount points.
@@ -142,7 +142,7 @@ pub(super) async fn receive_copy(
             .context(format!("cannot create the volume {}", mount.source))?;
         path = mount_host_path(docker, &mount).await?;
     }
-    let outcome = storage::receive_archive(&path, inbox);
+    let outcome = storage::receive_archive(&path, input);
     let recorded = mark_data_copy_overwritable(deployment, &mount, &path);
     Ok(ReceivedMountData {
         mount,

@@ -85,7 +85,7 @@ impl HostDeployment {
         session_options: &SessionOptions,
         host: &HostDescription,
         manifest: Manifest,
-        inbox: &SessionInput,
+        input: &SessionInput,
     ) -> Result<Self, Error> {
         // Include a hash of the host's name, because hosts may share a home directory, as with NFS.
         let name = format!(
@@ -103,7 +103,7 @@ impl HostDeployment {
             .collect();
         Frame::from_message(&paths).write(&mut io::stdout())?;
         for entry in lacking {
-            upload.receive_file(entry, &mut inbox.stream_reader())?;
+            upload.receive_file(entry, &mut input.stream_reader())?;
         }
         let view = upload.build_post_upload_preview()?;
         upload
@@ -133,7 +133,7 @@ impl HostDeployment {
         machine: &SessionContext<impl MemberAgent>,
         request: StageRequest,
         host: &HostDescription,
-        inbox: &SessionInput,
+        input: &SessionInput,
     ) -> Result<HostReport, Error> {
         self.is_settled = false;
         self.preflight_snapshot = ProjectStateSnapshot::take(machine).await;
@@ -143,7 +143,7 @@ impl HostDeployment {
             &self.view,
             Some(&self.upload.scratch.path),
         )?);
-        inbox.terminate_child_on_close(child);
+        input.terminate_child_on_close(child);
         let mut report: HostReport = exchange_frame_with_deploy_child(child, &request_frame)?
             .into_message()
             .map_err(|error| self.strip_scratch_paths(error))?;
@@ -189,7 +189,7 @@ impl HostDeployment {
 
     pub(super) fn prepare_images(
         &mut self,
-        inbox: &SessionInput,
+        input: &SessionInput,
     ) -> Result<RemainingHostDeployWork, Error> {
         if self.services.iter().any(|service| service.is_built) {
             self.upload.copy_host_files_to_scratch()?;
@@ -199,7 +199,7 @@ impl HostDeployment {
         })?;
         let response =
             exchange_frame_with_deploy_child(&mut child, &Frame::from_message(&Request::Prepare));
-        inbox.wait_for_child(child)?;
+        input.wait_for_child(child)?;
         let PrepareResponse {
             work,
             goal,
@@ -333,7 +333,7 @@ impl HostDeployment {
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         mut request: StageRequest,
-        inbox: &SessionInput,
+        input: &SessionInput,
     ) -> Result<(), Error> {
         self.begin_deploy_for_legacy_client(machine, &request).await;
         let directory = self.install_uploaded_files()?;
@@ -347,12 +347,12 @@ impl HostDeployment {
         request.stage.outdated.clone_from(&outdated);
         request.stage.is_tracked = self.is_tracked;
         let mut child = spawn_deploy_child(&directory.root, None)?;
-        inbox.terminate_child_on_close(&child);
+        input.terminate_child_on_close(&child);
         let response = exchange_frame_with_deploy_child(
             &mut child,
             &self.stage_process_request_frame(machine, request),
         );
-        inbox.wait_for_child(child)?;
+        input.wait_for_child(child)?;
         self.compose_cache = response?.into_message()?;
         self.outdated = outdated;
         Ok(())
@@ -370,7 +370,7 @@ impl HostDeployment {
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         request: &StageRequest,
-        inbox: &SessionInput,
+        input: &SessionInput,
     ) -> Result<(), Error> {
         self.begin_deploy_for_legacy_client(machine, request).await;
         // Run the last part of a deploy once more, so that the override file is regenerated from
@@ -378,7 +378,7 @@ impl HostDeployment {
         if self.upload.has_unwritten_changes() || self.is_override_outdated {
             let mut last = request.clone();
             last.stage.kind = DeployStageKind::Remove;
-            self.run_stage(machine, last, inbox).await?;
+            self.run_stage(machine, last, input).await?;
         }
         self.install_uploaded_files()?
             .update_mounted_files_for_phase(MountedFileUpdatePhase::Success, None)?;

@@ -107,15 +107,15 @@ pub async fn run(
     let Ok(description) = opened else {
         return Ok(CommandExitCode::No);
     };
-    let inbox = SessionInput::from_stdin();
+    let input = SessionInput::from_stdin();
     let mut state = SessionState {
         description,
         ..SessionState::default()
     };
     // A frame that is not a message is left over from a failed stream, and ends the session.
-    while let Some(frame @ Frame::Message(_)) = inbox.next() {
+    while let Some(frame @ Frame::Message(_)) = input.next() {
         let response = match frame.into_message() {
-            Ok(request) => state.handle_request(request, &machine, &inbox).await,
+            Ok(request) => state.handle_request(request, &machine, &input).await,
             Err(unknown) => Err(unknown),
         };
         reply(&response.unwrap_or_else(|error| Frame::from_error(&error)));
@@ -135,7 +135,7 @@ impl SessionState {
         &mut self,
         request: Request,
         machine: &SessionContext<impl MemberAgent>,
-        inbox: &SessionInput,
+        input: &SessionInput,
     ) -> Result<Frame, Error> {
         let (encoded_options, docker, agent) = (&machine.options, &machine.docker, &machine.agent);
         let (project, host, departures) = (
@@ -153,7 +153,7 @@ impl SessionState {
                 self.description = description::describe_host(machine).await?;
                 return Ok(Frame::from_message(&self.description));
             }
-            Request::Lock => return Ok(Frame::from_message(&self.acquire_lock(machine, inbox))),
+            Request::Lock => return Ok(Frame::from_message(&self.acquire_lock(machine, input))),
             Request::Offer(manifest) => {
                 description::check_upload_root_belongs_to_project(
                     encoded_options,
@@ -166,13 +166,13 @@ impl SessionState {
                     encoded_options,
                     host,
                     manifest,
-                    inbox,
+                    input,
                 )?);
             }
             Request::Check(request) => {
                 return to_frame(
                     deployment?
-                        .run_preflight(machine, request, host, inbox)
+                        .run_preflight(machine, request, host, input)
                         .await,
                 );
             }
@@ -181,7 +181,7 @@ impl SessionState {
                     &deployment?.content_ids_after_upload(&paths),
                 ));
             }
-            Request::Prepare => return to_frame(deployment?.prepare_images(inbox)),
+            Request::Prepare => return to_frame(deployment?.prepare_images(input)),
             Request::RequireRoot => privileges::require_sudo("to join the hosts into a cluster")?,
             Request::Invite => return to_frame(commands::run_invite(&mut sudo_self_command()?)),
             Request::Join(line) => {
@@ -192,8 +192,8 @@ impl SessionState {
                     .record_desired_state_in_agent(machine, revision, hosts)
                     .await;
             }
-            Request::Release(request) => deployment?.run_stage(machine, request, inbox).await?,
-            Request::Finish(request) => deployment?.finish_deploy(machine, &request, inbox).await?,
+            Request::Release(request) => deployment?.run_stage(machine, request, input).await?,
+            Request::Finish(request) => deployment?.finish_deploy(machine, &request, input).await?,
             // If the agent did not record this deploy's desired state, return no statuses, because
             // they would describe an earlier deploy.
             Request::Compare
@@ -243,10 +243,10 @@ impl SessionState {
             }
             Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
             Request::Send(mount) => {
-                return to_frame(storage::send_archive(&path_of(&mount).await?, inbox));
+                return to_frame(storage::send_archive(&path_of(&mount).await?, input));
             }
             Request::Receive(mount) => {
-                let received = data::receive_copy(machine, deployment?, mount, inbox).await?;
+                let received = data::receive_copy(machine, deployment?, mount, input).await?;
                 let response = Frame::from_message(&received.checksum);
                 self.received.push(received);
                 return Ok(response);
@@ -287,7 +287,7 @@ impl SessionState {
             }
             Request::FinishTeardown => down?.finish_teardown(machine).await?,
             Request::Logs(flags, names) => {
-                commands::run_compose_logs(project, &flags, &names, inbox).await?;
+                commands::run_compose_logs(project, &flags, &names, input).await?;
             }
             Request::FollowLogs(selection) => {
                 let followers = match &mut self.followers {
@@ -304,10 +304,10 @@ impl SessionState {
     fn acquire_lock(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
-        inbox: &SessionInput,
+        input: &SessionInput,
     ) -> bool {
         let (name, mut has_waited) = (lock::lock_name("up", &machine.options.project), false);
-        while !inbox.is_closed() {
+        while !input.is_closed() {
             if let Ok(lock) = lock::try_lock(&name) {
                 self.lock = lock;
                 break;

@@ -140,7 +140,7 @@ impl Drop for SharedStorageProbe {
 /// Streams a tar archive of `path` to stdout, and returns the checksum of the files. The checksum
 /// is computed after sending, so that a write during the copy causes a mismatch with the receiver's
 /// checksum.
-pub(super) fn send_archive(path: &Path, inbox: &SessionInput) -> Result<String, Error> {
+pub(super) fn send_archive(path: &Path, input: &SessionInput) -> Result<String, Error> {
     let mut tar = tar_command(path, ARCHIVE_ROOT_NAME);
     tar.args(["--create", "--sparse", "--warning=no-file-ignored", "--"])
         .arg(path.file_name().unwrap_or_default());
@@ -149,21 +149,21 @@ pub(super) fn send_archive(path: &Path, inbox: &SessionInput) -> Result<String, 
         .stdout(Stdio::piped())
         .spawn()
         .map_err(prefix_error_with_path(path))?;
-    inbox.terminate_child_on_close(&tar);
+    input.terminate_child_on_close(&tar);
     let mut archive = tar.stdout.take().expect("it is piped");
     let outcome = forward_stream(
         &mut || Ok(next_chunk(&mut archive)?),
         &mut |frame: &Frame| Ok(frame.write(&mut io::stdout())?),
     );
     drop(archive);
-    wait_for_tar(tar, inbox, path)?;
+    wait_for_tar(tar, input, path)?;
     outcome?;
     Ok(checksum_file_tree(path)?)
 }
 
 /// Replaces everything at `path` with an archive stream, and syncs it to disk. Returns the
 /// checksum.
-pub(super) fn receive_archive(path: &Path, inbox: &SessionInput) -> Result<String, Error> {
+pub(super) fn receive_archive(path: &Path, input: &SessionInput) -> Result<String, Error> {
     create_world_readable_directory(path.parent().unwrap_or(path))?;
     // Delete only the entries, since the directory itself may be a mount point.
     for entry in path.read_dir().into_iter().flatten() {
@@ -193,9 +193,9 @@ pub(super) fn receive_archive(path: &Path, inbox: &SessionInput) -> Result<Strin
         .stdout(Stdio::null())
         .spawn()
         .map_err(prefix_error_with_path(path))?;
-    inbox.terminate_child_on_close(&tar);
-    let outcome = inbox.copy_stream_to(tar.stdin.as_mut().expect("it is piped"), path);
-    wait_for_tar(tar, inbox, path)?;
+    input.terminate_child_on_close(&tar);
+    let outcome = input.copy_stream_to(tar.stdin.as_mut().expect("it is piped"), path);
+    wait_for_tar(tar, input, path)?;
     outcome?;
     File::open(path)
         .and_then(|file| Ok(rustix::fs::syncfs(file)?))
@@ -218,8 +218,8 @@ fn tar_command(path: &Path, new_name: &str) -> Command {
     tar
 }
 
-fn wait_for_tar(tar: Child, inbox: &SessionInput, path: &Path) -> io::Result<()> {
-    let status = inbox.wait_for_child(tar)?;
+fn wait_for_tar(tar: Child, input: &SessionInput, path: &Path) -> io::Result<()> {
+    let status = input.wait_for_child(tar)?;
     if !status.success() {
         return Err(io::Error::other(format!(
             "cannot copy {}: tar failed ({status}); see its output above",

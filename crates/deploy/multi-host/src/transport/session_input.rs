@@ -179,28 +179,28 @@ mod tests {
             sender.send(Frame::Chunk(chunk.into())).unwrap();
         }
         drop(sender);
-        let inbox = SessionInput {
+        let input = SessionInput {
             frames,
             state: Arc::default(),
         };
         assert_eq!(
-            io::read_to_string(inbox.stream_reader()).unwrap(),
+            io::read_to_string(input.stream_reader()).unwrap(),
             "one file"
         );
-        assert!(io::read_to_string(inbox.stream_reader()).is_err());
+        assert!(io::read_to_string(input.stream_reader()).is_err());
     }
 
     #[test]
     fn full_disk_is_reported_with_the_path() {
         let (sender, frames) = sync_channel(1);
         sender.send(Frame::Chunk(vec![0])).unwrap();
-        let inbox = SessionInput {
+        let input = SessionInput {
             frames,
             state: Arc::default(),
         };
         let path = Path::new("/dev/full");
         let mut file = std::fs::File::options().write(true).open(path).unwrap();
-        let error = inbox
+        let error = input
             .copy_stream_to(&mut file, path)
             .unwrap_err()
             .to_string();
