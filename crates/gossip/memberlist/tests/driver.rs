@@ -142,6 +142,19 @@ async fn late_seed_is_joined() {
     wait_for_members(&[&a, &b], &["a", "b"]).await;
 }
 
+/// With two threads, the caller can resume while the core task is still busy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn seed_is_a_member_as_soon_as_the_join_returns() {
+    for round in 0..200 {
+        let (a, _a_events_rx) = start(loopback("a")).await;
+        let (b, _b_events_rx) = start(loopback("b")).await;
+        let outcome = a.join(&[b.local_addr()]).await;
+        assert_eq!(a.members().len(), 2, "round {round}: {outcome:?}");
+        a.shutdown().await;
+        b.shutdown().await;
+    }
+}
+
 #[tokio::test]
 async fn member_does_not_join_itself() {
     let (a, _events_rx) = start(loopback("a")).await;

@@ -249,11 +249,7 @@ impl CoreTask {
                 break;
             }
         }
-        let version = self.node.members_version();
-        if version != self.members_version {
-            self.members_version = version;
-            self.members_tx.send_replace(Arc::new(self.node.members()));
-        }
+        self.publish_members();
         let version = self.node.tcp_only_members_version();
         if version != self.udp_closed_version {
             self.udp_closed_version = version;
@@ -267,6 +263,15 @@ impl CoreTask {
         }
         let members = self.members_tx.borrow().len();
         self.stats.update_from_node(&self.node, members);
+    }
+
+    /// Publishes the member list, if it has changed.
+    pub(super) fn publish_members(&mut self) {
+        let version = self.node.members_version();
+        if version != self.members_version {
+            self.members_version = version;
+            self.members_tx.send_replace(Arc::new(self.node.members()));
+        }
     }
 
     /// Publishes the members that are reachable only by TCP.

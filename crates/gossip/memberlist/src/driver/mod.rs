@@ -330,7 +330,7 @@ impl Handle {
 
     /// Exchanges states with all seeds concurrently, and remembers the seeds. Those that are down
     /// now are retried from time to time. If this node later loses contact with the cluster, all of
-    /// them are retried.
+    /// them are retried. On return, [`Handle::members`] includes what the seeds have reported.
     pub async fn join(&self, seeds: &[SocketAddr]) -> JoinOutcome {
         let addresses = seeds.to_vec();
         let remember = move |core: &mut CoreTask, now| core.node.add_seeds(now, &addresses);

@@ -296,9 +296,9 @@ impl TcpConnectionContext {
         }
         let merge = move |core: &mut CoreTask, now| {
             let merged = core.node.merge_push_pull(now, remote, join);
-            // Deliver the merge's events now, so that they are already queued when the caller gets
-            // the result.
+            // The caller must find the merge's events and members as soon as it has the result.
             core.deliver_events();
+            core.publish_members();
             merged
         };
         let merged = self.core.run_on_core_task(merge).await?;
