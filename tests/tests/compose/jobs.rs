@@ -1,11 +1,11 @@
 //! Jobs of a project on hosts that deploy at the same time.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use blackbox::{eventually, throughout};
 
 use super::*;
-use crate::fixtures::agent::stop_for_restart;
+use crate::{fixtures::agent::stop_for_restart, keys::invitations::state_directory};
 
 /// Time after which the lock of a silent host ends, with a margin.
 const LEASE: Duration = Duration::from_secs(35);
@@ -93,6 +93,12 @@ fn job_runs_on_one_host_at_a_time_through_restarts_of_agents() {
         let waiting = scope.spawn(|| home.types("docker compose up -d"));
         wait_for_line(&home, lock_log, "job shop/migrate waits for other");
         wait_for_line(&home, "sidecar doctor", "job shop/migrate waits for other");
+
+        // A lock whose release a stopped agent misses would expire there, with a warning.
+        wait("the lock of the first job is released", || {
+            let table = fs::read_to_string(state_directory(&lab, 1).join("locks.json")).unwrap();
+            ensure(!table.contains("shop/prepare"), table)
+        });
 
         // Only the stored table knows the lock now.
         stop_for_restart(&mut agents[1]);
