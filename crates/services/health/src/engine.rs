@@ -32,6 +32,7 @@ use super::{
     flap_damping::{DAMPING_RULE_TEXT, InstanceHealthState},
     inventory::{InstanceInventory, InventoryChange},
     listening::{ConnectionRefusalCause, ListenDiagnosis},
+    named_ports,
     nat::NatPortReachabilityTracker,
     probe::{Probe, ProbeFailure, ProbeSuccess},
 };
@@ -244,7 +245,7 @@ impl<P: Probe> HealthChecker<P> {
         updates
     }
 
-    fn apply_inventory_change(&mut self, change: InventoryChange) -> Option<LocalInstanceUpdate> {
+    fn apply_inventory_change(&mut self, change: InventoryChange) -> Vec<LocalInstanceUpdate> {
         match change {
             InventoryChange::Present {
                 instance,
@@ -252,10 +253,12 @@ impl<P: Probe> HealthChecker<P> {
             } => {
                 self.nat
                     .start_testing_instance_ports(&instance, &self.defaults);
-                self.start_monitoring(instance, predecessor.as_deref())
+                Vec::from_iter(self.start_monitoring(instance, predecessor.as_deref()))
             }
             InventoryChange::Gone { id } => {
-                let gone = self.monitored.remove(&id)?;
+                let Some(mut gone) = self.monitored.remove(&id) else {
+                    return Vec::new();
+                };
                 self.damped_until.remove(&id);
                 self.nat.stop_testing_instance_ports(&id, &[]);
                 publish_failing_check_addresses(&self.config.host_tx, &id, None);
@@ -264,9 +267,15 @@ impl<P: Probe> HealthChecker<P> {
                 });
                 self.publish_webhook_url(&id, None);
                 tracing::debug!(service = %gone.service.name, instance = %id, "instance gone");
-                Some(LocalInstanceUpdate::Gone { id })
+                let mut updates = Vec::new();
+                // A tombstone copies the last record, so that record must be complete.
+                if gone.plan.container_crash().is_none() && gone.mark_untested_ports_as_refusing() {
+                    updates.push(gone.to_local_instance_update());
+                }
+                updates.push(LocalInstanceUpdate::Gone { id });
+                updates
             }
-            InventoryChange::Listed(source) => Some(LocalInstanceUpdate::Listed(source)),
+            InventoryChange::Listed(source) => vec![LocalInstanceUpdate::Listed(source)],
         }
     }
 
@@ -532,12 +541,29 @@ fn health_check_defaults(config: &HealthConfig) -> CheckDefaults {
 }
 
 impl MonitoredInstance {
+    /// Settles the ports of a project's container that has exited before their first test. Returns
+    /// whether there were any.
+    ///
+    /// A removed service counts as down if one of its ports was open. A migration that merely
+    /// inherits `EXPOSE` from a server's image must not.
+    fn mark_untested_ports_as_refusing(&mut self) -> bool {
+        if self.refusing_ports.is_some() || !self.service.tags.is_in_compose_project() {
+            return false;
+        }
+        let ports = named_ports::ports_to_test(&self.service).map(|port| port.port);
+        !self.refusing_ports.insert(ports.collect()).is_empty()
+    }
+
     fn to_local_instance_update(&self) -> LocalInstanceUpdate {
+        let mut service = self.service.clone();
+        service
+            .tags
+            .set_non_listening_ports(self.refusing_ports.as_deref().unwrap_or_default());
         if let Some(crash) = self.plan.container_crash() {
             return LocalInstanceUpdate::Crashed {
                 service: Service {
                     status: Status::Unhealthy,
-                    ..self.service.clone()
+                    ..service
                 },
                 ended: crash.ended,
             };
@@ -552,13 +578,7 @@ impl MonitoredInstance {
             Status::Alive if self.is_leaving => Status::Draining,
             status => status,
         };
-        let mut service = Service {
-            status,
-            ..self.service.clone()
-        };
-        service
-            .tags
-            .set_non_listening_ports(self.refusing_ports.as_deref().unwrap_or_default());
+        service.status = status;
         // An instance whose Docker health check is not passing may still get traffic while its
         // service has no healthy instance. Do not allow that if the instance is stopping or paused,
         // or if its ports have not been tested yet.

@@ -7,7 +7,7 @@
 
 use std::{io::ErrorKind, time::Duration};
 
-use catalog::{Protocol, Service};
+use catalog::{Port, Protocol, Service};
 use net::connector::{Address, DialError};
 use tokio::time::Instant;
 
@@ -32,15 +32,12 @@ pub(super) struct StandInTargetPortProber {
 
 impl StandInTargetPortProber {
     pub(super) fn from_service(service: &Service) -> Self {
-        let ports = service.port_list().iter();
-        let named =
-            ports.filter(|port| port.is_routed_by_name() && port.protocol() == Some(Protocol::Tcp));
-        let addresses = named.map(|port| Address {
+        let addresses = ports_to_test(service).map(|port| Address {
             host: port.ip.clone(),
             port: port.port,
         });
         Self {
-            pending: addresses.take(TESTED_STAND_IN_PORTS_MAX).collect(),
+            pending: addresses.collect(),
             // An instance outside a project has no ports to test. Start with an empty result, so
             // that no change is ever reported.
             refusing: (!service.tags.is_in_compose_project()).then(Vec::new),
@@ -83,6 +80,14 @@ impl StandInTargetPortProber {
         let before = self.refusing.replace(refusing.clone());
         (before != self.refusing).then_some(refusing)
     }
+}
+
+/// Returns the TCP ports that stand-ins forward to, up to [`TESTED_STAND_IN_PORTS_MAX`].
+pub(super) fn ports_to_test(service: &Service) -> impl Iterator<Item = &Port> {
+    let ports = service.port_list().iter();
+    ports
+        .filter(|port| port.is_routed_by_name() && port.protocol() == Some(Protocol::Tcp))
+        .take(TESTED_STAND_IN_PORTS_MAX)
 }
 
 fn is_connection_refused(failure: &ProbeFailure) -> bool {

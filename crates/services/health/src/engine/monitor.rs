@@ -67,9 +67,13 @@ impl<P: Probe> HealthChecker<P> {
         }
 
         // Discard the previous results if the container has crashed or has restarted after a crash:
-        // they describe a different process.
-        let previous = previous.filter(|previous| {
-            previous.plan.container_crash().is_some() == plan.container_crash().is_some()
+        // they describe a different process. A crashed one still lists the ports it never opened.
+        let has_crashed = plan.container_crash().is_some();
+        let ended =
+            previous.take_if(|previous| previous.plan.container_crash().is_some() != has_crashed);
+        let never_opened = ended.filter(|_| has_crashed).and_then(|mut ended| {
+            ended.mark_untested_ports_as_refusing();
+            ended.refusing_ports
         });
         let state =
             self.initial_health_state(&instance.service, &plan, previous.as_ref(), predecessor);
@@ -80,6 +84,7 @@ impl<P: Probe> HealthChecker<P> {
                     .guidance
                     .is_new
                     .then(|| Instant::now() + STARTUP_FAILURE_GRACE_PERIOD),
+                refusing: never_opened,
                 ..CarriedOverMonitorState::default()
             },
         };

@@ -1,6 +1,7 @@
 //! Tests of the health checker with paused time and manually completed checks.
 
 mod default_check;
+mod exited_ports;
 mod real_checks;
 
 use std::{

@@ -1,0 +1,95 @@
+//! The ports in the last record of a project's container. They decide whether its service counts as
+//! down once the container is removed.
+
+use std::io;
+
+use catalog::{PortReachability, Timestamp};
+
+use super::*;
+
+const PORT: u16 = 32768;
+
+/// What the first test of the port finds.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum PortTest {
+    Unfinished,
+    Refused,
+    Accepted,
+}
+
+fn worker() -> Instance {
+    let mut worker = instance("a", "HttpGet", "http://127.0.0.1:9/");
+    worker.service.tags.set_compose_service_names("web,worker");
+    let port = &mut worker.service.ports.as_mut().unwrap()[0];
+    port.service_port = 0;
+    port.access = PortReachability::Tunnel;
+    worker
+}
+
+fn refuse(call: RecordedCheck) {
+    let Check::Tcp { address, .. } = call.check else {
+        panic!("not a port test: {:?}", call.check);
+    };
+    let cause = DialError::Connect {
+        address: SocketAddr::from(([10, 0, 0, 1], PORT)),
+        cause: io::ErrorKind::ConnectionRefused.into(),
+    };
+    let failure = ProbeFailure::Tcp { address, cause };
+    call.reply_tx.send(Err(failure)).unwrap();
+}
+
+/// Returns the record of the next update, or `None` if the instance is gone.
+async fn next_record(engine: &mut Engine) -> Option<Service> {
+    match engine.updates_rx.recv().await.unwrap() {
+        LocalInstanceUpdate::Present { service, .. }
+        | LocalInstanceUpdate::Crashed { service, .. } => Some(service),
+        _ => None,
+    }
+}
+
+/// Runs a worker until it exits and is removed, and returns its last record.
+async fn last_record(test: PortTest, exit_code: i64) -> Service {
+    let mut engine = Engine::new();
+    let mut worker = worker();
+    engine.apply(&worker).await;
+    let mut last = next_record(&mut engine).await.unwrap();
+    engine.call().await.pass();
+    let mut call = Some(engine.call().await);
+    match test {
+        PortTest::Unfinished => {}
+        PortTest::Refused => refuse(call.take().unwrap()),
+        PortTest::Accepted => call.take().unwrap().pass(),
+    }
+    while call.is_none() && !last.is_alive() {
+        last = next_record(&mut engine).await.unwrap();
+    }
+    if exit_code != 0 {
+        worker.crash = Some(Crash {
+            exit_code,
+            is_out_of_memory: false,
+            container: "worker".to_owned(),
+            ended: Timestamp::EPOCH,
+            kept_until: None,
+        });
+        engine.apply(&worker).await;
+    }
+    engine.send(SourceEvent::Delete { id: "a".into() }).await;
+    while let Some(record) = next_record(&mut engine).await {
+        last = record;
+    }
+    last
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_record_lists_a_port_as_closed_unless_it_was_open() {
+    for test in [PortTest::Unfinished, PortTest::Refused, PortTest::Accepted] {
+        for exit_code in [0, 1] {
+            let record = last_record(test, exit_code).await;
+            assert_eq!(
+                record.tags.is_non_listening_port(PORT),
+                test != PortTest::Accepted,
+                "{test:?}, exit code {exit_code}"
+            );
+        }
+    }
+}
