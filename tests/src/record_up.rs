@@ -34,18 +34,19 @@ services:
 
 fn compose_file() -> String {
     format!(
-        "volumes: {{ rows: {{}} }}
+        "volumes: {{ rows: {{}}, seed: {{ external: true }} }}
 x-box: &box {{ image: {IMAGE}, stop_signal: SIGKILL }}
 services:
   web:
     <<: *box
+    image: lab/web:${{RELEASE}}
     command: /bin/busybox sh /start
     volumes: ['./start:/start:ro']
     ports: ['8080:80']
     depends_on: {{ migrate: {{ condition: service_completed_successfully }} }}
   migrate: {{ <<: *box, command: /bin/busybox true, depends_on: [db] }}
   admin: {{ <<: *box, profiles: [tools] }}
-  db: {{ <<: *box, volumes: ['rows:/data'] }}
+  db: {{ <<: *box, environment: [PGDATA=/data/pg], volumes: ['rows:/data', 'seed:/seed:ro'] }}
 "
     )
 }
@@ -77,6 +78,11 @@ fn record(result: &Path) -> io::Result<()> {
     for (agent, host) in agents.iter().zip(&hosts) {
         eventually("the agent is ready", SETTLED, || agent.expect_ready());
         laptop.gets_login(host);
+        // Before a move, the hosts compare a read-only volume that both have.
+        host.types(&format!(
+            "docker tag {IMAGE} lab/web:one; docker tag {IMAGE} lab/web:two
+            docker run --rm -v seed:/seed {IMAGE} /bin/busybox sh -c 'echo row >/seed/rows'"
+        ));
     }
     let (checkout, result, directory) = (&laptop.project, result.display(), lab.dir().display());
     checkout.types(&format!(
@@ -89,6 +95,12 @@ fn record(result: &Path) -> io::Result<()> {
     );
     lab.script("laptop/ssh", &format!("#!/bin/sh\nexec {relay} \"$@\"\n"));
 
+    let save_placement = |name: &str| {
+        hosts[0].types(&format!(
+            "docker volume inspect --format '{{{{json .Labels}}}}' $(docker volume ls -qf name=sidecar-choice) >{result}/{name}"
+        ))
+    };
+
     checkout.write("sidecar.yaml", SETTINGS);
     checkout.write("compose.yaml", &compose_file());
     checkout.write("start", "exec /bin/busybox httpd -f -h /www\n");
@@ -96,34 +108,36 @@ fn record(result: &Path) -> io::Result<()> {
         "cp sidecar.yaml {result}; echo TAG=1 >production.env; printf '%s\\n' production.env assets >.gitignore
         touch notes; mkdir assets; echo logo >assets/logo; ln -s start run
         git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm first
-        RELEASE=one sidecar up --watch 0s; sidecar ps; sidecar logs db
-        sidecar exec db /bin/busybox sh -c 'echo order >/data/rows' </dev/null
-        cp {directory}/state-one/deploys.json {result}/state"
+        sed -i 's/UNSET/UNSET, DROPPED/' sidecar.yaml; RELEASE=one DROPPED=kept sidecar up --watch 0s
+        sidecar up --dry-run --recreate db
+        sidecar ps; sidecar logs db; sidecar logs --follow --tail 5 --since 1h --timestamps migrate
+        sidecar exec db /bin/busybox sh -c 'echo order >/data/rows' </dev/null"
     ));
-    hosts[0].types(&format!(
-        "docker volume inspect --format '{{{{json .Labels}}}}' $(docker volume ls -qf name=sidecar-choice) >{result}/up-choice-labels.json"
-    ));
+    save_placement("up-choice-labels.json");
 
-    // A failed move leaves a copy of the data on the new host.
+    // A failed move leaves a copy of the data on the new host. The container changes it, so the next move makes a backup.
     let moved = SETTINGS
         .replace("[db]", "[]")
         .replace("admin]", "admin, db]");
     let broken = compose_file().replace(
         "db: { <<: *box,",
-        "db: { <<: *box, command: /bin/busybox false,",
+        "db: { <<: *box, command: /bin/busybox sh -c 'echo more >>/data/rows; exit 1',",
     );
     checkout.write("sidecar.yaml", &moved);
     checkout.write("compose.yaml", &broken);
     checkout.types("! RELEASE=one sidecar up --move-data");
-    // After a rollback, the host still has both versions of the mounted file.
-    checkout.types("git checkout .; echo 'exit 3' >start; ! RELEASE=one sidecar up");
+    // After a rollback, the host still has both versions of the mounted file, and the variable that is no longer listed.
+    checkout.types("git checkout .; echo 'exit 3' >start; ! RELEASE=two sidecar up");
     hosts[0].types(&format!(
-        "cd ../sidecar-projects/shop; cp -r start .sidecar-up {result}/deployed; rm {result}/deployed/.sidecar-up/.gitignore"
+        "cd ../sidecar-projects/shop; cp -r start .sidecar-up {result}/deployed; rm {result}/deployed/.sidecar-up/.gitignore
+        cp {directory}/state-one/deploys.json {result}/state"
     ));
     checkout.write("sidecar.yaml", &moved);
+    checkout
+        .types("git checkout start; RELEASE=one sidecar up --move-data --watch 0s; sidecar down");
+    save_placement("down-choice-labels.json");
     checkout.types(&format!(
-        "git checkout start; RELEASE=one sidecar up --move-data --watch 0s; sidecar down --volumes --yes
-        cd ../sessions; cat $(ls -rt) >{result}/sessions"
+        "sidecar down --volumes --yes; cd ../sessions; cat $(ls -rt) >{result}/sessions"
     ));
     Ok(())
 }
