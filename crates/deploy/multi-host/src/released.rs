@@ -14,8 +14,8 @@ use sys::{
 
 use crate::{
     messages::{
-        DiskUsage, HostDescription, HostReport, RemainingHostDeployWork, Request, SessionOptions,
-        TeardownPlan,
+        DiskUsage, HostDescription, HostReport, ImageVariableHistory, MountDigest,
+        RemainingHostDeployWork, Request, SessionOptions, TeardownPlan,
     },
     project::SidecarYamlSettings,
     transport::{
@@ -90,6 +90,32 @@ fn recorded_pending_change_applies_and_rolls_back() {
     }
 }
 
+#[test]
+fn recorded_history_keeps_its_meaning() {
+    for (release, recorded) in release_fixtures::fixture_paths("deployed") {
+        let record = ProjectDirectory::open(&recorded).unwrap().record;
+        // Versions 0.6.0 and 0.7.0 have no history.
+        if ["ee514dc2", "8ac9542e"].contains(&&*release) {
+            assert_eq!(record.history.deploys, [], "{release}");
+            continue;
+        }
+        // The failed deploys are not listed.
+        let [deploy] = &record.history.deploys[..] else {
+            panic!("{release}: {:?}", record.history);
+        };
+        assert_eq!(deploy.image_variables["RELEASE"], "one");
+        assert_eq!(deploy.stateful_images["db"], "lab/httpd:1.0");
+        assert_eq!(
+            record.history.commits.get("DROPPED"),
+            deploy.commit.as_ref()
+        );
+        let variables = record.all_stored_variables();
+        assert_eq!(variables.get("DROPPED").unwrap(), "kept");
+        let copy = record.failed_move_copy_state("shop_rows").unwrap();
+        assert!(copy.is_changed, "{release}");
+    }
+}
+
 /// Reads a recorded frame from its bytes on the wire, and asserts that this version writes the same
 /// bytes.
 fn parse_recorded_frame(line: &str) -> Frame {
@@ -109,7 +135,7 @@ fn parse_recorded_frame(line: &str) -> Frame {
 fn assert_response_round_trips(request: &Request, response: String) {
     let assert_survives = match request {
         Request::Describe => assert_messages_round_trip::<HostDescription>,
-        Request::Lock | Request::FindProbe(..) | Request::AbortMove(_) => {
+        Request::Lock | Request::FindProbe(..) | Request::AbortMove(_) | Request::FollowLogs(_) => {
             assert_messages_round_trip::<bool>
         }
         // An offer gets two responses, and the second is `null`.
@@ -126,6 +152,8 @@ fn assert_response_round_trips(request: &Request, response: String) {
         Request::PlanTeardown { .. } => assert_messages_round_trip::<TeardownPlan>,
         Request::Identify(_) => assert_messages_round_trip::<Vec<Option<String>>>,
         Request::Compare => assert_messages_round_trip::<Vec<ServiceStatus>>,
+        Request::Digest(_) => assert_messages_round_trip::<MountDigest>,
+        Request::ImageHistory(_) => assert_messages_round_trip::<ImageVariableHistory>,
         _ => assert_messages_round_trip::<()>,
     };
     assert_survives([response]);
@@ -133,8 +161,6 @@ fn assert_response_round_trips(request: &Request, response: String) {
 
 #[test]
 fn recorded_session_messages_round_trip() {
-    /// The number of requests that 0.6.0 has.
-    const REQUEST_KIND_COUNT_IN_0_6_0: usize = 16;
     for (release, text) in release_fixtures::fixture_files("sessions") {
         let (mut request, mut kinds) = (Request::Describe, HashSet::new());
         for line in text.lines() {
@@ -163,9 +189,12 @@ fn recorded_session_messages_round_trip() {
                 },
             }
         }
-        assert!(
-            kinds.len() >= REQUEST_KIND_COUNT_IN_0_6_0,
-            "{release}: {kinds:?}"
-        );
+        // A new recording must not cover fewer kinds of requests than the last one.
+        let kinds_min = match &*release {
+            "ee514dc2" => 16,
+            "8ac9542e" => 26,
+            _ => 30,
+        };
+        assert!(kinds.len() >= kinds_min, "{release}: {kinds:?}");
     }
 }

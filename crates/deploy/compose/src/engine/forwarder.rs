@@ -93,3 +93,22 @@ pub async fn list_project_forwarders(
     });
     Ok(all)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A forwarder outlasts the deploy that started it, and so may meet a later version.
+    #[test]
+    fn forwarders_of_released_versions_are_recognised() {
+        for (release, text) in sys::release_fixtures::fixture_files("forwarder-labels.json") {
+            let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
+            let label = labels[TEMPORARY_ADDRESS_FORWARDER_LABEL].as_str();
+            assert_eq!(
+                label.and_then(parse_label),
+                Some(("blog", "app")),
+                "{release}"
+            );
+        }
+    }
+}

@@ -315,11 +315,19 @@ fn placement_from_containers(
 
 #[cfg(test)]
 mod tests {
+    use sys::release_fixtures::assert_messages_round_trip;
+
     use super::*;
+    use crate::deploy::record::StateForNextDeploy;
 
     #[test]
     fn choices_of_released_versions_are_read_and_written() {
-        let names = ["choice-labels.json", "up-choice-labels.json"];
+        let names = [
+            "choice-labels.json",
+            "up-choice-labels.json",
+            "down-choice-labels.json",
+            "pending-choice-labels.json",
+        ];
         for (release, text) in names
             .into_iter()
             .flat_map(sys::release_fixtures::fixture_files)
@@ -332,11 +340,9 @@ mod tests {
                 labels[PROJECT_PLACEMENT_VOLUME_LABEL],
                 "{release}"
             );
-            sys::release_fixtures::assert_messages_round_trip::<Placement>([stored
-                .body
-                .unwrap()
-                .decisions
-                .to_string()]);
+            let body = stored.body.unwrap();
+            assert_messages_round_trip::<Placement>([body.decisions.to_string()]);
+            assert_messages_round_trip::<Option<StateForNextDeploy>>([body.releases.to_string()]);
         }
     }
 }
