@@ -230,6 +230,38 @@ fn applies_changes_without_a_reload_or_a_lost_connection() {
 }
 
 #[test]
+fn connections_to_an_instance_added_at_run_time_are_reused() {
+    const REQUESTS: usize = 100;
+    let site = Site::new();
+    let host = site.lab.host(0);
+    let mut agent = site.start(&[web(WEB)]);
+    let worker = site.worker().unwrap();
+    announce(&site.lab, &mut agent, &[web(WEB), web(OTHER)]);
+    wait_served(host, OTHER, "web");
+
+    let accepted = || {
+        let counters = execute(host, "nstat --ignore --noupdate TcpPassiveOpens").unwrap();
+        let mut numbers = counters.split_whitespace().map(str::parse::<usize>);
+        numbers.find_map(Result::ok).unwrap()
+    };
+    let before = accepted();
+    // curl sends all requests over one connection.
+    let curl = format!("curl -fsS http://{}/?[1-{REQUESTS}]", proxied(OTHER));
+    execute(host, &curl).unwrap();
+    let connections = accepted() - before;
+    assert!(connections <= REQUESTS / 10, "{connections} connections");
+    // After a reload, the server would be one of the configuration file.
+    assert_eq!(site.worker(), Ok(worker));
+
+    announce(&site.lab, &mut agent, &[web(WEB)]);
+    wait("idle connections do not keep the server", || {
+        let servers = site.admin("show servers state")?;
+        ensure(servers.matches(" solo-").count() == 2, servers)
+    });
+    wait_applied(&agent);
+}
+
+#[test]
 fn haproxy_outlives_its_agent_and_is_taken_over() {
     let site = Site::new();
     let host = site.lab.host(0);

@@ -48,6 +48,22 @@ impl PoolKind {
             Self::Http | Self::Tcp => "",
         }
     }
+
+    /// Returns the extra options for this pool's `add server` commands.
+    ///
+    /// HAProxy 2.6 gives a server that is added at run time none of the defaults of a `server`
+    /// line. Its limit of idle connections and their lifetime are zero, and either one makes
+    /// HAProxy close the connection after each response. So the command states both defaults, which
+    /// changes nothing in versions that apply them.
+    ///
+    /// That does not help gRPC: HTTP/2 also obeys `max-reuse`, which is zero too, and which `add
+    /// server` does not accept.
+    fn add_server_options(self) -> &'static str {
+        match self {
+            Self::Http => " pool-max-conn -1 pool-purge-delay 5s",
+            Self::Grpc | Self::Tcp => self.server_options(),
+        }
+    }
 }
 
 /// A HAProxy backend that is pre-allocated at startup, and stays empty until a service is assigned
@@ -249,7 +265,7 @@ impl fmt::Display for AdminSocketCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AddServer(pool, name, address, weight) => {
-                let options = pool.kind.server_options();
+                let options = pool.kind.add_server_options();
                 write!(
                     f,
                     "add server {pool}/{name} {address} weight {weight}{options}"

@@ -184,10 +184,27 @@ proptest! {
         let name = desired_server(&endpoint).name;
         prop_assert!(name.len() <= SERVER_NAME_BYTES_MAX);
         prop_assert!(name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'));
-        let pool = PreallocatedBackend { kind: PoolKind::Http, number: 7 };
+        let pool = PreallocatedBackend { kind: PoolKind::Tcp, number: 7 };
         let line = AdminSocketCommand::AddServer(pool, name.clone(), endpoint.address, 7).to_string();
-        prop_assert_eq!(line, format!("add server h7/{name} 10.0.0.1:80 weight 7"));
+        prop_assert_eq!(line, format!("add server t7/{name} 10.0.0.1:80 weight 7"));
     }
+}
+
+#[test]
+fn added_http_server_keeps_idle_connections() {
+    let options = |kind| {
+        let (pool, address) = (PreallocatedBackend { kind, number: 7 }, ([10, 0, 0, 1], 80));
+        let command = AdminSocketCommand::AddServer(pool, "a".to_owned(), address.into(), 7);
+        command.to_string().replace("7/a 10.0.0.1:80 weight 7", "")
+    };
+    assert_eq!(
+        [PoolKind::Http, PoolKind::Grpc, PoolKind::Tcp].map(options),
+        [
+            "add server h pool-max-conn -1 pool-purge-delay 5s",
+            "add server g proto h2",
+            "add server t"
+        ]
+    );
 }
 
 #[test]
