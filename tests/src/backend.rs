@@ -5,6 +5,8 @@
 //! `/after/MS` the server's name after that many milliseconds. `/fail` has status 500. `/` and all other paths return the name
 //! at once. Requests may have a body with a length, which is discarded.
 //!
+//! A [`Sickness`](crate::Sickness) affects the requests for the name, except for `/health`.
+//!
 //! After SIGTERM it serves for its linger time as before. Then it stops accepting connections, and ends when the
 //! requests in progress have their responses. It closes idle connections without notice, as most servers do. Clients
 //! with kept connections must expect that.
@@ -18,6 +20,8 @@ use tokio::{
     sync::watch,
     task::JoinSet,
 };
+
+use crate::sickness::{CONTROL_PATH, Health, Reaction};
 
 /// Size of the body of `/large`.
 pub const LARGE_BYTES: usize = 1 << 20;
@@ -54,6 +58,7 @@ pub(crate) async fn serve(listen: SocketAddr, name: &str, linger: Duration) -> i
     let mut sigterm = signal(SignalKind::terminate())?;
     let listener = TcpListener::bind(listen).await?;
     let pages: &'static Pages = Box::leak(Box::new(Pages::new(name)));
+    let health: &'static Health = Box::leak(Box::new(Health::new()));
     let (end, ends) = watch::channel(false);
     let mut connections = JoinSet::new();
     let linger_over = async {
@@ -66,7 +71,7 @@ pub(crate) async fn serve(listen: SocketAddr, name: &str, linger: Duration) -> i
             accepted = listener.accept() => {
                 match accepted {
                     Ok((stream, _)) => {
-                        connections.spawn(serve_connection(stream, pages, ends.clone()));
+                        connections.spawn(serve_connection(stream, pages, health, ends.clone()));
                     }
                     // No file descriptor is free. Retry after a pause.
                     Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
@@ -105,12 +110,17 @@ impl Pages {
         );
         [head.as_bytes(), body].concat()
     }
+
+    fn failure(status: u16) -> Vec<u8> {
+        format!("HTTP/1.1 {status} Failure\r\nContent-Length: 0\r\n\r\n").into_bytes()
+    }
 }
 
 /// Serves the requests of a connection in order, until either side closes it.
 async fn serve_connection(
     mut stream: TcpStream,
     pages: &'static Pages,
+    health: &'static Health,
     mut ends: watch::Receiver<bool>,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
@@ -141,13 +151,14 @@ async fn serve_connection(
         let page = match request.page {
             Page::Head => &Pages::response(&read[..request.length]),
             Page::Large => &pages.large,
-            Page::Failure => &b"HTTP/1.1 500 Failure\r\nContent-Length: 0\r\n\r\n".to_vec(),
-            Page::Small { after } => {
-                if !after.is_zero() {
-                    tokio::time::sleep(after).await;
-                }
-                &pages.small
-            }
+            Page::Failure => &Pages::failure(500),
+            Page::Health => &pages.small,
+            Page::Sickness(name) => &Pages::response(health.control(&name).as_bytes()),
+            Page::Small { after } => match health.react(None, after).await {
+                Reaction::Answer => &pages.small,
+                Reaction::Fail { status } => &Pages::failure(status),
+                Reaction::Close => return Ok(()),
+            },
         };
         read.drain(..request.length);
         stream.write_all(page).await?;
@@ -170,6 +181,8 @@ enum Page {
     Large,
     Failure,
     Head,
+    Health,
+    Sickness(String),
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -190,6 +203,10 @@ impl Request {
             Page::Failure
         } else if path == b"/head" {
             Page::Head
+        } else if path == b"/health" {
+            Page::Health
+        } else if let Some(name) = path.strip_prefix(CONTROL_PATH.as_bytes()) {
+            Page::Sickness(String::from_utf8_lossy(name).into_owned())
         } else {
             let after = path
                 .strip_prefix(b"/after/")

@@ -1,0 +1,182 @@
+//! Misbehaviour of a server that still passes its health check. `lab-backend` and the servers of the fault test share it.
+//!
+//! `GET /sickness/NAME` makes a server sick, and `GET /sickness/` heals it. The response lists the numbers of the calls that
+//! its latest sickness has affected, so that a test can tell these failures from all others.
+
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::{sync::Notify, time::sleep};
+
+use crate::{Host, faults::Random};
+
+/// Response time of a [`Sickness::Slow`] server.
+const SLOW: Duration = Duration::from_secs(1);
+/// Maximum number of listed calls. A test takes the failure of a further one for that of the proxy.
+const AFFECTED_MAX: usize = 100_000;
+pub(crate) const CONTROL_PATH: &str = "/sickness/";
+
+/// What a sick server does with a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sickness {
+    /// Answers 500 at once.
+    Fails,
+    /// Answers 503 at once.
+    Unavailable,
+    /// Takes its usual time, and answers a random half of the requests with 500.
+    FailsHalf,
+    /// Answers after a second.
+    Slow,
+    /// Answers when it recovers.
+    Hangs,
+    /// Closes the connection at once, without a byte.
+    Closes,
+}
+
+impl Sickness {
+    const ALL: [Self; 6] = [
+        Self::Fails,
+        Self::Unavailable,
+        Self::FailsHalf,
+        Self::Slow,
+        Self::Hangs,
+        Self::Closes,
+    ];
+}
+
+impl Host {
+    /// Makes a server sick, or heals it. Returns the numbers of the calls that its latest sickness has affected. A repetition
+    /// changes nothing.
+    ///
+    /// # Errors
+    /// When the server does not respond.
+    pub fn set_sickness(
+        &self,
+        server: SocketAddr,
+        sickness: Option<Sickness>,
+    ) -> Result<BTreeSet<u128>, String> {
+        let name = sickness.map_or_else(String::new, |sickness| format!("{sickness:?}"));
+        let response = self.get(server, &format!("{CONTROL_PATH}{name}"));
+        let body = response.map_err(|error| format!("{server}: {error}"))?.body;
+        serde_json::from_str(&body).map_err(|error| format!("{error}: {body}"))
+    }
+}
+
+/// The way in which a server ends a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reaction {
+    Answer,
+    Fail { status: u16 },
+    Close,
+}
+
+/// The state of a server, which all its connections share.
+#[derive(Debug)]
+pub(crate) struct Health {
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    sickness: Option<Sickness>,
+    affected: Vec<u128>,
+    coin: Random,
+}
+
+impl Health {
+    pub(crate) fn new() -> Self {
+        let state = State {
+            sickness: None,
+            affected: Vec::new(),
+            coin: Random(1),
+        };
+        Self {
+            state: Mutex::new(state),
+            changed: Notify::new(),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Executes a request for [`CONTROL_PATH`] followed by `name`, and returns the body of its response.
+    pub(crate) fn control(&self, name: &str) -> String {
+        let mut known = Sickness::ALL.into_iter();
+        let sickness = known.find(|sickness| format!("{sickness:?}") == name);
+        let mut state = self.state();
+        if state.sickness != sickness {
+            state.sickness = sickness;
+            if sickness.is_some() {
+                state.affected.clear();
+            }
+            self.changed.notify_waiters();
+        }
+        format!("{:?}", state.affected)
+    }
+
+    /// Takes the time of a call, which is `work` for a healthy server. `number` is that which its client gave it.
+    pub(crate) async fn react(&self, number: Option<u128>, work: Duration) -> Reaction {
+        let failure = |status| Reaction::Fail { status };
+        let (delay, reaction) = match self.sickness_for(number) {
+            None => (work, Reaction::Answer),
+            Some(Sickness::Fails) => (Duration::ZERO, failure(500)),
+            Some(Sickness::Unavailable) => (Duration::ZERO, failure(503)),
+            Some(Sickness::FailsHalf) => (work, failure(500)),
+            Some(Sickness::Slow) => (SLOW, Reaction::Answer),
+            Some(Sickness::Closes) => (Duration::ZERO, Reaction::Close),
+            Some(Sickness::Hangs) => {
+                // It receives notifications from its creation on, so no recovery is missed.
+                let changed = self.changed.notified();
+                if self.state().sickness == Some(Sickness::Hangs) {
+                    changed.await;
+                }
+                (Duration::ZERO, Reaction::Answer)
+            }
+        };
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        reaction
+    }
+
+    /// Decides whether a sickness affects a call, and lists the call if so.
+    fn sickness_for(&self, number: Option<u128>) -> Option<Sickness> {
+        let mut state = self.state();
+        let sickness = state.sickness?;
+        if sickness == Sickness::FailsHalf && state.coin.below(2) == 0 {
+            return None;
+        }
+        if state.affected.len() < AFFECTED_MAX {
+            state.affected.extend(number);
+        }
+        Some(sickness)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_calls_of_the_latest_sickness_are_listed() {
+        let health = Health::new();
+        assert_eq!(health.sickness_for(Some(1)), None);
+        health.control("Closes");
+        assert_eq!(health.sickness_for(Some(2)), Some(Sickness::Closes));
+        assert_eq!(health.control("Closes"), "[2]");
+        assert_eq!(health.control(""), "[2]");
+        assert_eq!(health.sickness_for(Some(3)), None);
+        assert_eq!(health.control(""), "[2]");
+        assert_eq!(health.control("FailsHalf"), "[]");
+        let failed = (0..1_000).filter(|call| health.sickness_for(Some(*call)).is_some());
+        let failed = Vec::from_iter(failed);
+        assert!((450..550).contains(&failed.len()), "{}", failed.len());
+        assert_eq!(health.control(""), format!("{failed:?}"));
+    }
+}
