@@ -42,7 +42,12 @@ impl Table {
             let (first, others) = cells.split_first().unwrap();
             let others = String::from_iter(others.iter().map(|values| {
                 let ratio = percentile(first, 50) / percentile(values, 50);
-                format!(" {} | {ratio:.2} |", with_spread(values))
+                let ratio = if ratio.is_finite() {
+                    format!("{ratio:.2}")
+                } else {
+                    "–".to_owned()
+                };
+                format!(" {} | {ratio} |", with_spread(values))
             }));
             println!("| {figure} | {} |{others}", with_spread(first));
         }

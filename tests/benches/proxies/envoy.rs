@@ -53,20 +53,20 @@ pub(crate) fn http(cluster: &str) -> Value {
     })
 }
 
-/// Cluster of one endpoint.
-pub(crate) fn cluster(name: &str, to: SocketAddr) -> Value {
+/// Cluster of these endpoints.
+pub(crate) fn cluster(name: &str, to: &[SocketAddr]) -> Value {
+    let endpoint = |at: &SocketAddr| json!({ "endpoint": { "address": address(*at) } });
+    let endpoints = Vec::from_iter(to.iter().map(endpoint));
     json!({
         "name": name,
         "type": "STATIC",
         "connect_timeout": "5s",
-        "load_assignment": { "cluster_name": name, "endpoints": [{ "lb_endpoints": [{
-            "endpoint": { "address": address(to) },
-        }] }] },
+        "load_assignment": { "cluster_name": name, "endpoints": [{ "lb_endpoints": endpoints }] },
     })
 }
 
 /// Type URL of an extension.
-fn extension(name: &str) -> String {
+pub(crate) fn extension(name: &str) -> String {
     format!("type.googleapis.com/envoy.extensions.{name}")
 }
 

@@ -145,7 +145,7 @@ pub(crate) fn envoy(lab: &Lab, host: usize) -> Option<(Process, Way)> {
     }
     let port = HTTP + 10;
     let listener = envoy::listener((Ipv4Addr::LOCALHOST, port).into(), envoy::http("backend"));
-    let cluster = envoy::cluster("backend", direct(lab, host).at);
+    let cluster = envoy::cluster("backend", &[direct(lab, host).at]);
     let process = envoy::start(lab, host, &[listener], &[cluster]);
     let way = started(lab, host, "envoy http", port, &process);
     Some((process, way))
