@@ -25,6 +25,10 @@ use proxy::calls::{
 /// First HAProxy version that by default aborts a request when its client closes the connection
 /// (`option abortonclose`).
 const ABORT_ON_CLOSE_MIN_VERSION: (u32, u32) = (3, 3);
+/// First HAProxy version that is known to reuse its gRPC connections to all servers.
+const GRPC_REUSE_MIN_VERSION: (u32, u32) = (3, 0);
+/// Among this many connections to a server, some would be reused if HAProxy could.
+const CONNECTIONS_TO_EXPECT_REUSE: u64 = 100;
 
 /// Turns HAProxy's cumulative counters into calls since the last reading.
 #[derive(Debug)]
@@ -244,18 +248,31 @@ impl CallDeltaTracker {
     }
 }
 
+fn is_grpc_pool(backend: &str) -> bool {
+    let number = backend.strip_prefix('g');
+    number.is_some_and(|number| number.parse::<u16>().is_ok())
+}
+
+/// Returns whether a `show stat` table has a gRPC server whose many calls have each needed a new
+/// connection. HAProxy 2.6 treats the servers that are added at run time so.
+pub(super) fn lacks_grpc_reuse(table: &str, version: (u32, u32)) -> bool {
+    version < GRPC_REUSE_MIN_VERSION
+        && StatTable::new(table).rows().any(|row| {
+            is_grpc_pool(row.text("pxname"))
+                && row.number("connect") >= CONNECTIONS_TO_EXPECT_REUSE
+                && row.number("reuse") == 0
+        })
+}
+
 /// Returns the kinds of errors that this HAProxy version cannot observe in a backend.
 fn error_kinds_haproxy_cannot_count(
     backend: &str,
     unit: CallCountUnit,
     version: (u32, u32),
 ) -> UndetectableErrorKinds {
-    let is_grpc_pool = backend
-        .strip_prefix('g')
-        .is_some_and(|number| number.parse::<u16>().is_ok());
     match unit {
         CallCountUnit::Connections => UndetectableErrorKinds::HAPROXY_IN_CONNECTION_ERRORS,
-        _ if is_grpc_pool || backend.starts_with("grpc-") => {
+        _ if is_grpc_pool(backend) || backend.starts_with("grpc-") => {
             UndetectableErrorKinds::HAPROXY_GRPC_ERROR_STATUSES
         }
         _ if version < ABORT_ON_CLOSE_MIN_VERSION => UndetectableErrorKinds::HAPROXY_CLIENT_ABORTS,
@@ -337,6 +354,20 @@ mod tests {
             )
         };
         calls.map(line).collect()
+    }
+
+    #[test]
+    fn grpc_server_without_reuse_is_noticed_after_many_connections() {
+        for (row, version, expected) in [
+            ("g1,a,100,0", (2, 6), true),
+            ("g1,a,100,0", (3, 0), false),
+            ("g1,a,99,0", (2, 6), false),
+            ("g1,a,100,1", (2, 6), false),
+            ("t1,a,100,0", (2, 6), false),
+        ] {
+            let table = format!("# pxname,svname,connect,reuse,\n{row},\n");
+            assert_eq!(lacks_grpc_reuse(&table, version), expected, "{row}");
+        }
     }
 
     #[test]

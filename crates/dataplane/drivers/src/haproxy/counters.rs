@@ -1,7 +1,12 @@
 //! Reads the counters of this host's HAProxy from its admin socket. The modules `calls` and
 //! `traffic` interpret them.
 
-use std::{collections::HashMap, path::PathBuf, time::Duration};
+use std::{
+    collections::HashMap,
+    path::PathBuf,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use routes::Routes;
@@ -44,6 +49,7 @@ pub(super) struct HaproxyCounterReader {
     has_pools: bool,
     call_tracker: Mutex<CallDeltaTracker>,
     sums: Mutex<ResponseTimeTotalsByServer>,
+    has_warned_of_grpc: AtomicBool,
 }
 
 impl PlaneCounters for HaproxyCounterReader {
@@ -150,6 +156,13 @@ impl HaproxyCounterReader {
             }
         } else {
             tables.push(session.send(SHOW_PROXY_STATS).await?);
+        }
+        let lacks_reuse = |table: &String| calls::lacks_grpc_reuse(table, worker.version);
+        if tables.iter().any(lacks_reuse) && !self.has_warned_of_grpc.swap(true, Relaxed) {
+            tracing::warn!(
+                remedy = "use HAProxy 3.0 or later, or SIDECAR_PROXY=builtin",
+                "this HAProxy opens a connection for each gRPC call to an instance that was added at run time"
+            );
         }
         let route_of = |proxy: &str| Some(routes.route_for(proxy)?.1);
         let proxies = tables
