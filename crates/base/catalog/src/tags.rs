@@ -29,6 +29,7 @@ const ANY_LOCALITY_TAG: &str = "anywhere";
 const UNDECLARED_PORT_COUNT_TAG: &str = "observed";
 const NON_LISTENING_PORTS_TAG: &str = "refuses";
 const DRAINED_BY_DEPLOY_TAG: &str = "held";
+const WATCHED_BY_DEPLOY_TAG: &str = "watched";
 /// Name of the tag that lets an instance get connections while its service has no healthy instance;
 /// see [`Tags::is_routable_when_all_unhealthy`]. Agents of version 0.5.0 route by the same tag, but
 /// they remove it as soon as the instance's health check has passed once. This version keeps it.
@@ -237,6 +238,17 @@ impl Tags {
     /// Records that the instance is draining only because a deploy is keeping traffic away from it.
     pub fn mark_drained_by_deploy(&mut self) {
         self.add_tag(DRAINED_BY_DEPLOY_TAG, "");
+    }
+
+    /// Whether a running deploy has started the instance, and judges it by its calls. Proxies must
+    /// not avoid it for its errors: the deploy would see too few calls, and only the worst ones.
+    pub fn is_watched_by_deploy(&self) -> bool {
+        self.tag_value(WATCHED_BY_DEPLOY_TAG).is_some()
+    }
+
+    /// Records that a deploy judges the instance; see [`Self::is_watched_by_deploy`].
+    pub fn mark_watched_by_deploy(&mut self) {
+        self.add_tag(WATCHED_BY_DEPLOY_TAG, "");
     }
 
     /// Whether a failed health check must be announced even while the instance is draining. That is

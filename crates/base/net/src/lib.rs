@@ -49,6 +49,15 @@ pub fn percent_encoded(text: &str) -> String {
     utf8_percent_encode(text, URL_ENCODE_SET).to_string()
 }
 
+/// Whether a deploy is changing the containers of this Compose project on this host.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+pub fn is_deploying(project: &str) -> bool {
+    #[cfg(target_os = "linux")]
+    return linux::project_lock::is_rollout_in_progress(project);
+    #[cfg(not(target_os = "linux"))]
+    return false;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -45,6 +45,7 @@ pub fn endpoint(id: &str, address: SocketAddr, weight: u8) -> Endpoint {
         id: id.into(),
         address,
         weight,
+        is_watched: false,
         tunnel: None,
         residence: None,
     }

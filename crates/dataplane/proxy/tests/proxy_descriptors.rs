@@ -85,6 +85,7 @@ fn view(address: SocketAddr, port: u16) -> Arc<RoutingView> {
         id: "1".into(),
         address,
         weight: 100,
+        is_watched: false,
         tunnel: None,
         residence: None,
     };

@@ -174,7 +174,7 @@ impl DeployStore {
     ) -> Option<Vec<ServiceStatus>> {
         let host = self.views_rx.borrow().catalog.hostname.clone();
         let mut projects = Vec::from_iter(records.iter().map(|record| &*record.project));
-        let deploying = Vec::from_iter(projects.iter().copied().map(is_deploying));
+        let deploying = Vec::from_iter(projects.iter().copied().map(net::is_deploying));
         let mut containers = self
             .list_containers_with_status(&projects, RestartHistoryLookback::LastMinute)
             .await?;
@@ -255,16 +255,6 @@ impl DeployStore {
         }
         Some(containers)
     }
-}
-
-#[cfg(target_os = "linux")]
-fn is_deploying(project: &str) -> bool {
-    net::linux::project_lock::is_rollout_in_progress(project)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn is_deploying(_: &str) -> bool {
-    false
 }
 
 #[cfg(test)]

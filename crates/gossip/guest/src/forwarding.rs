@@ -105,6 +105,7 @@ fn ports_and_routes<'a>(
                 tunnel: None,
                 residence: None,
                 weight: 1,
+                is_watched: false,
             };
             let route = Route {
                 service: name.clone(),

@@ -48,6 +48,7 @@ pub fn udp_endpoints(
                 id: service.id.clone(),
                 address: (ip, port.port).into(),
                 weight: service.weight(),
+                is_watched: false,
                 tunnel: None,
                 residence: None,
             };

@@ -149,7 +149,7 @@ pub struct Route {
     /// Alive instances, ordered by host, ID and address, without duplicates. In tcp mode never
     /// empty.
     pub endpoints: Vec<Endpoint>,
-    /// Alive instances that only get requests when no endpoint responds. An instance is in the
+    /// Alive instances that only get requests when the endpoints fail. An instance is in the
     /// reserve if the endpoints are nearer, or if this host cannot connect to its host.
     pub reserve: Vec<Endpoint>,
     /// Instances on hosts that were just declared dead but may still return ([silent
@@ -240,6 +240,10 @@ pub struct Endpoint {
     pub residence: Option<ContainerIpOwnershipEvidence>,
     /// Share of the traffic relative to the other endpoints of the route, 1 to 255.
     pub weight: u8,
+    /// Whether a deploy is judging the instance by its calls, so that it must get its share of them
+    /// in spite of errors.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_watched: bool,
 }
 
 impl Endpoint {

@@ -405,6 +405,7 @@ mod tests {
             id: "1".to_owned(),
             address: ([10, 0, 0, 1], 80).into(),
             weight: 100,
+            is_watched: false,
             tunnel: None,
             residence: None,
         };

@@ -420,6 +420,7 @@ fn sorted_endpoints(
         tunnel: claim.offered.destination.tunnel,
         residence: claim.offered.destination.address_ownership,
         weight: claim.service.weight(),
+        is_watched: claim.service.tags.is_watched_by_deploy(),
     }));
     endpoints.sort();
     endpoints.dedup();

@@ -79,6 +79,7 @@ fn endpoints_of_instance(service: &Arc<Service>) -> Vec<(PortAndServiceName, End
                 id: service.id.clone(),
                 address,
                 weight: service.weight(),
+                is_watched: false,
                 tunnel: None,
                 residence: None,
             };

@@ -90,6 +90,7 @@ mod tests {
             id: "1".to_owned(),
             address: address.parse().expect("an address"),
             weight: 1,
+            is_watched: false,
             tunnel: None,
             residence: None,
         };

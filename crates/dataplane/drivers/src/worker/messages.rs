@@ -441,6 +441,7 @@ mod tests {
             id: "id".to_owned(),
             address: SocketAddr::from(([10, 0, 0, host], port)),
             weight: 100 + host,
+            is_watched: false,
             residence: (host == 1).then_some(catalog::ContainerIpOwnershipEvidence::Unknown),
             tunnel: (host == 2).then_some(routes::TunneledPort {
                 address: ([172, 17, 0, 2], port).into(),

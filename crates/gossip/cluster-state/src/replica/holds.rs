@@ -64,7 +64,10 @@ impl CatalogReplica {
                 until: now.monotonic + TRAFFIC_HOLD_TTL,
             };
             hold.is_suspended = self.held_instances_must_serve(&hold);
+            self.start_or_renew_watch(service, &hold.except, now.monotonic);
             self.holds.push(hold);
+        } else if let Some(ended) = previous {
+            self.start_or_renew_watch(service, &ended.except, now.monotonic);
         }
         self.announce_instances_of_service(service, now);
         Ok(())
@@ -134,7 +137,11 @@ impl CatalogReplica {
         own.is_none_or(|own| !own.can_serve)
     }
 
-    fn announce_instances_of_service(&mut self, service: &str, now: WallAndMonotonicTime) {
+    pub(super) fn announce_instances_of_service(
+        &mut self,
+        service: &str,
+        now: WallAndMonotonicTime,
+    ) {
         let instances = self.instances.of_service(service);
         let keys: Vec<InstanceKey> = instances.map(|(key, _)| key.clone()).collect();
         for key in keys {

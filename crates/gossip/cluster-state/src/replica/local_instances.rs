@@ -619,6 +619,9 @@ impl CatalogReplica {
         if is_held {
             record.tags.mark_drained_by_deploy();
         }
+        if self.is_watched(&record) {
+            record.tags.mark_watched_by_deploy();
+        }
         // If the status is `Unhealthy` because the instance has crashed, is drained, or is kept out
         // of traffic by a deploy, routing must not fall back to it, even if no healthy instance is
         // left.

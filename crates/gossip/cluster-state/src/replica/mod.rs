@@ -30,6 +30,7 @@ mod loopback_ports;
 mod name_conflict;
 mod port_claims;
 mod restart_records;
+mod watches;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,6 +53,7 @@ use self::{
     local_instances::{LocalInstance, LocalInstances, jitter_fraction, refresh_interval},
     name_conflict::NameConflict,
     restart_records::{AgentStartTime, Uptime},
+    watches::DeployWatch,
 };
 pub use self::{
     holds::{SERVICES_WITH_TRAFFIC_HOLD_MAX, TooManyTrafficHolds, TrafficHoldOperation},
@@ -119,6 +121,7 @@ pub struct CatalogReplica {
     refreshes: BTreeSet<(Instant, InstanceKey)>,
     drains: Drains,
     holds: Vec<TrafficHold>,
+    watches: Vec<DeployWatch>,
     local_claims: LocalPortClaims,
     /// Ports of static services that also listen on a loopback address; see
     /// [`catalog::LocalHost::loopback_ports`].
@@ -198,6 +201,7 @@ impl CatalogReplica {
             refreshes: BTreeSet::new(),
             drains: Drains::new(None, now),
             holds: Vec::new(),
+            watches: Vec::new(),
             sole_owner_since: now.wall,
             name_conflict: None,
             start: None,
@@ -476,6 +480,7 @@ impl CatalogReplica {
         self.remove_expired_port_claims(now);
         self.reannounce_if_start_time_reached(now);
         self.trigger_go_proxy_reloads(now);
+        self.expire_watches(now);
         if self.drains.is_host_drain_expired(now) {
             self.apply_host_drain_command(DrainOperation::Undrain, now);
         }
@@ -594,9 +599,10 @@ impl CatalogReplica {
         let start = self.start.and_then(|start| start.due);
         let expiry = self.state.next_expiry();
         let hold = self.holds.iter().map(|hold| hold.until).min();
+        let watch = self.watches.iter().map(|watch| watch.until).min();
         let reload = self.go_reloads.next_deadline();
         [
-            refresh, expiry, rivalry, drains, hold, claims, start, reload,
+            refresh, expiry, rivalry, drains, hold, watch, claims, start, reload,
         ]
         .into_iter()
         .flatten()

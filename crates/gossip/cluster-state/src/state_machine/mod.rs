@@ -371,6 +371,12 @@ impl ClusterStateMachine {
         outcome
     }
 
+    /// Keeps a deploy's new instances marked as watched while their project `is_deploying`. Call
+    /// this before each tick, which ends the other watches that are due.
+    pub(crate) fn extend_watches(&mut self, is_deploying: impl Fn(&str) -> bool, now: Instant) {
+        self.replica.extend_watches(is_deploying, now);
+    }
+
     /// Tells the state machine that the first join was attempted, successfully or not. Later calls
     /// have no effect.
     pub fn mark_first_join_attempted(&mut self, own: WallAndMonotonicTime) {

@@ -330,7 +330,10 @@ impl CatalogWriter {
                 // meanwhile.
                 let _ = is_same_tx.send(self.core.merge_fetched_state(&state, attachment, now));
             }
-            WriterInput::Tick => self.core.tick(now),
+            WriterInput::Tick => {
+                self.core.extend_watches(net::is_deploying, now.monotonic);
+                self.core.tick(now);
+            }
         }
         if let Some(timing) = timing {
             timing(&self.core.counters().timings).add(now.monotonic.elapsed());

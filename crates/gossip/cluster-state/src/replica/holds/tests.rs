@@ -127,3 +127,24 @@ fn full_table_refuses_only_further_services() {
     assert_eq!(take(&mut replica, "further", 100), Err(TooManyTrafficHolds));
     assert_eq!(take(&mut replica, WEB, 100), Ok(()));
 }
+
+#[test]
+fn new_instance_is_watched_until_the_deploy_has_ended() {
+    let mut replica = holding();
+    let end = TrafficHoldOperation::End;
+    (replica.apply_traffic_hold_command(WEB, end, now(103))).unwrap();
+    let mut watched_at = |second, deploying: &str| {
+        replica.extend_watches(|project| project == deploying, now(second).monotonic);
+        replica.tick(now(second));
+        ["old", "new"].map(|id| {
+            replica
+                .record("me", id)
+                .unwrap()
+                .tags
+                .is_watched_by_deploy()
+        })
+    };
+    assert_eq!(watched_at(107, "other"), [false, true]);
+    assert_eq!(watched_at(130, "shop"), [false, true]);
+    assert_eq!(watched_at(131, "other"), [false, false]);
+}
