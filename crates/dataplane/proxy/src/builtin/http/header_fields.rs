@@ -61,7 +61,9 @@ impl HeaderKind {
             19 => (b"proxy-authorization", Self::ProxyAuthorization),
             _ => return Self::Other,
         };
-        if name.eq_ignore_ascii_case(known) {
+        // This takes half the instructions of `eq_ignore_ascii_case`, which converts both sides.
+        let mut pairs = name.iter().zip(known);
+        if pairs.all(|(byte, known)| byte.to_ascii_lowercase() == *known) {
             field
         } else {
             Self::Other
