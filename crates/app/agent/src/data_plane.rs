@@ -198,6 +198,7 @@ impl Agent {
             gossip_ip: Some(self.config.gossip_bind.ip()).filter(|ip| !ip.is_unspecified()),
             private_clients: self.config.private_clients.clone(),
             stand_in_directory,
+            spares_failing: !self.config.proxy_avoids_failing,
         };
         #[cfg(target_os = "linux")]
         let plane = {

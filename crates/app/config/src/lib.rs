@@ -116,6 +116,9 @@ pub struct Config {
     /// How long the built-in proxy waits for response headers (`SIDECAR_PROXY_RESPONSE_TIMEOUT`);
     /// zero disables it.
     pub proxy_response_timeout: Duration,
+    /// Whether the built-in proxy avoids an instance that fails more calls than the others
+    /// (`SIDECAR_PROXY_AVOID_FAILING`).
+    pub proxy_avoids_failing: bool,
     /// File to which the built-in proxy logs HTTP requests (`SIDECAR_PROXY_ACCESS_LOG`).
     pub proxy_access_log: Option<PathBuf>,
     /// Additional interfaces and networks whose clients may use private services, whose ports are
@@ -331,6 +334,7 @@ impl Config {
             control_group: reader.read_setting(&CGROUP),
             proxy_threads: NonZeroUsize::new(reader.read_setting(&PROXY_THREADS)),
             proxy_response_timeout: reader.read_setting(&PROXY_RESPONSE_TIMEOUT),
+            proxy_avoids_failing: reader.read_setting(&PROXY_AVOID_FAILING),
             proxy_access_log: reader.read_setting(&PROXY_ACCESS_LOG),
             private_clients: reader.read_setting(&PRIVATE_CLIENTS),
             haproxy: reader.read_haproxy_config(),

@@ -130,6 +130,8 @@ table! {
         .help("Threads of the built-in proxy, up to 256; 0 for one per processor");
     PROXY_RESPONSE_TIMEOUT: Duration = setting_row("SIDECAR_PROXY_RESPONSE_TIMEOUT", "60s", duration)
         .help("Time that the built-in proxy waits for response headers before it answers 504; 0 for no limit");
+    PROXY_AVOID_FAILING: bool = setting_row("SIDECAR_PROXY_AVOID_FAILING", "true", boolean)
+        .help("Let the built-in proxy avoid an instance that fails more calls than the others");
     // The path must be absolute: the proxy process, which writes the log, has another working
     // directory.
     PROXY_ACCESS_LOG: Option<PathBuf> = setting_row("SIDECAR_PROXY_ACCESS_LOG", "", absolute_path)

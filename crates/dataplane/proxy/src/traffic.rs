@@ -53,8 +53,8 @@ pub struct EndpointTraffic {
     pub failed: Option<u64>,
     /// Sum of the endpoint's response times, in milliseconds.
     pub sum_ms: Option<f64>,
-    /// Whether the endpoint is ejected from load balancing because it does not respond. An ejected
-    /// endpoint is tried only after all others.
+    /// Whether the endpoint is tried only after all others, because it does not respond or keeps
+    /// failing calls.
     pub avoided: bool,
 }
 

@@ -231,6 +231,7 @@ fn start_guest_session(
             ..builtin::ProxyLimits::default()
         },
         stand_in_directory: stand_in_directory.clone(),
+        spares_failing: !settings.config.proxy_avoids_failing,
         ..builtin::BuiltinProxyOptions::default()
     };
     let (plane, planes) = create_local_proxy(plane_options, &outputs, proxy_shutdown);

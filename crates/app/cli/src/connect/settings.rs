@@ -21,13 +21,14 @@ const SEEDS_VARIABLE: &str = "SIDECAR_SEEDS";
 const STATE_DIR_VARIABLE: &str = "SIDECAR_STATE_DIR";
 const HTTP_BIND_VARIABLE: &str = "SIDECAR_HTTP_BIND";
 const LOG_LEVEL_VARIABLE: &str = "SIDECAR_LOGGING_LEVEL";
-const VARIABLES_SHARED_WITH_AGENT: [&str; 6] = [
+const VARIABLES_SHARED_WITH_AGENT: [&str; 7] = [
     SEEDS_VARIABLE,
     STATE_DIR_VARIABLE,
     HTTP_BIND_VARIABLE,
     LOG_LEVEL_VARIABLE,
     "SIDECAR_LOGGING_FORMAT",
     "SIDECAR_PROXY_RESPONSE_TIMEOUT",
+    "SIDECAR_PROXY_AVOID_FAILING",
 ];
 /// The subdirectory of the state directory that holds the socket for stand-ins. Its name differs
 /// from the one that an agent uses, because an agent and a guest may share a state directory.

@@ -208,14 +208,15 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::{RetryDecision::*, RetryableFailure::*, *};
-    use crate::builtin::balance::EndpointPool;
+    use crate::builtin::balance::{CallKind, EndpointPool};
 
     /// Selects one of `count` endpoints on other hosts.
     fn one_of(count: u8) -> SelectedEndpoint {
         let pool = EndpointPool::default();
         let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
         pool.replace_endpoints(&(1..=count).map(endpoint).collect());
-        pool.pick_for_connection(&[], Instant::now()).unwrap()
+        pool.pick(CallKind::Connection, &[], Instant::now())
+            .unwrap()
     }
 
     #[test]

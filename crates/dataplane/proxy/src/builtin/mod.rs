@@ -71,3 +71,4 @@ pub use crate::plane::status::builtin::{
     BuiltinProxyStatus, EndpointRequestMetrics, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS,
     ListenError, ListenState, PortStatus, StandInStatus, StandInsStatus, TunnelStatus,
 };
+pub use crate::plane::status::instance_fault::{FaultKind, InstanceFault};

@@ -119,7 +119,7 @@ impl DataPlane for BuiltinPlane {
         self.ports.retry_expire_and_repair_ports(now).await;
         self.stand_ins.reopen_socket_if_needed();
         for port in self.all_ports() {
-            port.pool.close_expired_idle_connections(now);
+            port.pool.tick(now);
         }
         self.update_client_capacity();
         if self.shared.capacity.is_nearly_full() {

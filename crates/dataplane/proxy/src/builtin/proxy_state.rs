@@ -41,6 +41,8 @@ pub(super) const DESCRIPTOR_SHORTAGE_BACKOFF: Duration = Duration::from_millis(5
 #[derive(Debug)]
 pub(super) struct ProxyState {
     pub(super) limits: ProxyLimits,
+    /// See [`BuiltinProxyOptions::spares_failing`].
+    pub(super) spares_failing: bool,
     pub(super) client_acl: ClientAcl,
     pub(super) capacity: ClientConnectionLimiter,
     pub(super) local_ports: EphemeralPortCache,
@@ -88,6 +90,7 @@ impl ProxyState {
         };
         Self {
             limits,
+            spares_failing: options.spares_failing,
             client_acl: ClientAcl::new(&options.private_clients),
             retiring: CancelFlag::default(),
             closing: CancelFlag::default(),

@@ -5,6 +5,7 @@ mod calls;
 mod datagrams;
 mod http;
 mod idle;
+mod sick_endpoints;
 #[cfg(target_os = "linux")]
 mod stand_ins;
 mod tunnels;

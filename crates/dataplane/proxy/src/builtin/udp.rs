@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::socket_options::{allow_fragments, enlarge_socket_buffers};
 use super::{
-    balance::SelectedEndpoint,
+    balance::{Outcome, SelectedEndpoint},
     limits::udp_sessions::UdpSessionPermit,
     metrics::call_meter::CallMeter,
     nonblocking::is_would_block,
@@ -472,7 +472,7 @@ impl SessionEndpointLink {
             };
             match transport {
                 Ok(transport) => {
-                    port.pool.count_connection(&endpoint);
+                    endpoint.upstream().total.fetch_add(1, Relaxed);
                     if let Some(instance) = shared.meters.instance_meter(endpoint.upstream()) {
                         instance.count_call();
                     }
@@ -590,7 +590,8 @@ fn record_unreachable_endpoint(
     tried: &mut Vec<Destination>,
 ) {
     port.counts.connect_failures.fetch_add(1, Relaxed);
-    port.pool.record_failure(endpoint, Instant::now());
+    port.pool
+        .record(endpoint, Outcome::Unreachable, Instant::now());
     tried.push(endpoint.destination());
 }
 
@@ -645,7 +646,8 @@ impl ReplyRelay {
                 Ok(()) => {
                     has_reply = true;
                     tried.clear();
-                    port.pool.clear_ejection(&association.endpoint);
+                    port.pool
+                        .record(&association.endpoint, Outcome::Reached, Instant::now());
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => {

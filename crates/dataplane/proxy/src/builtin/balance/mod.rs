@@ -1,55 +1,44 @@
 //! Load balancing: selects the endpoint for the next connection or request. No I/O; the caller
-//! passes the time.
+//! passes the time, and reports the [`Outcome`] of each call.
 //!
-//! The basis is weighted round robin:
-//! - A connection goes to an endpoint that has less than its share of the open connections.
-//! - A request goes to the next endpoint in round-robin order. If the endpoint after that one has a
-//!   far lower load (requests in flight and latency), the request goes there instead.
-//! - A retry goes to the endpoint that responded most recently. Hosts that lose power together are
-//!   often adjacent in round-robin order, and trying each one would cost a second.
+//! This file holds a route's endpoints behind one lock. [`balancer`] selects among them, and
+//! [`standing`] has the state machine that ejects or avoids one.
 //!
-//! An unreachable endpoint is *ejected*: for a while (see [`EJECTION_TIME_MIN`]) it is selected
-//! last. Then a single trial connection tests it, while all others keep avoiding it. A host that
-//! drops packets therefore delays only one client per trial.
-//!
-//! Ejection is local to this proxy and does not decide health. The health checks on the endpoint's
-//! host do that, and remove the endpoint from the routes. Ejection only covers the time until then.
-//!
-//! A client with a sticky session ([`Affinity`]) gets its instance even during an ejection, so that
+//! A client with a sticky session ([`Affinity`]) gets its instance whatever its standing, so that
 //! one broken connection does not end the sessions of all other clients.
-//!
-//! Two alternatives are not used. "Power of two random choices" respects the weights only on
-//! average. Weighted least-connections starves a low-weight endpoint while connections are short
-//! and few.
 
 pub(super) mod affinity;
+mod balancer;
+mod comparison;
+mod entry;
+mod overload;
+mod rate;
+mod standing;
 
 use std::{
-    cmp::Reverse,
     collections::BTreeMap,
-    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
 use routes::Destination;
 
-use self::affinity::{Affinity, RendezvousScore};
-use super::{limits::ProxyLimits, upstream::Upstream};
+use self::{
+    affinity::{Affinity, RendezvousScore},
+    balancer::Balancer,
+    entry::{Entry, Role, Ticket},
+    standing::Fault,
+};
+pub(super) use self::{entry::CallKind, standing::Outcome};
+use super::{
+    FaultKind,
+    limits::ProxyLimits,
+    upstream::{Upstream, load::Load},
+};
 use crate::lock;
-
-/// How long an endpoint is ejected (selected last) after its first failure. The time doubles
-/// whenever the connection that then tests the endpoint fails too.
-pub(super) const EJECTION_TIME_MIN: Duration = Duration::from_secs(1);
-/// Maximum ejection time before an endpoint is tried again.
-pub(super) const EJECTION_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// A request goes to the second of two candidate endpoints if the load of the first exceeds the
-/// load of the second by more than this factor.
-const LOAD_RATIO_TO_SKIP_ENDPOINT: f64 = 2.0;
-
-/// Stride-scheduling step: the `progress` that an endpoint of weight 1 gains per selection. Larger
-/// than any weight, so that shares are exact.
-const STRIDE_SCHEDULING_UNIT_STEP: u64 = 1 << 20;
 
 /// Endpoints of one route, with their state.
 #[derive(Debug, Default)]
@@ -59,49 +48,33 @@ pub(super) struct EndpointPool {
 
 #[derive(Debug, Default)]
 struct PoolState {
-    entries: Vec<PoolEntry>,
+    balancer: Balancer<PooledEndpoint>,
     /// Endpoints that serve only the clients that already have a sticky session with them. These
     /// are draining endpoints, and endpoints on unresponsive hosts.
-    sticky_only: Vec<PoolEntry>,
-    /// Index in `entries` at which the next search starts: the one after the last selected
-    /// endpoint.
-    next: usize,
-    /// The round-robin position (`progress`) of the last selected endpoint. New and returning
-    /// endpoints start at this value.
-    progress: u64,
+    sticky_only: Vec<Entry<PooledEndpoint>>,
 }
 
 #[derive(Debug)]
-struct PoolEntry {
-    endpoint: Arc<Upstream>,
+struct PooledEndpoint {
+    upstream: Arc<Upstream>,
     /// The hash that identifies the instance in sticky sessions. It is a copy of
-    /// [`Upstream::instance_token`], so that the search for a session's instance need not
-    /// dereference `endpoint`.
+    /// [`Upstream::instance_hash`], so that the search for a session's instance need not
+    /// dereference `upstream`.
     token: u64,
-    weight: u8,
-    /// Whether the endpoint is selected only when no other endpoint responds.
-    is_reserve: bool,
-    /// Position in the weighted round robin; the endpoint with the lowest value is next. Each
-    /// selection adds [`STRIDE_SCHEDULING_UNIT_STEP`] divided by the weight.
-    progress: u64,
-    ejection: Option<EjectionPeriod>,
 }
 
-#[derive(Debug, Clone, Copy)]
-struct EjectionPeriod {
-    until: Instant,
-    length: Duration,
-}
-
-/// The hashes that identify the instance behind an endpoint, for sticky sessions and for closing
-/// connections. `token` is 0 unless the route has [`routes::LoadBalancingSettings`].
+/// The route's view of the instance behind an endpoint.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct InstanceStickinessAndCloseKeys {
+pub(super) struct InstanceSettings {
+    /// The hash that identifies the instance; 0 unless the route has
+    /// [`routes::LoadBalancingSettings`].
     pub(super) token: u64,
     /// Key of the signal that closes connections to this instance: see
     /// [`Upstream::connection_close_signal_key`].
     pub(super) close_key: Option<u64>,
     pub(super) is_sticky_only: bool,
+    /// Whether the instance keeps its share in spite of errors.
+    pub(super) is_spared: bool,
 }
 
 /// Status of one endpoint in a pool.
@@ -109,71 +82,72 @@ pub(super) struct InstanceStickinessAndCloseKeys {
 pub(super) struct EndpointSnapshot {
     pub(super) endpoint: Arc<Upstream>,
     pub(super) avoided: bool,
+    pub(super) ejections: u64,
+    pub(super) fault: Option<FaultKind>,
 }
 
-/// Endpoint selected for one connection, which counts as open until this is dropped.
+/// Endpoint selected for one call, which counts as open until this is dropped.
 #[derive(Debug)]
 pub(super) struct SelectedEndpoint {
     endpoint: Arc<Upstream>,
-    /// Whether this is the single connection that tests the endpoint after an ejection.
-    is_trial: bool,
+    ticket: Ticket,
     /// Whether this endpoint gets the longer connect timeout. It does if no other endpoint is left
     /// to try. It also does if it holds the client's sticky session and has not failed recently.
     uses_long_timeout: bool,
     /// Whether the endpoint was selected because it holds the client's sticky session.
     is_sticky: bool,
+    /// Whether the call counts in [`Load::idle`].
+    is_idle: AtomicBool,
 }
 
 impl EndpointPool {
-    /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a failover
-    /// endpoint, which is selected only when no other one responds.
+    /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a reserve
+    /// endpoint, which is selected only when the others fail.
     pub(super) fn replace_endpoints(&self, weights: &BTreeMap<Destination, u8>) {
-        self.replace_endpoints_and_identities(weights, &|_| {
-            InstanceStickinessAndCloseKeys::default()
-        });
+        self.replace_instances(weights, &|_| InstanceSettings::default());
     }
 
-    /// Like [`Self::replace_endpoints`], but `identity` also tells which instance is behind each
+    /// Like [`Self::replace_endpoints`], but `settings` also describes the instance behind each
     /// endpoint.
-    pub(super) fn replace_endpoints_and_identities(
+    pub(super) fn replace_instances(
         &self,
         weights: &BTreeMap<Destination, u8>,
-        identity: &dyn Fn(Destination) -> InstanceStickinessAndCloseKeys,
+        settings: &dyn Fn(Destination) -> InstanceSettings,
     ) {
+        let now = Instant::now();
         let mut inner = lock(&self.inner);
-        let progress = inner.progress;
-        let mut old = std::mem::take(&mut inner.entries);
+        let mut old = std::mem::take(&mut inner.balancer.entries);
         old.append(&mut inner.sticky_only);
-        inner.entries.reserve(weights.len());
+        inner.balancer.entries.reserve(weights.len());
         for (&destination, &weight) in weights {
             let existing = old
                 .iter()
-                .position(|entry| entry.endpoint.destination == destination);
+                .position(|entry| entry.endpoint.upstream.destination == destination);
             let mut entry = match existing {
                 Some(at) => old.swap_remove(at),
-                None => PoolEntry::new(destination, progress),
+                None => {
+                    let upstream = Arc::new(Upstream::new(destination));
+                    (inner.balancer).new_entry(PooledEndpoint { upstream, token: 0 }, now)
+                }
             };
-            let is_reserve = weight == 0;
-            let weight = weight.max(1);
-            if entry.weight != weight || entry.is_reserve != is_reserve {
-                entry.weight = weight;
-                entry.is_reserve = is_reserve;
-                // The weight has changed, so reset the endpoint's round-robin progress.
-                entry.progress = progress;
-            }
-            let identity = identity(destination);
-            entry.token = identity.token;
-            entry
-                .endpoint
-                .set_instance_hash_and_signal_key(identity.token, identity.close_key);
-            match identity.is_sticky_only {
+            let settings = settings(destination);
+            let role = Role {
+                weight,
+                is_loopback: destination.tunnel.is_none() && destination.address.ip().is_loopback(),
+                is_spared: settings.is_spared,
+            };
+            inner.balancer.assign(&mut entry, role);
+            entry.endpoint.token = settings.token;
+            (entry.endpoint.upstream)
+                .set_instance_hash_and_signal_key(settings.token, settings.close_key);
+            match settings.is_sticky_only {
                 true => inner.sticky_only.push(entry),
-                false => inner.entries.push(entry),
+                false => inner.balancer.entries.push(entry),
             }
         }
         drop(inner);
         for gone in old {
-            gone.endpoint.mark_removed_from_routes();
+            gone.endpoint.upstream.mark_removed_from_routes();
         }
     }
 
@@ -183,25 +157,24 @@ impl EndpointPool {
         &self,
         affinity: Option<Affinity>,
         tried: &[Destination],
+        now: Instant,
     ) -> Option<SelectedEndpoint> {
         let affinity = affinity?;
         let inner = lock(&self.inner);
-        let is_untried =
-            |entry: &&PoolEntry| tried.is_empty() || !tried.contains(&entry.endpoint.destination);
+        let is_untried = |entry: &&Entry<PooledEndpoint>| {
+            tried.is_empty() || !tried.contains(&entry.endpoint.upstream.destination)
+        };
         let entry = match affinity {
             Affinity::Instance(token) => {
-                let mut all = inner.entries.iter().chain(&inner.sticky_only);
-                all.find(|entry| entry.token == token).filter(is_untried)?
+                let holder = inner.entries().find(|entry| entry.endpoint.token == token);
+                holder.filter(is_untried)?
             }
             Affinity::Key(key) => {
-                let candidates = inner
-                    .entries
-                    .iter()
-                    .chain(&inner.sticky_only)
-                    .filter(|entry| !entry.is_reserve)
-                    .filter(is_untried);
-                let scored = candidates
-                    .map(|entry| (entry, RendezvousScore::new(key, entry.token, entry.weight)));
+                let candidates = inner.entries().filter(|entry| !entry.is_reserve());
+                let scored = candidates.filter(is_untried).map(|entry| {
+                    let score = RendezvousScore::new(key, entry.endpoint.token, entry.weight());
+                    (entry, score)
+                });
                 scored
                     .reduce(|best, next| {
                         if next.1.ranks_higher_than(best.1) {
@@ -213,174 +186,89 @@ impl EndpointPool {
                     .0
             }
         };
-        entry.endpoint.open.fetch_add(1, Relaxed);
+        let endpoint = entry.endpoint.upstream.clone();
         Some(SelectedEndpoint {
-            endpoint: entry.endpoint.clone(),
-            is_trial: false,
+            ticket: Ticket::bound(&endpoint.load, now),
+            endpoint,
             // Use the longer connect timeout, so that one lost packet does not move the client's
             // session to another instance. An endpoint that has failed before gets the short
             // timeout instead, provided that the pool has other endpoints.
-            uses_long_timeout: entry.ejection.is_none() || inner.entries.len() == 1,
+            uses_long_timeout: !entry.standing.is_unreachable()
+                || inner.balancer.entries.len() == 1,
             is_sticky: true,
+            is_idle: AtomicBool::new(false),
         })
     }
 
-    /// Selects an endpoint for a connection, except those in `tried`; `None` when there is no
-    /// other.
-    pub(super) fn pick_for_connection(
+    /// Selects an endpoint for a call, except those in `tried`; `None` when there is no other.
+    pub(super) fn pick(
         &self,
+        kind: CallKind,
         tried: &[Destination],
         now: Instant,
     ) -> Option<SelectedEndpoint> {
-        let is_retry = !tried.is_empty();
+        let was_tried = |endpoint: &PooledEndpoint| tried.contains(&endpoint.upstream.destination);
+        let balancer = &mut lock(&self.inner).balancer;
+        let ticket = match tried {
+            [] => balancer.pick(kind, now)?,
+            _ => balancer.pick_again(kind, was_tried, now)?,
+        };
+        Some(SelectedEndpoint {
+            endpoint: balancer.entries[ticket.at].endpoint.upstream.clone(),
+            ticket,
+            uses_long_timeout: ticket.is_last,
+            is_sticky: false,
+            is_idle: AtomicBool::new(false),
+        })
+    }
+
+    /// Records what has happened to a call.
+    pub(super) fn record(&self, selected: &SelectedEndpoint, outcome: Outcome, now: Instant) {
+        match outcome {
+            Outcome::Unreachable => drop(selected.endpoint.failures.fetch_add(1, Relaxed)),
+            // The call may stay open for long. As a backlog, it would keep away the further calls
+            // that show the endpoint to be failing.
+            Outcome::Abandoned => selected.set_idle(true),
+            _ => {}
+        }
         let mut inner = lock(&self.inner);
-        let count = inner.entries.len();
-        let start = inner.next;
-        let candidates = (0..count).map(|step| (start + step) % count);
-        let untried: Vec<usize> = candidates
-            .filter(|&at| !tried.contains(&inner.entries[at].endpoint.destination))
-            .collect();
-        // Read each endpoint's count of open connections only once, because other threads change
-        // the counts concurrently.
-        let open: Vec<u64> = untried
-            .iter()
-            .map(|&at| inner.entries[at].endpoint.open.load(Relaxed))
-            .collect();
-        // Start at 1 to include the connection that is being assigned.
-        let mut connections = 1;
-        let mut weights = 0;
-        for (&at, open) in untried.iter().zip(&open) {
-            let entry = &inner.entries[at];
-            if entry.ejected_until(now).is_none() && !entry.is_reserve {
-                connections += open;
-                weights += u64::from(entry.weight);
-            }
-        }
-        // On a tie the first one wins, so that equal endpoints take turns.
-        let (_, at) = open
-            .iter()
-            .zip(untried.iter().copied())
-            .min_by_key(|&(&open, at)| {
-                let entry = &inner.entries[at];
-                // This endpoint's fair share of all connections, including the new one. It is
-                // rounded up, so that at least one endpoint is below its share.
-                let share = (connections * u64::from(entry.weight)).div_ceil(weights.max(1));
-                let contact = entry.recent_response_first_sort_key(is_retry);
-                (
-                    entry.availability_sort_key(now),
-                    contact,
-                    open >= share,
-                    entry.progress,
-                )
-            })?;
-        Some(inner.select_endpoint_at_index(at, untried.len() == 1, now))
-    }
-
-    /// Selects an endpoint for a request, except those in `tried`; `None` when there is no other.
-    pub(super) fn pick_for_request(
-        &self,
-        tried: &[Destination],
-        now: Instant,
-    ) -> Option<SelectedEndpoint> {
-        let mut inner = lock(&self.inner);
-        let is_retry = !tried.is_empty();
-        let (mut first, mut second) = (None, None);
-        let mut untried = 0;
-        let count = inner.entries.len();
-        let start = inner.next;
-        for at in (0..count).map(|step| (start + step) % count) {
-            let entry = &inner.entries[at];
-            if tried.contains(&entry.endpoint.destination) {
-                continue;
-            }
-            untried += 1;
-            let contact = entry.recent_response_first_sort_key(is_retry);
-            let key = (entry.availability_sort_key(now), contact, entry.progress);
-            // On a tie the first one wins, so that equal endpoints take turns.
-            if first.is_none_or(|(_, best)| key < best) {
-                second = first;
-                first = Some((at, key));
-            } else if second.is_none_or(|(_, best)| key < best) {
-                second = Some((at, key));
-            }
-        }
-        let (mut at, (precedence, ..)) = first?;
-        let (_, _, ejected_until) = precedence;
-        // Compare the loads of the two candidates only if both are equally available. Skip the
-        // comparison for a retry, which always goes to the endpoint that responded most recently.
-        if let Some((next, (precedence_of_next, ..))) = second
-            && !is_retry
-            && ejected_until.is_none()
-            && precedence == precedence_of_next
-            && inner.is_much_more_loaded(at, next, now)
-        {
-            at = next;
-        }
-        Some(inner.select_endpoint_at_index(at, untried == 1, now))
-    }
-
-    /// Records that the endpoint accepted a connection.
-    pub(super) fn record_success(&self, selected: &SelectedEndpoint) {
-        self.count_connection(selected);
-        self.clear_ejection(selected);
-    }
-
-    /// Counts a connection to the endpoint without recording a success or failure. This is for
-    /// protocols such as UDP, where the result is unknown.
-    pub(super) fn count_connection(&self, selected: &SelectedEndpoint) {
-        selected.endpoint.total.fetch_add(1, Relaxed);
-    }
-
-    /// Records that the endpoint can be reached, which ends its ejection.
-    pub(super) fn clear_ejection(&self, selected: &SelectedEndpoint) {
-        if let Some(entry) = lock(&self.inner).find_entry(selected) {
-            entry.ejection = None;
+        if let Some(at) = inner.position(selected) {
+            inner.balancer.record(at, &selected.ticket, outcome, now);
         }
     }
 
-    /// Records that the endpoint refused or broke a connection.
-    pub(super) fn record_failure(&self, selected: &SelectedEndpoint, now: Instant) {
-        selected.endpoint.failures.fetch_add(1, Relaxed);
-        if let Some(entry) = lock(&self.inner).find_entry(selected) {
-            entry.eject(selected.is_trial, now);
-        }
-    }
-
-    /// Records that the endpoint's host does not respond. All endpoints on that host are avoided.
+    /// Records that the endpoint's host does not respond, which ejects all endpoints on that host.
     pub(super) fn record_host_failure(&self, selected: &SelectedEndpoint, now: Instant) {
-        selected.endpoint.failures.fetch_add(1, Relaxed);
-        for entry in &mut lock(&self.inner).entries {
-            if Arc::ptr_eq(&entry.endpoint, &selected.endpoint) {
-                entry.eject(selected.is_trial, now);
-            } else if entry.endpoint.destination.address.ip()
-                == selected.endpoint.destination.address.ip()
-            {
-                entry.eject(false, now);
+        self.record(selected, Outcome::Unreachable, now);
+        let host = selected.destination().address.ip();
+        for entry in &mut lock(&self.inner).balancer.entries {
+            if entry.endpoint.upstream.destination.address.ip() == host {
+                entry.standing.eject(false, now);
             }
         }
+    }
+
+    /// Returns whether the endpoint fails more calls than its peers.
+    pub(super) fn is_failing(&self, selected: &SelectedEndpoint) -> bool {
+        let inner = lock(&self.inner);
+        let fault = |at: usize| inner.balancer.entries[at].standing.fault();
+        inner.position(selected).and_then(fault) == Some(Fault::Errors)
     }
 
     pub(super) fn upstreams(&self) -> Vec<Arc<Upstream>> {
         let inner = lock(&self.inner);
-        Vec::from_iter(
-            inner
-                .entries
-                .iter()
-                .chain(&inner.sticky_only)
-                .map(|entry| entry.endpoint.clone()),
-        )
+        Vec::from_iter(inner.entries().map(|entry| entry.endpoint.upstream.clone()))
     }
 
-    /// Returns the reserve (failover) endpoints if they are not needed, because a regular endpoint
-    /// is available. Otherwise returns an empty list.
+    /// Returns the reserve endpoints if they are not needed, because a regular endpoint is
+    /// available. Otherwise returns an empty list.
     pub(super) fn reserve_endpoints_if_unneeded(&self, now: Instant) -> Vec<Destination> {
-        let inner = lock(&self.inner);
-        let mut entries = inner.entries.iter();
-        if !entries.any(|entry| !entry.is_reserve && entry.ejected_until(now).is_none()) {
+        let balancer = &lock(&self.inner).balancer;
+        if !balancer.has_regular_endpoint(now) {
             return Vec::new();
         }
-        let reserve = inner.entries.iter().filter(|entry| entry.is_reserve);
-        reserve.map(|entry| entry.endpoint.destination).collect()
+        let reserve = balancer.entries.iter().filter(|entry| entry.is_reserve());
+        Vec::from_iter(reserve.map(|entry| entry.endpoint.upstream.destination))
     }
 
     /// Marks all endpoints as removed from the routes and closes their idle connections. The
@@ -391,8 +279,10 @@ impl EndpointPool {
         }
     }
 
-    /// Closes idle connections that have expired or that the endpoint has closed.
-    pub(super) fn close_expired_idle_connections(&self, now: Instant) {
+    /// Ages the endpoints' records, and closes idle connections that have expired or that the
+    /// endpoint has closed. Call it about once a second.
+    pub(super) fn tick(&self, now: Instant) {
+        lock(&self.inner).balancer.tick(now);
         for upstream in self.upstreams() {
             upstream.close_expired_connections(now);
         }
@@ -408,140 +298,95 @@ impl EndpointPool {
 
     /// Returns the endpoints, ordered by address, without those that only serve sticky sessions.
     pub(super) fn snapshot_endpoints(&self, now: Instant) -> Vec<EndpointSnapshot> {
-        lock(&self.inner)
-            .entries
-            .iter()
-            .map(|entry| EndpointSnapshot {
-                endpoint: entry.endpoint.clone(),
-                avoided: entry.ejected_until(now).is_some(),
-            })
-            .collect()
+        let balancer = &lock(&self.inner).balancer;
+        // If none can be reached, the clients get errors, and the whole service counts as failing.
+        let has_reachable = (balancer.entries.iter()).any(|one| !one.standing.is_unreachable());
+        let snapshot = |entry: &Entry<PooledEndpoint>| {
+            let standing = &entry.standing;
+            let fault = match standing.confirmed_fault() {
+                _ if has_reachable && standing.stays_unreachable(now) => {
+                    Some(FaultKind::Unreachable)
+                }
+                Some(Fault::Errors) if entry.is_spared(now) => Some(FaultKind::SparedErrors),
+                Some(Fault::Errors) => Some(FaultKind::Errors),
+                Some(Fault::Slowness) => Some(FaultKind::Slowness),
+                None => None,
+            };
+            let is_avoided_for_errors =
+                fault == Some(FaultKind::Errors) && balancer.avoided_for(entry, now).is_some();
+            EndpointSnapshot {
+                endpoint: entry.endpoint.upstream.clone(),
+                avoided: is_avoided_for_errors || standing.ejected_until(now).is_some(),
+                fault,
+                ejections: standing.ejections(),
+            }
+        };
+        balancer.entries.iter().map(snapshot).collect()
     }
 }
 
 impl PoolState {
-    /// Selects the endpoint at index `at`: advances the round robin and counts an open connection.
-    /// `last` means that no other endpoint is left to try.
-    fn select_endpoint_at_index(
-        &mut self,
-        at: usize,
-        last: bool,
-        now: Instant,
-    ) -> SelectedEndpoint {
-        self.next = at + 1;
-        let reached = self.entries[at].progress.max(self.progress);
-        self.progress = reached;
-        let entry = &mut self.entries[at];
-        entry.progress = reached + STRIDE_SCHEDULING_UNIT_STEP / u64::from(entry.weight);
-        let mut trial = false;
-        if let Some(ejection) = &mut entry.ejection
-            && ejection.until <= now
-        {
-            // Other connections keep avoiding the endpoint until the result of this trial is known.
-            ejection.until = now + ejection.length;
-            trial = true;
-        }
-        entry.endpoint.open.fetch_add(1, Relaxed);
-        SelectedEndpoint {
-            endpoint: entry.endpoint.clone(),
-            is_trial: trial,
-            uses_long_timeout: last,
-            is_sticky: false,
-        }
+    fn entries(&self) -> impl Iterator<Item = &Entry<PooledEndpoint>> {
+        self.balancer.entries.iter().chain(&self.sticky_only)
     }
 
-    fn is_much_more_loaded(&self, one: usize, other: usize, now: Instant) -> bool {
-        let (one, other) = (&self.entries[one], &self.entries[other]);
-        let max_weight = f64::from(one.weight.max(other.weight));
-        one.estimated_latency_under_load(max_weight, now)
-            > LOAD_RATIO_TO_SKIP_ENDPOINT * other.estimated_latency_under_load(max_weight, now)
-    }
-
-    /// Returns the pool entry of a selected endpoint. Returns `None` if the endpoint has been
-    /// removed from the pool since it was selected, even if it was added again later.
-    fn find_entry(&mut self, selected: &SelectedEndpoint) -> Option<&mut PoolEntry> {
-        self.entries
-            .iter_mut()
-            .find(|entry| Arc::ptr_eq(&entry.endpoint, &selected.endpoint))
+    /// Returns the index of a selected endpoint in the balancer. Returns `None` if the endpoint has
+    /// been removed since it was selected, even if it was added again later.
+    fn position(&self, selected: &SelectedEndpoint) -> Option<usize> {
+        let is_selected = |entry: &Entry<PooledEndpoint>| {
+            Arc::ptr_eq(&entry.endpoint.upstream, &selected.endpoint)
+        };
+        let entries = &self.balancer.entries;
+        match entries.get(selected.ticket.at) {
+            Some(entry) if is_selected(entry) => Some(selected.ticket.at),
+            _ => entries.iter().position(is_selected),
+        }
     }
 }
 
-impl PoolEntry {
-    fn new(destination: Destination, progress: u64) -> Self {
-        Self {
-            endpoint: Arc::new(Upstream::new(destination)),
-            token: 0,
-            weight: 1,
-            is_reserve: false,
-            progress,
-            ejection: None,
-        }
+impl entry::Endpoint for PooledEndpoint {
+    fn load(&self) -> &Load {
+        &self.upstream.load
     }
 
-    /// Ejects the endpoint, so that it is selected last. `trial` means that the failed connection
-    /// was the one testing the endpoint after an earlier ejection; the ejection time then doubles.
-    fn eject(&mut self, trial: bool, now: Instant) {
-        let length = match self.ejection {
-            None => EJECTION_TIME_MIN,
-            Some(ejection) if trial => (ejection.length * 2).min(EJECTION_TIME_MAX),
-            // The endpoint is already ejected, and the failed connection was not its trial
-            // connection, so do not extend the ejection. That connection either began before the
-            // ejection, or was sent here because no other endpoint was left.
-            Some(_) => return,
-        };
-        self.ejection = Some(EjectionPeriod {
-            until: now + length,
-            length,
-        });
-        self.endpoint.ejections.fetch_add(1, Relaxed);
-    }
-
-    /// Returns the endpoint's load, as defined by [`Upstream::estimated_latency_under_load`].
-    /// `max_weight` is the largest weight among the endpoints that are being compared.
-    fn estimated_latency_under_load(&self, max_weight: f64, now: Instant) -> f64 {
-        self.endpoint
-            .estimated_latency_under_load(f64::from(self.weight) / max_weight, now)
-    }
-
-    /// Sort key for selection. Regular endpoints come first, then failover endpoints, then
-    /// endpoints that are ejected after a failure. Among those, the one whose ejection ends soonest
-    /// comes first.
-    fn availability_sort_key(&self, now: Instant) -> (bool, bool, Option<Instant>) {
-        let ejected = self.ejected_until(now);
-        (ejected.is_some(), self.is_reserve, ejected)
-    }
-
-    /// Sort key for a retry: the endpoint that responded most recently comes first. `None` for a
-    /// first attempt.
-    fn recent_response_first_sort_key(&self, is_retry: bool) -> Option<Reverse<Instant>> {
-        is_retry.then(|| Reverse(self.endpoint.last_sign_of_life()))
-    }
-
-    /// End of the ejection, if one is in force.
-    fn ejected_until(&self, now: Instant) -> Option<Instant> {
-        let until = self.ejection.map(|ejection| ejection.until);
-        until.filter(|until| *until > now)
+    fn last_contact(&self) -> Instant {
+        self.upstream.last_sign_of_life()
     }
 }
 
 impl SelectedEndpoint {
     /// Selects `endpoint` again, for a client that must keep using it. Returns `None` if the
     /// endpoint has left the route.
-    pub(super) fn reselect_if_still_routed(endpoint: Arc<Upstream>) -> Option<Self> {
-        // Increment the count of open connections even if the endpoint has left the route, since
-        // dropping `selected` always decrements it.
-        endpoint.open.fetch_add(1, Relaxed);
-        let selected = Self {
+    pub(super) fn reselect_if_still_routed(endpoint: Arc<Upstream>, now: Instant) -> Option<Self> {
+        (!endpoint.is_removed_from_routes()).then(|| Self {
+            ticket: Ticket::bound(&endpoint.load, now),
             endpoint,
-            is_trial: false,
             uses_long_timeout: false,
             is_sticky: false,
-        };
-        (!selected.endpoint.is_removed_from_routes()).then_some(selected)
+            is_idle: AtomicBool::new(false),
+        })
     }
 
     pub(super) fn upstream(&self) -> &Arc<Upstream> {
         &self.endpoint
+    }
+
+    /// Says whether the call is open without waiting for the endpoint, as a stream or a pooled
+    /// connection is. Otherwise an endpoint that ends such calls at once would seem the least busy.
+    pub(super) fn set_idle(&self, is_idle: bool) {
+        if self.is_idle.load(Relaxed) != is_idle {
+            self.is_idle.store(is_idle, Relaxed);
+            let idle = &self.endpoint.load.idle;
+            match is_idle {
+                true => idle.fetch_add(1, Relaxed),
+                false => idle.fetch_sub(1, Relaxed),
+            };
+        }
+    }
+
+    /// When the endpoint was selected.
+    pub(super) fn began(&self) -> Instant {
+        self.ticket.call.began
     }
 
     pub(super) fn destination(&self) -> Destination {
@@ -564,9 +409,12 @@ impl SelectedEndpoint {
 
 impl Drop for SelectedEndpoint {
     fn drop(&mut self) {
-        self.endpoint.open.fetch_sub(1, Relaxed);
+        self.set_idle(false);
+        self.ticket.end(&self.endpoint.load, Instant::now);
     }
 }
 
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;

@@ -30,8 +30,11 @@ use super::{
     upload::{RequestBodyUpload, UploadProgress},
 };
 use crate::builtin::{
-    access_log::PendingAccessLogEntry, metrics::call::CallTracker,
-    socket_options::HOST_LOSS_MONITORING_START_DELAY, tcp::connection::ConnectedClient,
+    access_log::PendingAccessLogEntry,
+    balance::Outcome,
+    metrics::call::{CallTracker, ClientDeadline},
+    socket_options::HOST_LOSS_MONITORING_START_DELAY,
+    tcp::connection::ConnectedClient,
 };
 
 /// Maximum number of connections to one endpoint that a request tries. A request tries another
@@ -175,6 +178,9 @@ impl HttpExchange<'_> {
                     Err(failure) => break failure,
                 }
             };
+            if let Some(outcome) = failure.outcome() {
+                self.record_outcome(&attempt, outcome, Instant::now());
+            }
             if box_cold_future(self.attempts.wait_for_unresponsive_host(&attempt, &failure)).await {
                 continue;
             }
@@ -235,7 +241,7 @@ impl HttpExchange<'_> {
                 // The client seems to have given up, so count the call as failed. Still keep
                 // waiting for the response, as the client may only have half-closed its connection.
                 if head.is_pending() && upload.progress.has_given_up.load(Relaxed) {
-                    self.call.fail();
+                    self.fail(attempt, Outcome::Abandoned);
                 }
                 // Do not apply the response timeout while an informational (1xx) response is still
                 // being sent to the client.
@@ -277,14 +283,23 @@ impl HttpExchange<'_> {
         })
     }
 
-    /// Records the head of an endpoint's response in the metrics and the access log. Returns the
-    /// current time.
-    pub(super) fn record_response_head(&mut self, attempt: &Attempt<'_>, status: u16) -> Instant {
+    /// Records the head of an endpoint's response in its standing, the metrics and the access log.
+    /// Returns the current time.
+    pub(super) fn record_response_head(
+        &mut self,
+        attempt: &Attempt<'_>,
+        status: u16,
+        outcome: Outcome,
+    ) -> Instant {
         attempt.port.protocol.record_http();
         let now = Instant::now();
         let after = now.saturating_duration_since(attempt.begun);
         attempt.upstream().record_response(status, after, now);
+        self.record_outcome(attempt, outcome, now);
         self.call.record_response(status, now);
+        if outcome == Outcome::Failed {
+            self.call.fail();
+        }
         if let Some(record) = &mut self.record {
             record.record_response(
                 status,
@@ -293,6 +308,22 @@ impl HttpExchange<'_> {
             );
         }
         now
+    }
+
+    /// Counts the call as failed, in the metrics and against the endpoint.
+    pub(super) fn fail(&mut self, attempt: &Attempt<'_>, outcome: Outcome) {
+        self.record_outcome(attempt, outcome, Instant::now());
+        self.call.fail();
+    }
+
+    /// Tells the endpoint's standing of an outcome, unless the call has already failed.
+    pub(super) fn record_outcome(&self, attempt: &Attempt<'_>, outcome: Outcome, now: Instant) {
+        // A subscription ends when its client leaves, whether or not it has had a response.
+        let is_unsubscribed =
+            outcome == Outcome::Abandoned && self.call.deadline == ClientDeadline::Never;
+        if !self.call.is_finished() && !is_unsubscribed {
+            attempt.port.pool.record(&attempt.selected, outcome, now);
+        }
     }
 
     /// Records the end of a response whose body had `bytes` bytes.

@@ -13,12 +13,13 @@ use crate::builtin::{
     balance::SelectedEndpoint,
     client_wait::InstanceWaitTracker,
     link::{BorrowedProxyStream, ProxyStream},
-    metrics::{call::CallTracker, call_meter::CallMeter},
+    metrics::call_meter::CallMeter,
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{
         connection::{self, ConnectedClient},
         copy::byte_counters_for_both_directions,
+        relayed_call::RelayedCall,
     },
 };
 
@@ -64,8 +65,8 @@ pub(super) async fn relay_if_endpoint_speaks_first(
     let Some((endpoint, selected, beginning)) = banner else {
         return Some(client);
     };
-    let call =
-        CallTracker::start_connection(meter, shared.meters.instance_meter(selected.upstream()));
+    let call = RelayedCall::start(&selected, port, meter, shared);
+    call.record_answer();
     if !port.protocol.speaks_first.swap(true, Relaxed) {
         shared.status_changed.notify_one();
     }
@@ -74,7 +75,7 @@ pub(super) async fn relay_if_endpoint_speaks_first(
         .add(beginning.len());
     // Ignore a write error: the relay below hits the same error and handles it.
     let _ = BorrowedProxyStream::Tcp(&client).write(&beginning).await;
-    connection::relay(client, endpoint, &selected, call, port, shared).await;
+    connection::relay(client, endpoint, &call, shared).await;
     None
 }
 

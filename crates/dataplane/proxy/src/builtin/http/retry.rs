@@ -24,7 +24,7 @@ use super::{error_responses::ProxyError, head_error::HeadError};
 use crate::{
     builtin::{
         balance::{
-            SelectedEndpoint,
+            CallKind, Outcome, SelectedEndpoint,
             affinity::{Affinity, RequestHeaders, StickySessionConfig},
         },
         client_wait::{InstanceWaitTracker, RetryDecision, RetryableFailure},
@@ -64,6 +64,23 @@ impl AttemptError {
         match is_host_unreachable(error) {
             true => Self::HostUnreachable,
             false => Self::Unsent,
+        }
+    }
+
+    /// Returns what the failure says about an endpoint that could be reached, if anything.
+    pub(super) fn outcome(&self) -> Option<Outcome> {
+        match self {
+            Self::Lost
+            | Self::Final(
+                ProxyError::ConnectionTerminated
+                | ProxyError::MalformedResponse(_)
+                | ProxyError::ResponseTooLarge,
+            ) => Some(Outcome::Failed),
+            Self::Final(ProxyError::ResponseTimeout | ProxyError::ClientGone) => {
+                Some(Outcome::Abandoned)
+            }
+            Self::Final(ProxyError::StreamReset(_)) => Some(Outcome::Declined),
+            _ => None,
         }
     }
 }
@@ -116,7 +133,7 @@ impl Attempt<'_> {
             AttemptError::Lost | AttemptError::Final(ProxyError::MalformedResponse(_))
                 if is_fresh =>
             {
-                pool.record_failure(&self.selected, Instant::now());
+                pool.record(&self.selected, Outcome::Unreachable, Instant::now());
             }
             _ => {}
         }
@@ -139,6 +156,7 @@ pub(super) struct RetryState<'a> {
     pub(super) port: &'a ServedPort,
     shared: &'a ProxyState,
     pub(super) started: Instant,
+    pub(super) kind: CallKind,
     /// Whether the request is safe to retry even if an endpoint may already have received it.
     is_repeatable: bool,
     /// Time at which the next attempt starts.
@@ -172,6 +190,7 @@ impl<'a> RetryState<'a> {
             port,
             shared,
             started,
+            kind: CallKind::Request,
             is_repeatable,
             now: started,
             count: 0,
@@ -232,21 +251,22 @@ impl<'a> RetryState<'a> {
         let bound = self
             .authenticated_upstream
             .take()
-            .and_then(SelectedEndpoint::reselect_if_still_routed);
+            .and_then(|upstream| SelectedEndpoint::reselect_if_still_routed(upstream, self.now));
         // A request with a sticky session may be retried on its endpoint even if that endpoint has
         // already failed to respond to it. A broken connection is no reason to leave the instance
         // that has the client's session.
-        let sticky = || pool.pick_sticky_endpoint(self.sticky.as_ref()?.affinity, &self.tried);
+        let sticky =
+            || pool.pick_sticky_endpoint(self.sticky.as_ref()?.affinity, &self.tried, self.now);
         let mut selected = bound
             .or_else(sticky)
-            .or_else(|| pool.pick_for_request(&excluded, self.now));
+            .or_else(|| pool.pick(self.kind, &excluded, self.now));
         if selected.is_none() && !self.lost.is_empty() {
             // No untried endpoint is left, so retry those that got the request but did not respond
             // (`lost`). Only a connection to them broke, and the endpoints themselves may be fine.
             self.lost.clear();
             self.was_repeated = true;
             self.is_last_resort = true;
-            selected = pool.pick_for_request(&self.tried, self.now);
+            selected = pool.pick(self.kind, &self.tried, self.now);
         }
         // The connect deadline applies only to retries, never to the first attempt.
         let is_late =

@@ -31,6 +31,9 @@ pub struct BuiltinProxyOptions {
     /// Directory of the Unix socket on which stand-in containers pass their ports to the proxy.
     #[serde(default)]
     pub stand_in_directory: Option<PathBuf>,
+    /// Whether an instance keeps its share of the calls although it fails more of them than others.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spares_failing: bool,
 }
 
 /// Limits and timeouts of the data plane.

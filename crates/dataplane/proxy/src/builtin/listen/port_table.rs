@@ -274,7 +274,9 @@ impl PortTable {
             return previous != placement;
         }
         self.recently_removed.remove(&key);
-        let port = Arc::new(ServedPort::new(SocketAddr::new(self.bind, key.1)));
+        let mut port = ServedPort::new(SocketAddr::new(self.bind, key.1));
+        port.spares_failing = self.shared.spares_failing;
+        let port = Arc::new(port);
         port.apply_route(route);
         let listener = self.adopt_inherited_socket(key, &port);
         let entry = PortListeners {

@@ -49,6 +49,12 @@ pub(in crate::builtin) enum ClientDeadline {
     Never,
 }
 
+impl ClientDeadline {
+    pub(in crate::builtin) fn has_passed(self) -> bool {
+        matches!(self, Self::At(deadline) if deadline <= Instant::now())
+    }
+}
+
 impl<'a> CallTracker<'a> {
     /// Starts tracking a request, and counts it as a call.
     pub(in crate::builtin) fn start_request(source: &'a CallMeter, started: Instant) -> Self {
@@ -120,6 +126,11 @@ impl<'a> CallTracker<'a> {
         self.stage = CallResponseStage::Finished;
     }
 
+    /// Returns whether the call has been counted as an error or a success.
+    pub(in crate::builtin) fn is_finished(&self) -> bool {
+        self.stage == CallResponseStage::Finished
+    }
+
     /// Ends the call. It counts as a success unless an error was already recorded.
     pub(in crate::builtin) fn finish(&mut self) {
         self.clear_overdue();
@@ -162,13 +173,9 @@ impl<'a> CallTracker<'a> {
 
 impl Drop for CallTracker<'_> {
     fn drop(&mut self) {
-        match (self.stage, self.deadline) {
-            (CallResponseStage::Waiting | CallResponseStage::Overdue, _) => self.fail(),
-            (CallResponseStage::Answered, ClientDeadline::At(deadline))
-                if deadline <= Instant::now() =>
-            {
-                self.fail();
-            }
+        match self.stage {
+            CallResponseStage::Waiting | CallResponseStage::Overdue => self.fail(),
+            CallResponseStage::Answered if self.deadline.has_passed() => self.fail(),
             _ => {}
         }
     }

@@ -23,9 +23,9 @@ use tokio::sync::watch;
 
 use self::observed_protocol::ObservedServiceProtocol;
 use super::{
-    EndpointStatus, PortStatus,
+    EndpointStatus, InstanceFault, PortStatus,
     balance::{
-        EndpointPool, InstanceStickinessAndCloseKeys, SelectedEndpoint,
+        CallKind, EndpointPool, InstanceSettings, SelectedEndpoint,
         affinity::{Affinity, StickySessionConfig},
     },
     client_wait::ExpectedInstanceAvailability,
@@ -42,6 +42,8 @@ pub(super) struct ServedPort {
     pub(super) counts: PortCounters,
     pub(super) protocol: ObservedServiceProtocol,
     pub(super) availability_tx: watch::Sender<ExpectedInstanceAvailability>,
+    /// See [`BuiltinProxyOptions::spares_failing`](super::BuiltinProxyOptions::spares_failing).
+    pub(super) spares_failing: bool,
     route_info: Mutex<AppliedRouteSettings>,
     /// Whether the route has sticky sessions. Lets requests on other routes skip the lock on
     /// `route_info`.
@@ -79,6 +81,7 @@ impl ServedPort {
             counts: PortCounters::default(),
             protocol: ObservedServiceProtocol::default(),
             availability_tx: watch::Sender::default(),
+            spares_failing: false,
             route_info: Mutex::default(),
             is_sticky: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
@@ -183,7 +186,7 @@ impl ServedPort {
             }
         }
         let balancing = route.balancing.as_deref();
-        let identity = |destination| {
+        let settings = |destination| {
             let endpoint: &Endpoint = holders[&destination];
             let token = balancing.map(|_| endpoint.stable_instance_hash());
             // Choose the signal that force-closes the connections to this endpoint. With
@@ -191,16 +194,16 @@ impl ServedPort {
             // becomes unhealthy or when the service's data moves to another host. Otherwise use the
             // signal that fires only when the data moves.
             let own = token.filter(|_| balancing.is_some_and(|balancing| balancing.closes));
-            InstanceStickinessAndCloseKeys {
+            InstanceSettings {
                 token: token.unwrap_or(0),
                 close_key: own.or_else(|| route.home_hash_if_endpoint_on_home(endpoint)),
                 is_sticky_only: sticky_only.contains(&destination),
+                is_spared: self.spares_failing || endpoint.is_watched,
             }
         };
         self.gate
             .set_privacy_and_replace_endpoints(route.is_private, || {
-                self.pool
-                    .replace_endpoints_and_identities(&weights, &identity);
+                self.pool.replace_instances(&weights, &settings);
             });
         let has_roles =
             balancing.is_some_and(routes::LoadBalancingSettings::may_have_backup_instances);
@@ -270,21 +273,23 @@ impl ServedPort {
         affinity: Option<Affinity>,
         tried: &[Destination],
     ) -> Option<SelectedEndpoint> {
-        let sticky = self.pool.pick_sticky_endpoint(affinity, tried);
-        sticky.or_else(|| self.pool.pick_for_connection(tried, Instant::now()))
+        let now = Instant::now();
+        let sticky = self.pool.pick_sticky_endpoint(affinity, tried, now);
+        sticky.or_else(|| self.pool.pick(CallKind::Connection, tried, now))
     }
 
     pub(super) fn service_name(&self) -> String {
         lock(&self.route_info).service.clone()
     }
 
-    /// Returns whether the port's counters or ejections may have changed since the status
+    /// Returns whether the port's counters or its endpoints' standings may have changed since the status
     /// `published`. Route changes are not checked.
     pub(super) fn status_may_differ_from(&self, published: &PortStatus) -> bool {
         let counts = &self.counts;
         let is_avoided = |endpoint: &EndpointStatus| endpoint.avoided;
         published.connections_open > 0
             || published.endpoints.iter().any(is_avoided)
+            || !published.faults.is_empty()
             || counts.total.load(Acquire) != published.connections_total
             || counts.requests.load(Relaxed) != published.requests_total
             || self.gate.refused_count() != published.refused_total
@@ -293,22 +298,25 @@ impl ServedPort {
     pub(super) fn status(&self, now: Instant) -> PortStatus {
         let mode = self.mode();
         let is_http = mode != ProxyMode::Tcp;
-        let endpoints = self
-            .pool
-            .snapshot_endpoints(now)
-            .into_iter()
-            .map(|view| EndpointStatus {
-                address: view.endpoint.destination.address,
-                tunnel: view.endpoint.destination.tunnel,
-                connections_open: view.endpoint.open.load(Relaxed),
-                connections_total: view.endpoint.total.load(Relaxed),
-                connect_failures: view.endpoint.failures.load(Relaxed),
-                avoided: view.avoided,
-                ejections: view.endpoint.ejections.load(Relaxed),
-                sent_bytes: view.endpoint.sent_bytes.load(Relaxed),
-                received_bytes: view.endpoint.received_bytes.load(Relaxed),
-                requests: is_http.then(|| view.endpoint.requests.status()),
-            });
+        let views = self.pool.snapshot_endpoints(now);
+        let faults = Vec::from_iter(views.iter().filter_map(|view| {
+            let kind = view.fault?;
+            let InstanceIdentifier { host, id, .. } =
+                lock(&view.endpoint.instance).as_ref()?.name.clone();
+            Some(InstanceFault { host, id, kind })
+        }));
+        let endpoints = views.into_iter().map(|view| EndpointStatus {
+            address: view.endpoint.destination.address,
+            tunnel: view.endpoint.destination.tunnel,
+            connections_open: view.endpoint.load.open(),
+            connections_total: view.endpoint.total.load(Relaxed),
+            connect_failures: view.endpoint.failures.load(Relaxed),
+            avoided: view.avoided,
+            ejections: view.ejections,
+            sent_bytes: view.endpoint.sent_bytes.load(Relaxed),
+            received_bytes: view.endpoint.received_bytes.load(Relaxed),
+            requests: is_http.then(|| view.endpoint.requests.status()),
+        });
         let counts = &self.counts;
         let mut refused_earlier = self.gate.refused_clients();
         let last_refused = refused_earlier.pop();
@@ -336,6 +344,7 @@ impl ServedPort {
                 .filter(|(_, count)| *count > 0)
                 .collect(),
             endpoints: endpoints.collect(),
+            faults,
             ..PortStatus::default()
         }
     }

@@ -64,7 +64,7 @@ impl StandIns {
             directory,
             socket_state: StandInListenerState::AwaitingRoutes,
             sessions: StandInAcceptor {
-                services: Arc::default(),
+                services: Arc::new(StandInServices::new(shared.spares_failing)),
                 shared,
                 tasks: TaskTracker::new(),
                 stop: CancellationToken::new(),

@@ -24,6 +24,7 @@ pub(super) struct StandInServices {
     routes_tx: watch::Sender<Arc<ProjectRoutesByService>>,
     scrapes_tx: watch::Sender<Arc<ScrapeTargets>>,
     by_name: Mutex<BTreeMap<String, StandInService>>,
+    spares_failing: bool,
 }
 
 #[derive(Debug, Default)]
@@ -48,6 +49,13 @@ pub(super) struct StandInRegistration {
 }
 
 impl StandInServices {
+    pub(super) fn new(spares_failing: bool) -> Self {
+        Self {
+            spares_failing,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn apply_routes(&self, routes: &Arc<ProjectRoutesByService>) {
         let by_name = lock(&self.by_name);
         let before = self.routes_tx.borrow().clone();
@@ -180,7 +188,9 @@ impl StandInRegistration {
         // Use the loopback address as a placeholder, since the real socket is in another network
         // namespace. With the unspecified address, loop detection would reject connections to
         // endpoints on this host.
-        let port = Arc::new(ServedPort::new((Ipv4Addr::LOCALHOST, key.1).into()));
+        let mut port = ServedPort::new((Ipv4Addr::LOCALHOST, key.1).into());
+        port.spares_failing = self.services.spares_failing;
+        let port = Arc::new(port);
         apply_service_route_to_port(&self.routes_rx.borrow(), &self.name, key, &port);
         ports.push((key, port.clone()));
         port

@@ -18,10 +18,10 @@ use tokio::{
     sync::OwnedSemaphorePermit,
 };
 
-use super::copy;
+use super::{copy, relayed_call::RelayedCall};
 use crate::{
     builtin::{
-        balance::SelectedEndpoint,
+        balance::{Outcome, SelectedEndpoint},
         client_wait::{InstanceWaitTracker, RetryableFailure},
         link::{BorrowedProxyStream, ProxyStream},
         metrics::{call::CallTracker, call_meter::CallMeter},
@@ -138,27 +138,25 @@ pub(in crate::builtin) async fn serve_tcp(
             return close_with_reset(client);
         }
     };
-    let call =
-        CallTracker::start_connection(meter, shared.meters.instance_meter(selected.upstream()));
+    let call = RelayedCall::start(&selected, port, meter, shared);
     set_socket_options(&client, None);
     // Ignore a write error: the relay below hits the same error and handles it.
     let _ = endpoint.socket().write(already_read).await;
-    relay(client, endpoint, &selected, call, port, shared).await;
+    relay(client, endpoint, &call, shared).await;
 }
 
 /// Relays bytes until both sides are done.
 pub(in crate::builtin) async fn relay(
     client: TcpStream,
     endpoint: ProxyStream,
-    selected: &SelectedEndpoint,
-    mut call: CallTracker<'_>,
-    port: &ServedPort,
+    call: &RelayedCall<'_>,
     shared: &ProxyState,
 ) {
+    let RelayedCall { selected, port, .. } = call;
     let ended = tokio::select! {
         biased;
         () = shared.close_signals.wait_until_must_close(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
-        ended = copy::copy_bidirectional(BorrowedProxyStream::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(&mut call)) => ended,
+        ended = copy::copy_bidirectional(BorrowedProxyStream::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(call)) => ended,
         () = shared.force_close.cancelled() => Err(io::Error::other("the proxy is stopping")),
     };
     if let Err(error) = ended {
@@ -286,7 +284,8 @@ pub(in crate::builtin) async fn dial_endpoint(
     // Check the host's reachability again. During the connect, the routes may have declared the
     // host unresponsive, or the host may have just come back and not be ready for clients yet.
     fail_if_host_unresponsive(reachability, now)?;
-    port.pool.record_success(selected);
+    port.pool.record(selected, Outcome::Reached, now);
+    selected.upstream().total.fetch_add(1, Relaxed);
     selected.upstream().record_sign_of_life(now);
     stream.set_options(user_timeout);
     Ok(stream)
@@ -311,7 +310,8 @@ fn record_connect_failure(error: &io::Error, selected: &SelectedEndpoint, port: 
     if is_host_unreachable(error) {
         port.pool.record_host_failure(selected, Instant::now());
     } else if !is_local_error(error) {
-        port.pool.record_failure(selected, Instant::now());
+        port.pool
+            .record(selected, Outcome::Unreachable, Instant::now());
     }
 }
 

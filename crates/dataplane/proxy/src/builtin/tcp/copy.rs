@@ -20,12 +20,11 @@ use std::{
 
 use tokio::{task::coop, time::timeout};
 
+use super::relayed_call::RelayedCall;
 use crate::builtin::{
+    balance::Outcome,
     link::BorrowedProxyStream,
-    metrics::{
-        call::{CallTracker, HARMLESS_HALF_CLOSE_WINDOW},
-        port_counters::PortCounters,
-    },
+    metrics::{call::HARMLESS_HALF_CLOSE_WINDOW, port_counters::PortCounters},
     socket_options::{TCP_KEEPALIVE_SHORT, set_keepalive},
     tunnel::BYTES_PER_SYSCALL_MAX,
     upstream::{Upstream, wait_for_host_loss},
@@ -148,18 +147,29 @@ pub(in crate::builtin) async fn copy_bidirectional(
     endpoint: BorrowedProxyStream<'_>,
     counts: &PortCounters,
     upstream: &Upstream,
-    mut call: Option<&mut CallTracker<'_>>,
+    call: Option<&RelayedCall<'_>>,
 ) -> io::Result<()> {
     let (to_endpoint, to_client) = byte_counters_for_both_directions(counts, upstream);
     let (is_broken, wait) = (AtomicBool::new(false), ResponseWaitTimer::new());
     let mut up = pin!(copy_until_eof(client, endpoint, &is_broken, |count| {
         to_endpoint.add(count);
         wait.start_waiting();
+        call.inspect(|call| call.record_request());
     }));
     let mut down = pin!(copy_until_eof(endpoint, client, &is_broken, |count| {
         to_client.add(count);
         wait.stop_waiting();
+        call.inspect(|call| call.record_answer());
     }));
+    let fail_if = |has_failed: bool, outcome| {
+        if let Some(call) = call.filter(|_| has_failed) {
+            call.fail(outcome);
+        }
+    };
+    let fail_if_abandoned = || {
+        let has_waited = wait.has_waited_longer_than(ENDPOINT_GRACE_AFTER_CLIENT_EOF);
+        fail_if(has_waited, Outcome::Abandoned);
+    };
     let copying = async {
         tokio::select! {
             biased;
@@ -169,28 +179,29 @@ pub(in crate::builtin) async fn copy_bidirectional(
                 Err(CopyError::To(error)) => {
                     // Count only a reset as a failed call. A broken pipe merely means that the
                     // proxy wrote after the endpoint had closed the connection gracefully.
-                    fail_call_if(error.kind() == ErrorKind::ConnectionReset, &mut call);
+                    fail_if(error.kind() == ErrorKind::ConnectionReset, Outcome::Failed);
                     is_broken.store(true, Relaxed);
                     let _ = Box::pin(timeout(DRAIN_TIMEOUT_AFTER_WRITE_ERROR, down)).await;
                     Err(CopyError::To(error))
                 }
                 Err(error) => {
-                    fail_call_if(wait.has_waited_longer_than(ENDPOINT_GRACE_AFTER_CLIENT_EOF), &mut call);
+                    fail_if_abandoned();
                     Err(error)
                 }
                 Ok(()) => {
                     if call.is_some() && wait.has_waited_longer_than(HARMLESS_HALF_CLOSE_WINDOW) {
                         match Box::pin(timeout(ENDPOINT_GRACE_AFTER_CLIENT_EOF, &mut down)).await {
                             Ok(received) => return received,
-                            Err(_) => fail_call_if(wait.has_waited_longer_than(ENDPOINT_GRACE_AFTER_CLIENT_EOF), &mut call),
+                            Err(_) => fail_if_abandoned(),
                         }
                     }
                     down.await
                 }
             },
             received = &mut down => {
-                fail_call_if(matches!(received, Err(CopyError::From(_))), &mut call);
+                fail_if(matches!(received, Err(CopyError::From(_))), Outcome::Failed);
                 received?;
+                call.inspect(|call| call.record_close_by_endpoint());
                 up.await
             }
         }
@@ -200,14 +211,8 @@ pub(in crate::builtin) async fn copy_bidirectional(
         copied = copying => return Ok(copied?),
         lost = fail_on_host_loss(endpoint, upstream) => lost,
     };
-    fail_call_if(lost.is_err(), &mut call);
+    fail_if(lost.is_err(), Outcome::Failed);
     lost
-}
-
-fn fail_call_if(has_failed: bool, call: &mut Option<&mut CallTracker<'_>>) {
-    if has_failed && let Some(call) = call {
-        call.fail();
-    }
 }
 
 /// Waits until the endpoint has left the routes and its host has stopped sending TCP ACKs, and then

@@ -3,3 +3,4 @@
 
 pub(super) mod connection;
 pub(super) mod copy;
+pub(super) mod relayed_call;

@@ -18,7 +18,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Call counts of one proxy, summed over its readings.
 #[derive(Default)]
 pub(super) struct CallTotals {
-    service: CallCountsFromClient,
+    pub(super) service: CallCountsFromClient,
     /// Total calls and errors of the instance.
     instance: [u64; 2],
 }
@@ -156,12 +156,14 @@ async fn grpc_rig() -> (Rig, mpsc::UnboundedReceiver<SendResponse<Bytes>>) {
     (Rig::http(quick(), &[address.await]).await, calls_rx)
 }
 
-async fn grpc_client(rig: &Rig) -> (SendRequest<Bytes>, JoinHandle<Result<(), h2::Error>>) {
+pub(super) async fn grpc_client(
+    rig: &Rig,
+) -> (SendRequest<Bytes>, JoinHandle<Result<(), h2::Error>>) {
     let (sender, connection) = h2::client::handshake(rig.connect().await).await.unwrap();
     (sender, tokio::spawn(connection))
 }
 
-fn grpc_request(timeout: &str) -> Request<()> {
+pub(super) fn grpc_request(timeout: &str) -> Request<()> {
     let request = Request::post("http://web/svc/Method").header("content-type", "application/grpc");
     request.header("grpc-timeout", timeout).body(()).unwrap()
 }

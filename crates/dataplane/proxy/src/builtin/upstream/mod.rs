@@ -1,8 +1,9 @@
-//! State of one endpoint: its counters, its latency, and its pooled connections. After the endpoint
+//! State of one endpoint: its counters and its pooled connections. After the endpoint
 //! is removed from the endpoint pool, this state lives on for as long as connections use it.
 
 pub(super) mod h1_pool;
 pub(super) mod h2_pool;
+pub(super) mod load;
 pub(super) mod silence;
 pub(super) mod source_ports;
 
@@ -17,7 +18,7 @@ use std::{
 use routes::Destination;
 use tokio::net::TcpStream;
 
-use self::{h1_pool::H1Pool, h2_pool::H2Pool};
+use self::{h1_pool::H1Pool, h2_pool::H2Pool, load::Load};
 use self::{silence::EndpointHostReachability, source_ports::SourcePortAllocator};
 use super::{
     cancel_flag::CancelFlag,
@@ -26,27 +27,13 @@ use super::{
 };
 use crate::{calls::InstanceIdentifier, lock, lost_host_signs::probe_host_is_unresponsive};
 
-/// Latencies below this are treated as equal, so that one response delayed by a busy machine does
-/// not shift traffic to other endpoints.
-const LATENCY_FLOOR_MICROS: u64 = 20_000;
-/// Smoothing divisor of the moving average: a sample moves the average by an eighth of the
-/// difference.
-const LATENCY_SMOOTHING_DIVISOR: u64 = 8;
-/// While no responses arrive, the average latency halves in this time. An endpoint that was slow is
-/// therefore tried again eventually.
-const LATENCY_HALF_LIFE: Duration = Duration::from_secs(2);
-
-/// One endpoint of a route, with its counters, latency and pooled connections.
+/// One endpoint of a route, with its counters and pooled connections.
 #[derive(Debug)]
 pub(super) struct Upstream {
     pub(super) destination: Destination,
-    /// Open connections in tcp mode, otherwise requests in flight; including those that are still
-    /// connecting.
-    pub(super) open: AtomicU64,
+    pub(super) load: Load,
     pub(super) total: AtomicU64,
     pub(super) failures: AtomicU64,
-    /// Number of times that the endpoint was ejected because it could not be reached.
-    pub(super) ejections: AtomicU64,
     pub(super) sent_bytes: AtomicU64,
     pub(super) received_bytes: AtomicU64,
     pub(super) requests: RequestMetrics,
@@ -62,7 +49,7 @@ pub(super) struct Upstream {
     pub(super) source_ports: SourcePortAllocator,
     pub(super) reachability: EndpointHostReachability,
     /// Hash that identifies the endpoint's instance. Set only if its route has
-    /// [`routes::Balancing`] settings.
+    /// [`routes::LoadBalancingSettings`] settings.
     instance_token: AtomicU64,
     /// Key of the signal that closes the connections to this endpoint when its instance fails or
     /// its data moves; 0 if there is none. See [`Self::connection_close_signal_key`].
@@ -70,7 +57,6 @@ pub(super) struct Upstream {
     /// Fires when the endpoint first gets a signal for force-closing its connections: see
     /// [`Self::connection_close_signal_key`].
     pub(super) got_close_key: CancelFlag,
-    latency: LatencyAverage,
     created: Instant,
     /// Time of the last accepted connection or response, in milliseconds after `created`.
     last_contact_millis: AtomicU64,
@@ -83,13 +69,11 @@ pub(super) struct Upstream {
 
 impl Upstream {
     pub(super) fn new(destination: Destination) -> Self {
-        let created = Instant::now();
         Self {
             destination,
-            open: AtomicU64::new(0),
+            load: Load::default(),
             total: AtomicU64::new(0),
             failures: AtomicU64::new(0),
-            ejections: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
             requests: RequestMetrics::default(),
@@ -102,8 +86,7 @@ impl Upstream {
             instance_token: AtomicU64::new(0),
             close_key: AtomicU64::new(0),
             got_close_key: CancelFlag::default(),
-            latency: LatencyAverage::new(created),
-            created,
+            created: Instant::now(),
             last_contact_millis: AtomicU64::new(0),
             retired: CancelFlag::default(),
             host_probe: tokio::sync::Mutex::default(),
@@ -186,15 +169,6 @@ impl Upstream {
     pub(super) fn record_response(&self, status: u16, latency: Duration, now: Instant) {
         self.record_sign_of_life(now);
         self.requests.record_response(status, latency);
-        self.latency.record(latency, now);
-    }
-
-    /// Estimates how long the next request would take, to compare endpoints:
-    /// `average latency * (1 + requests in flight / relative_weight)`. `relative_weight` is the
-    /// endpoint's weight divided by the largest weight.
-    pub(super) fn estimated_latency_under_load(&self, relative_weight: f64, now: Instant) -> f64 {
-        let waiting = self.open.load(Relaxed) as f64 / relative_weight;
-        (waiting + 1.0) * self.latency.decayed_micros(now) as f64
     }
 }
 
@@ -213,45 +187,6 @@ pub(super) async fn wait_for_host_loss(stream: &TcpStream, upstream: &Upstream) 
 fn millis_between(start: Instant, now: Instant) -> u64 {
     let since = now.saturating_duration_since(start);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Moving average of an endpoint's latency. It decays towards zero while no samples arrive.
-#[derive(Debug)]
-struct LatencyAverage {
-    start: Instant,
-    micros: AtomicU64,
-    /// Time of the last sample, in milliseconds after the start.
-    last_sample_millis: AtomicU64,
-}
-
-impl LatencyAverage {
-    fn new(start: Instant) -> Self {
-        Self {
-            start,
-            micros: AtomicU64::new(LATENCY_FLOOR_MICROS),
-            last_sample_millis: AtomicU64::new(0),
-        }
-    }
-
-    /// Adds a sample. Concurrent samples may overwrite each other, which does not matter to an
-    /// average.
-    fn record(&self, sample: Duration, now: Instant) {
-        let sample = u64::try_from(sample.as_micros()).unwrap_or(u64::MAX);
-        let average = self.micros.load(Relaxed);
-        let average =
-            average - average / LATENCY_SMOOTHING_DIVISOR + sample / LATENCY_SMOOTHING_DIVISOR;
-        self.micros.store(average, Relaxed);
-        self.last_sample_millis
-            .store(millis_between(self.start, now), Relaxed);
-    }
-
-    fn decayed_micros(&self, now: Instant) -> u64 {
-        let age =
-            millis_between(self.start, now).saturating_sub(self.last_sample_millis.load(Relaxed));
-        let halvings = u128::from(age) / LATENCY_HALF_LIFE.as_millis();
-        let faded = self.micros.load(Relaxed) >> halvings.min(63);
-        faded.max(LATENCY_FLOOR_MICROS)
-    }
 }
 
 #[cfg(test)]
@@ -280,39 +215,5 @@ mod tests {
         assert!(upstream.probe_host_is_unresponsive(LIMIT).await);
         drop(listener);
         assert!(!upstream.probe_host_is_unresponsive(LIMIT).await);
-    }
-
-    #[test]
-    fn latency_is_averaged_and_decays() {
-        let start = Instant::now();
-        let latency = LatencyAverage::new(start);
-        assert_eq!(latency.decayed_micros(start), LATENCY_FLOOR_MICROS);
-        latency.record(Duration::from_millis(160), start);
-        assert_eq!(
-            latency.decayed_micros(start),
-            37_500,
-            "an eighth of the way"
-        );
-        for _ in 0..100 {
-            latency.record(Duration::from_millis(160), start);
-        }
-        let learned = latency.decayed_micros(start);
-        assert!((159_900..=160_000).contains(&learned), "{learned}");
-        assert_eq!(
-            latency.decayed_micros(start + LATENCY_HALF_LIFE),
-            learned / 2
-        );
-        let later = start + Duration::from_secs(3600);
-        assert_eq!(latency.decayed_micros(later), LATENCY_FLOOR_MICROS);
-    }
-
-    #[test]
-    fn cost_grows_with_requests_in_flight_relative_to_the_weight() {
-        let now = Instant::now();
-        let upstream = Upstream::new(std::net::SocketAddr::from(([127, 0, 0, 1], 1)).into());
-        let idle = upstream.estimated_latency_under_load(1.0, now);
-        upstream.open.store(4, Relaxed);
-        assert_eq!(upstream.estimated_latency_under_load(1.0, now), idle * 5.0);
-        assert_eq!(upstream.estimated_latency_under_load(0.5, now), idle * 9.0);
     }
 }

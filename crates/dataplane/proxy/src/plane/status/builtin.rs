@@ -1,7 +1,7 @@
 //! Status of the built-in data plane: values for display only.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
@@ -10,6 +10,7 @@ use problem::{Problem, ProblemCode};
 use routes::{Destination, InterceptionMode, PortKey, PortMap, TunneledPort};
 use serde::{Deserialize, Serialize};
 
+use super::instance_fault::{FaultKind, InstanceFault};
 use crate::traffic::{EndpointTraffic, PortTraffic, Traffic};
 
 /// Upper bounds of the latency histogram's buckets, in microseconds. They range from the latency of
@@ -139,6 +140,18 @@ impl BuiltinProxyStatus {
                 .is_some_and(|tunnels| tunnels.called.contains(&address))
     }
 
+    /// Returns the instances that fail calls or cannot be reached, each once and with its service.
+    /// Slow ones are left out: they hide no errors, and may only be far away.
+    pub fn failing_instances(&self) -> BTreeSet<(&str, &InstanceFault)> {
+        let stand_ins = self.stand_ins.services.iter();
+        let named = stand_ins.flat_map(|stand_in| &stand_in.ports);
+        let named = named.filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
+        let ports = self.ports.iter().map(|(_, port)| &**port);
+        let ports = ports.chain(named.map(|(_, port)| port));
+        let faults = ports.flat_map(|port| port.faults.iter().map(|fault| (&*port.service, fault)));
+        BTreeSet::from_iter(faults.filter(|(_, fault)| fault.kind != FaultKind::Slowness))
+    }
+
     pub(super) fn problems(&self) -> Vec<Problem> {
         let tcp = self
             .ports
@@ -170,6 +183,11 @@ impl BuiltinProxyStatus {
             .filter_map(|((number, port), in_use)| Some(port.problem(in_use)?.with_subject(number)))
             .chain(failures)
             .chain(stand_ins)
+            .chain(
+                self.failing_instances()
+                    .into_iter()
+                    .map(|(service, fault)| fault.problem(service)),
+            )
             .collect()
     }
 
@@ -242,6 +260,9 @@ pub struct PortStatus {
     pub own_answers: BTreeMap<u16, u64>,
     /// Endpoints, ordered by address.
     pub endpoints: Vec<EndpointStatus>,
+    /// The instances that pass their health checks, but do worse than the others.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub faults: Vec<InstanceFault>,
 }
 
 impl PortStatus {
@@ -308,10 +329,10 @@ pub struct EndpointStatus {
     pub connections_total: u64,
     /// Failed attempts to connect.
     pub connect_failures: u64,
-    /// Whether the endpoint is ejected from load balancing because it recently could not be
-    /// reached. An ejected endpoint is tried only after all others.
+    /// Whether the endpoint is tried only after all others, because it recently could not be
+    /// reached, or keeps failing more calls than they do.
     pub avoided: bool,
-    /// Number of times that the endpoint was ejected.
+    /// Number of times that the endpoint was ejected because it could not be reached.
     #[serde(default)]
     pub ejections: u64,
     /// Bytes sent to the endpoint.

@@ -4,6 +4,7 @@
 pub(crate) mod builtin;
 pub mod envoy;
 pub mod haproxy;
+pub mod instance_fault;
 pub mod kernel;
 
 use std::sync::Arc;

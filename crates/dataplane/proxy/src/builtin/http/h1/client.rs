@@ -36,6 +36,7 @@ use super::{
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
+    balance::{CallKind, Outcome},
     http::{deadline_timer::DeadlineTimer, error_responses::ProxyError},
     link::BorrowedProxyStream,
     metrics::call::{CallTracker, HARMLESS_HALF_CLOSE_WINDOW},
@@ -70,6 +71,9 @@ impl ClientConnection<'_> {
             timer: DeadlineTimer(self.timer.0.as_mut()),
             record: pending.record,
         };
+        if head.asks_upgrade {
+            exchange.attempts.kind = CallKind::Upgrade;
+        }
         exchange.attempts.read_sticky_session_key(&pending.out[..]);
         exchange.attempts.authenticated_upstream =
             self.login.as_ref().map(|login| login.upstream.clone());
@@ -170,6 +174,7 @@ impl<'a> ClientSide for H1Responder<'a> {
             Err(failure) => return Err(attempt.record_failure(failure, link.is_fresh)),
         };
         if response.head.status == 101 {
+            attempt.selected.set_idle(true);
             let tunnel = box_cold_future(
                 self.relay_upgraded_connection(&mut link, request, exchange, attempt),
             );
@@ -289,7 +294,8 @@ impl H1Responder<'_> {
         let waiting =
             exchange.await_response_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
         let mut head = waiting.await?;
-        let mut at = exchange.record_response_head(attempt, head.status);
+        let mut at =
+            exchange.record_response_head(attempt, head.status, Outcome::of_status(head.status));
         // Accept a protocol upgrade (status 101) only if the client asked for one and its request
         // has been sent completely.
         if head.status == 101 && !(self.head.asks_upgrade && progress.is_complete()) {
@@ -308,6 +314,10 @@ impl H1Responder<'_> {
             return Err(ProxyError::MalformedResponse(error.to_string().into()).into());
         }
         if !body.is_finished() || !progress.is_complete() {
+            // A body of unknown length may be a stream of events.
+            attempt
+                .selected
+                .set_idle(!matches!(head.framing, Framing::Length(_)));
             let mut download =
                 Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out, drop));
             let relayed = upload
@@ -318,7 +328,7 @@ impl H1Responder<'_> {
                 tracing::debug!(port = attempt.port.address.port(), client = %self.address,
                     endpoint = %attempt.selected.destination(), %error, "incomplete response body");
                 if matches!(error, CopyError::From(_)) && !progress.has_client_left() {
-                    exchange.call.fail();
+                    exchange.fail(attempt, Outcome::Failed);
                 }
                 exchange.record_response_body_end(body.data_bytes, false);
                 return Ok(None);
@@ -332,7 +342,7 @@ impl H1Responder<'_> {
                 .await
                     == PostResponseUploadOutcome::Lost
             {
-                exchange.call.fail();
+                exchange.fail(attempt, Outcome::Failed);
                 exchange.record_response_body_end(body.data_bytes, false);
                 return Ok(None);
             }

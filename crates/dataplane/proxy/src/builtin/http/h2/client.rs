@@ -37,6 +37,7 @@ use super::{
 };
 use crate::builtin::{
     access_log::PendingAccessLogEntry,
+    balance::Outcome,
     http::{
         deadline_timer::{self, DeadlineTimer},
         error_responses::ProxyError,
@@ -247,7 +248,12 @@ impl H2Responder<'_> {
         attempt: &Attempt<'_>,
     ) -> bool {
         let status = head.status.as_u16();
-        exchange.record_response_head(attempt, status);
+        // A gRPC response without a message (Trailers-Only) has its status in the head.
+        let of_grpc = self.is_grpc.then(|| grpc::bad_outcome(&head.headers));
+        let outcome = of_grpc
+            .flatten()
+            .unwrap_or_else(|| Outcome::of_status(status));
+        exchange.record_response_head(attempt, status, outcome);
         for (name, value) in exchange
             .attempts
             .sticky_cookie_headers(attempt)
@@ -258,10 +264,10 @@ impl H2Responder<'_> {
                 head.headers.append(*name, value);
             }
         }
-        // A gRPC response without a message (Trailers-Only) has its status in the head.
-        if self.is_grpc && grpc::has_error_status(&head.headers) {
-            exchange.call.fail();
-        }
+        // A body of unknown length may be a stream of messages.
+        attempt
+            .selected
+            .set_idle(!head.headers.contains_key(header::CONTENT_LENGTH));
         // A gRPC call is over once its response has ended, so its upload is not continued.
         let keeps_uploading = !upload.progress.is_complete() && !self.is_grpc;
         if keeps_uploading && !self.is_head {
@@ -277,10 +283,12 @@ impl H2Responder<'_> {
             return false;
         };
         let sending = body::send_body(body, &mut to, |part| {
-            if self.is_grpc
-                && matches!(part, BodyPart::Trailers(trailers) if grpc::has_error_status(trailers))
-            {
-                exchange.call.fail();
+            if let (true, BodyPart::Trailers(trailers)) = (self.is_grpc, part) {
+                match grpc::bad_outcome(trailers) {
+                    Some(Outcome::Failed) => exchange.fail(attempt, Outcome::Failed),
+                    Some(outcome) => exchange.record_outcome(attempt, outcome, Instant::now()),
+                    None => {}
+                }
             }
         });
         let mut outcome = upload.run_alongside_response_download(pin!(sending)).await;
@@ -296,9 +304,15 @@ impl H2Responder<'_> {
             let reason = reason.unwrap_or(Reason::INTERNAL_ERROR);
             let is_status = self.is_grpc && grpc::RESET_CODES_WITH_GRPC_STATUS.contains(&reason);
             if !is_status {
-                exchange.call.fail();
+                exchange.fail(attempt, Outcome::Failed);
             }
             to.send_reset(reason);
+        } else if outcome.is_err()
+            && body.received_bytes() == 0
+            && exchange.call.deadline.has_passed()
+        {
+            // Some gRPC servers send the head before they begin to work.
+            exchange.fail(attempt, Outcome::Abandoned);
         }
         outcome.is_ok() && is_uploaded
     }

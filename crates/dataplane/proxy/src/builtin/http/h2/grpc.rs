@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use h2::Reason;
 use hyper::HeaderMap;
 
-use crate::builtin::metrics::call::ClientDeadline;
+use crate::builtin::{balance::Outcome, metrics::call::ClientDeadline};
 
 /// RST_STREAM error codes that a gRPC client maps to a specific status (`CANCELLED`,
 /// `RESOURCE_EXHAUSTED`, `PERMISSION_DENIED`). Any other code counts as an error of the instance.
@@ -19,11 +19,14 @@ pub(super) const RESET_CODES_WITH_GRPC_STATUS: [Reason; 3] = [
     Reason::INADEQUATE_SECURITY,
 ];
 
-/// Returns whether `grpc-status` in these headers or trailers is `UNKNOWN`, `DEADLINE_EXCEEDED`,
-/// `INTERNAL` or `UNAVAILABLE`.
-pub(super) fn has_error_status(fields: &HeaderMap) -> bool {
-    let status = fields.get("grpc-status");
-    status.is_some_and(|status| matches!(status.as_bytes(), b"2" | b"4" | b"13" | b"14"))
+/// Returns the outcome that `grpc-status` in these headers or trailers stands for; `None` if it is
+/// `OK` or missing. The errors are `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL` and `UNAVAILABLE`.
+pub(super) fn bad_outcome(fields: &HeaderMap) -> Option<Outcome> {
+    match fields.get("grpc-status")?.as_bytes() {
+        b"0" => None,
+        b"2" | b"4" | b"13" | b"14" => Some(Outcome::Failed),
+        _ => Some(Outcome::Declined),
+    }
 }
 
 /// Returns the client's deadline, from the request's `grpc-timeout` header.

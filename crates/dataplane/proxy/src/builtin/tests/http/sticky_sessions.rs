@@ -48,7 +48,7 @@ fn choices(
             .request_affinity(format!("GET / HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
         Some(
             port.pool
-                .pick_sticky_endpoint(affinity, &[])?
+                .pick_sticky_endpoint(affinity, &[], Instant::now())?
                 .destination()
                 .address
                 .port(),

@@ -1,0 +1,78 @@
+//! Compares the record of one endpoint with those of its peers.
+
+use super::{
+    entry::{Endpoint, Entry},
+    rate::Gap,
+    standing::{Fault, Gaps},
+};
+
+/// An endpoint is worse than its peers if it is worse than one in this many of them, by weight. The
+/// best of many peers would often be so by luck.
+const PEERS_PER_BETTER_PEER: u32 = 3;
+/// Slowness moves no calls to peers that have less than one in this many parts of the endpoint's
+/// weight. A canary may be fast only because it is idle.
+const WEIGHT_RATIO_MAX: u32 = 4;
+/// The excess of unserved calls, relative and absolute, that chance can explain.
+const SHEDDING_FACTOR: f64 = 1.5;
+const SHEDDING_MARGIN: f64 = 0.01;
+
+/// Compares the endpoint at index `at` with the others.
+pub(super) fn gaps<E: Endpoint>(entries: &[Entry<E>], at: usize) -> Gaps {
+    let errors = |peer: &Entry<E>| peer.standing.record().rate(Fault::Errors).expected();
+    Gaps {
+        has_reserve: peers(entries, at).any(Entry::is_reserve),
+        errors_of_best_peer: peers(entries, at).map(errors).fold(1.0, f64::min),
+        errors: gap(entries, at, Fault::Errors),
+        slowness: gap(entries, at, Fault::Slowness),
+    }
+}
+
+/// The endpoints that can be reached, except the one at `at`.
+fn peers<E>(entries: &[Entry<E>], at: usize) -> impl Iterator<Item = &Entry<E>> {
+    let others = entries[..at].iter().chain(&entries[at + 1..]);
+    others.filter(|peer| !peer.standing.is_unreachable())
+}
+
+/// Compares the endpoint at `at` with the peers that could take its calls.
+fn gap<E: Endpoint>(entries: &[Entry<E>], at: usize, fault: Fault) -> Gap {
+    let own = &entries[at];
+    let rate = own.standing.record().rate(fault);
+    let mut all = 0;
+    // For each gap, the weight of the peers to which the gap is at least that wide.
+    let mut better = [Gap::Clear, Gap::Marked, Gap::Slight].map(|gap| (gap, 0));
+    for peer in peers(entries, at) {
+        let is_further = peer.is_reserve() && !own.is_reserve();
+        let may_go_further = fault == Fault::Errors && !own.role.is_loopback;
+        if is_further && !may_go_further {
+            continue;
+        }
+        let weight = u32::from(if is_further { own } else { peer }.weight());
+        all += weight;
+        if fault == Fault::Slowness && (!peer.can_relieve(own) || sheds_load(peer, own)) {
+            continue;
+        }
+        let peers_rate = peer.standing.record().rate(fault);
+        // The reserve has no calls to show. It gets a chance, and its first errors end that.
+        let gap = rate.gap_to(match is_further {
+            true => peers_rate.expected(),
+            false => peers_rate.expected().max(peers_rate.uncertainty()),
+        });
+        for (_, sum) in better.iter_mut().filter(|(least, _)| gap >= *least) {
+            *sum += weight;
+        }
+    }
+    let is_enough = |weight: u32| {
+        weight > 0
+            && weight * PEERS_PER_BETTER_PEER >= all
+            && (fault == Fault::Errors || weight * WEIGHT_RATIO_MAX >= own.weight().into())
+    };
+    let found = better.into_iter().find(|(_, weight)| is_enough(*weight));
+    found.map_or(Gap::None, |(gap, _)| gap)
+}
+
+/// Whether the faster `peer` leaves even a few more calls unserved than `own`. It may be turning
+/// down the very calls that it has taken over, and a late answer is better than none.
+fn sheds_load<E>(peer: &Entry<E>, own: &Entry<E>) -> bool {
+    let unserved = |entry: &Entry<E>| entry.standing.record().unserved().usual();
+    unserved(peer) > SHEDDING_FACTOR * unserved(own) + SHEDDING_MARGIN
+}

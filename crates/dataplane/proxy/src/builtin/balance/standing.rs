@@ -1,0 +1,421 @@
+//! The standing of one endpoint: a pure state machine that the outcomes of its calls feed.
+//!
+//! ```text
+//!          clearly worse than its peers            a trial goes well
+//!   Good ───────────────────────────────▶ Avoided ───────────────────▶ Recovering
+//!    ▲                                       ▲      a bad call, and it is   │  │
+//!    │                                       └──────  clearly worse again ──┘  │
+//!    └─────────────────────────── no longer worse ─────────────────────────────┘
+//! ```
+//!
+//! An *avoided* endpoint is selected only after the others. After a pause, one *trial* call tests
+//! it, and each relapse doubles the pause. Only a difference between endpoints counts, so errors
+//! that they all have change nothing.
+//!
+//! Apart from that, an endpoint that cannot be reached is *ejected*. That needs no comparison, since
+//! the call can go elsewhere. The ejection has its own pause and trial, so a host that drops packets
+//! delays only one client per trial. Its end leaves the record of errors as it is.
+//!
+//! All this is local to one proxy and does not decide health. The checks on the endpoint's host do
+//! that, and remove the endpoint from the routes.
+
+use std::time::{Duration, Instant};
+
+use super::rate::{Gap, Pace, Rate};
+
+/// The first pause before a trial.
+pub(super) const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The longest pause of an ejected endpoint, and of an avoided one. The second has its share back
+/// within 10 s of its recovery.
+const EJECTION_PAUSE_MAX: Duration = Duration::from_secs(10);
+const AVOIDANCE_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// The record of an endpoint that has had no call for this long is dropped. Otherwise one outage
+/// would count against a reserve endpoint for ever.
+const RECORD_LIFETIME: Duration = Duration::from_secs(60);
+
+/// The most calls that one error can [overtake](Record::presume_good_before).
+const PRESUMED_CALLS_MAX: u64 = 16;
+
+/// Something that happened to a call. One call can have several outcomes, as when its response
+/// begins well and is then cut off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::builtin) enum Outcome {
+    /// The endpoint accepted a connection, or answered a datagram.
+    Reached,
+    /// It refused a connection, or its host did not respond.
+    Unreachable,
+    /// Its answer has begun.
+    Answered,
+    /// It turned the request down, as with 404 or 429. That is no error, but its speed is no merit.
+    Declined,
+    /// It answered with an error, or broke the connection.
+    Failed,
+    /// It closed the connection before the client did, without sending a byte.
+    HungUp,
+    /// The client or the proxy stopped waiting for it.
+    Abandoned,
+}
+
+/// A way in which an endpoint can be worse than its peers, the less serious first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fault {
+    Slowness,
+    Errors,
+}
+
+/// One call, as its endpoint's standing knows it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Call {
+    /// Position among the calls of the endpoint, from 1.
+    pub(super) number: u64,
+    pub(super) began: Instant,
+    pub(super) is_trial: bool,
+    pub(super) evidence: Evidence,
+}
+
+/// The faults that a call can show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Evidence {
+    /// The client is bound to the endpoint, so its errors may be its own.
+    None,
+    /// The call is a connection. Its first answer may depend on the client's first message.
+    Errors,
+    ErrorsAndSlowness,
+}
+
+/// What an outcome adds to the endpoint's record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mark {
+    Good,
+    Bad(Fault),
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Standing {
+    /// Number of calls that have begun.
+    calls: u64,
+    record: Record,
+    /// `None` in the state Good.
+    suspicion: Option<Suspicion>,
+    ejection: Option<Pause>,
+    /// Number of times that the endpoint was ejected.
+    ejections: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Record {
+    errors: Rate,
+    /// Calls that failed or were declined.
+    unserved: Rate,
+    /// Answers that were late.
+    late: Rate,
+    /// The highest [`Call::number`] that has left a mark, or is stale.
+    newest_call: u64,
+    updated: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Suspicion {
+    fault: Fault,
+    phase: Phase,
+    pause: Pause,
+    /// The calls up to this number began before the endpoint was avoided. They may all have failed
+    /// for one reason, and say nothing about the present.
+    stale_calls: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Avoided,
+    Recovering,
+}
+
+/// The time until an endpoint's next trial.
+#[derive(Debug, Clone, Copy)]
+struct Pause {
+    until: Instant,
+    length: Duration,
+}
+
+impl Outcome {
+    /// The outcome of a request whose response has this HTTP status.
+    pub(in crate::builtin) fn of_status(status: u16) -> Self {
+        match status {
+            ..400 => Self::Answered,
+            400..500 => Self::Declined,
+            _ => Self::Failed,
+        }
+    }
+}
+
+impl Standing {
+    /// Counts a call that goes to the endpoint.
+    pub(super) fn begin_call(&mut self, evidence: Evidence, now: Instant) -> Call {
+        self.calls += 1;
+        let mut is_trial = false;
+        let avoided = (self.suspicion.as_mut()).filter(|one| one.phase == Phase::Avoided);
+        let pauses = [self.ejection.as_mut(), avoided.map(|one| &mut one.pause)];
+        for pause in pauses.into_iter().flatten() {
+            if pause.until <= now {
+                // Other calls keep away until the result of this trial is known.
+                *pause = Pause::new(pause.length, now);
+                is_trial = true;
+            }
+        }
+        Call {
+            number: self.calls,
+            began: now,
+            is_trial,
+            evidence,
+        }
+    }
+
+    /// Applies an outcome that came at this `pace`. Returns the mark that it has left in the record,
+    /// which the caller passes to [`Self::judge`].
+    pub(super) fn observe(
+        &mut self,
+        call: Call,
+        outcome: Outcome,
+        pace: Pace,
+        now: Instant,
+    ) -> Option<Mark> {
+        let mark = match outcome {
+            Outcome::Unreachable => {
+                self.eject(call.is_trial, now);
+                return None;
+            }
+            Outcome::Reached => {
+                self.ejection = None;
+                return None;
+            }
+            Outcome::Answered => {
+                self.ejection = None;
+                match pace == Pace::Late && call.evidence == Evidence::ErrorsAndSlowness {
+                    true => Mark::Bad(Fault::Slowness),
+                    false => Mark::Good,
+                }
+            }
+            Outcome::Declined => {
+                self.ejection = None;
+                Mark::Good
+            }
+            // Some services only read.
+            Outcome::HungUp if pace == Pace::Unknown => return None,
+            // The client was impatient.
+            Outcome::Abandoned if pace <= Pace::Prompt => return None,
+            Outcome::Failed | Outcome::HungUp | Outcome::Abandoned => Mark::Bad(Fault::Errors),
+        };
+        let stale_calls = self
+            .suspicion
+            .as_ref()
+            .map_or(0, |suspicion| suspicion.stale_calls);
+        if call.evidence == Evidence::None || call.number <= stale_calls {
+            return None;
+        }
+        if mark == Mark::Bad(Fault::Errors) && pace == Pace::Quick {
+            self.record.presume_good_before(call);
+        }
+        self.record
+            .add(call, mark, outcome == Outcome::Answered, now);
+        Some(mark)
+    }
+
+    /// Changes the state after a call has left `mark`. `gaps` compares the endpoint with its peers.
+    pub(super) fn judge(&mut self, call: Call, mark: Mark, gaps: Gaps, now: Instant) {
+        let fault = match mark {
+            Mark::Bad(fault) if gaps.of(fault) == Gap::Clear => Some(fault),
+            _ => None,
+        };
+        match (&mut self.suspicion, fault) {
+            (None, None) => {}
+            (None, Some(fault)) => {
+                // Calls to the reserve cost more, and it has had none of the same bad requests. So
+                // they move there only if the next call shows that this was more than a burst.
+                let pause = match gaps.has_reserve {
+                    true => Pause {
+                        until: now,
+                        length: PAUSE_MIN / 2,
+                    },
+                    false => Pause::new(PAUSE_MIN, now),
+                };
+                self.suspicion = Some(Suspicion {
+                    fault,
+                    phase: Phase::Avoided,
+                    pause,
+                    stale_calls: self.calls,
+                });
+                self.record.newest_call = self.calls;
+            }
+            (Some(suspicion), Some(fault)) => {
+                if fault == Fault::Errors || gaps.errors == Gap::None {
+                    suspicion.fault = fault;
+                }
+                if call.is_trial || suspicion.phase == Phase::Recovering {
+                    suspicion.phase = Phase::Avoided;
+                    suspicion.pause = match (suspicion.fault, call.is_trial) {
+                        // It was fast when idle, so it only has to work off a queue.
+                        (Fault::Slowness, false) => Pause::new(PAUSE_MIN, now),
+                        _ => suspicion.pause.doubled(AVOIDANCE_PAUSE_MAX, now),
+                    };
+                    // If the peers fail calls too, a failed trial proves less, and more are needed.
+                    let part = (1.0 - gaps.errors_of_best_peer).powi(4);
+                    suspicion.pause.until = now + suspicion.pause.length.mul_f64(part);
+                    suspicion.stale_calls = self.calls;
+                    self.record.newest_call = self.calls;
+                }
+            }
+            (Some(suspicion), None) => {
+                if call.is_trial && suspicion.phase == Phase::Avoided {
+                    suspicion.phase = Phase::Recovering;
+                    // Otherwise the first error of a kind that all endpoints have is a relapse.
+                    self.record.errors.halve();
+                }
+                self.reconsider(gaps);
+            }
+        }
+    }
+
+    /// Eases the suspicion if the gap to the peers has narrowed, as when they begin to fail too.
+    pub(super) fn reconsider(&mut self, gaps: Gaps) {
+        if let Some(suspicion) = &mut self.suspicion {
+            match gaps.of(suspicion.fault) {
+                Gap::None => self.suspicion = None,
+                Gap::Slight => suspicion.phase = Phase::Recovering,
+                Gap::Marked | Gap::Clear => {}
+            }
+        }
+    }
+
+    /// Ejects the endpoint. If the failed call was its `trial`, the pause doubles.
+    pub(super) fn eject(&mut self, is_trial: bool, now: Instant) {
+        self.ejection = Some(match self.ejection {
+            None => Pause::new(PAUSE_MIN, now),
+            Some(pause) if is_trial => pause.doubled(EJECTION_PAUSE_MAX, now),
+            // The call began before the ejection, or came here because no other endpoint was left.
+            Some(_) => return,
+        });
+        self.ejections += 1;
+    }
+
+    /// Drops the record and the suspicion if the endpoint has had no call for long.
+    pub(super) fn expire(&mut self, now: Instant) {
+        if (self.record.updated).is_some_and(|updated| now >= updated + RECORD_LIFETIME) {
+            (self.record, self.suspicion) = (Record::default(), None);
+        }
+    }
+
+    pub(super) fn calls(&self) -> u64 {
+        self.calls
+    }
+
+    pub(super) fn record(&self) -> &Record {
+        &self.record
+    }
+
+    pub(super) fn is_suspect(&self) -> bool {
+        self.suspicion.is_some()
+    }
+
+    /// Whether the last attempt to reach the endpoint failed.
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.ejection.is_some()
+    }
+
+    /// Whether trials have failed to reach the endpoint for so long that its pause is the longest,
+    /// and the last one was recent.
+    pub(super) fn stays_unreachable(&self, now: Instant) -> bool {
+        self.ejection.is_some_and(|pause| {
+            pause.length == EJECTION_PAUSE_MAX && now < pause.until + RECORD_LIFETIME
+        })
+    }
+
+    pub(super) fn ejections(&self) -> u64 {
+        self.ejections
+    }
+
+    /// The end of the ejection's pause, unless a trial is due.
+    pub(super) fn ejected_until(&self, now: Instant) -> Option<Instant> {
+        Some(self.ejection?.until).filter(|until| *until > now)
+    }
+
+    /// The fault for which calls should keep away now, unless a trial is due.
+    pub(super) fn avoided_for(&self, now: Instant) -> Option<Fault> {
+        let suspicion = self.suspicion.as_ref()?;
+        let is_paused = suspicion.phase == Phase::Avoided && now < suspicion.pause.until;
+        is_paused.then_some(suspicion.fault)
+    }
+
+    /// The suspected fault.
+    pub(super) fn fault(&self) -> Option<Fault> {
+        self.suspicion.as_ref().map(|suspicion| suspicion.fault)
+    }
+
+    /// The fault, once a relapse has shown that it is neither chance nor a passing event.
+    pub(super) fn confirmed_fault(&self) -> Option<Fault> {
+        let suspicion = self.suspicion?;
+        (suspicion.pause.length > PAUSE_MIN).then_some(suspicion.fault)
+    }
+}
+
+/// How much worse an endpoint is than its peers, for each fault.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Gaps {
+    pub(super) errors: Gap,
+    pub(super) slowness: Gap,
+    /// The lowest error rate to expect from a peer.
+    pub(super) errors_of_best_peer: f64,
+    /// Whether any peer is a reserve endpoint.
+    pub(super) has_reserve: bool,
+}
+
+impl Gaps {
+    fn of(self, fault: Fault) -> Gap {
+        match fault {
+            Fault::Errors => self.errors,
+            Fault::Slowness => self.slowness,
+        }
+    }
+}
+
+impl Record {
+    fn add(&mut self, call: Call, mark: Mark, is_answered: bool, now: Instant) {
+        self.errors.add(mark == Mark::Bad(Fault::Errors));
+        self.unserved.add(!is_answered);
+        if is_answered {
+            self.late.add(mark != Mark::Good);
+        }
+        self.newest_call = self.newest_call.max(call.number);
+        self.updated = Some(now);
+    }
+
+    /// Counts the calls that a quick error has overtaken as good. When an endpoint begins to get
+    /// calls, its quick errors all come before its first answer, however few they are.
+    fn presume_good_before(&mut self, error: Call) {
+        let overtaken = error.number.saturating_sub(self.newest_call + 1);
+        for _ in 0..overtaken.min(PRESUMED_CALLS_MAX) {
+            self.errors.add(false);
+        }
+    }
+
+    pub(super) fn rate(&self, fault: Fault) -> Rate {
+        match fault {
+            Fault::Errors => self.errors,
+            Fault::Slowness => self.late,
+        }
+    }
+
+    pub(super) fn unserved(&self) -> Rate {
+        self.unserved
+    }
+}
+
+impl Pause {
+    fn new(length: Duration, now: Instant) -> Self {
+        let until = now + length;
+        Self { until, length }
+    }
+
+    fn doubled(self, max: Duration, now: Instant) -> Self {
+        Self::new(max.min(self.length * 2), now)
+    }
+}
