@@ -58,6 +58,16 @@ groups:
           summary: '{{ $value | humanizePercentage }} of the calls to {{ $labels.service }} fail'
           description: Run `sidecar top` and `sidecar explain {{ $labels.service }}`.
 
+      # Avoiding such an instance keeps its service below the limit of SidecarServiceFailing.
+      - alert: SidecarInstanceFailing
+        expr: max by (job, service, host, id) (max_over_time(sidecar_proxy_instance_failing[1m])) > 0
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: The instance {{ $labels.id }} of {{ $labels.service }} on {{ $labels.host }} passes its check, but fails its calls
+          description: Run `sidecar explain {{ $labels.service }}`, and read the logs of the instance.
+
       # A target that has never answered counts as an agent if all others of its job that answer are agents.
       - alert: SidecarAgentDown
         expr: |

@@ -45,6 +45,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="SidecarServiceFailing",service="fails"}', value: 1}
 
+  - name: a failing instance is reported once for all hosts, if that lasts
+    interval: 1m
+    input_series:
+      - {series: 'sidecar_proxy_instance_failing{job="j",instance="1",service="web",host="c",id="lasts"}', values: 1x10}
+      - {series: 'sidecar_proxy_instance_failing{job="j",instance="2",service="web",host="c",id="lasts"}', values: 1x10}
+      - {series: 'sidecar_proxy_instance_failing{job="j",instance="1",service="web",host="c",id="brief"}', values: 1 1 stale}
+    promql_expr_test:
+      - expr: count by (alertname, id) (count_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="SidecarInstanceFailing",id="lasts"}', value: 1}
+
   - name: agents are told from other targets without the name of their job, also after hours
     interval: 1m
     input_series:

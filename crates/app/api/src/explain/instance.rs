@@ -73,6 +73,7 @@ pub(super) fn explain_instance(
         let claims = instance.ports_with_service_port();
         steps.extend(claims.flat_map(|claim| instance_route_steps(instance, claim, context)));
         steps.extend(project::compose_name_routing_steps(instance, context));
+        steps.extend(plane::fault_steps(instance, context));
     } else {
         steps.extend(route_exclusion_steps(instance, context));
     }

@@ -1,14 +1,18 @@
 //! Explanation steps for the data plane that serves a route.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+};
 
 use drivers::kernel::KernelSyncState;
 use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
+use proxy::builtin::{FaultKind, InstanceFault};
 use routes::{InterceptionMode, PrivatePortReason};
 use sys::text::pluralize;
 
 use super::{DOCTOR_COMMAND, ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX, local_ports};
-use crate::schema::{DataPlaneName, Endpoint, Mode, ProxyPort, Route};
+use crate::schema::{DataPlaneName, Endpoint, Instance, Mode, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
 pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep> {
@@ -228,6 +232,12 @@ pub(super) fn last_resort_endpoint_step(
     let endpoint = listener.endpoints.iter().find(|endpoint| {
         endpoint.address == *address && endpoint.via == *via && endpoint.avoided
     })?;
+    let fails_calls = |fault: &InstanceFault| {
+        (&fault.host, &fault.id, fault.kind) == (&routed.hostname, &routed.id, FaultKind::Errors)
+    };
+    if listener.faults.iter().any(fails_calls) {
+        return None;
+    }
     let (host, port) = via.as_ref().unwrap_or(address).rsplit_once(':')?;
     let [host, port] = [host.trim_matches(['[', ']']), port].map(shell_quote);
     let what = format!(
@@ -240,6 +250,27 @@ pub(super) fn last_resort_endpoint_step(
         .with_cause(cause)
         .with_remedy("to test, on this host");
     Some(avoided.with_command(format!("nc -vz {host} {port}")).into())
+}
+
+/// Reports the ways in which the built-in proxy finds an instance worse than the others.
+pub(super) fn fault_steps(instance: &Instance, context: &ExplainContext) -> Vec<DiagnosticStep> {
+    let named = context.proxy.stand_ins.get(&instance.name);
+    let ports = context
+        .proxy
+        .ports
+        .iter()
+        .chain(named.into_iter().flatten());
+    let faults = ports.flat_map(|port| &port.faults);
+    let own = faults.filter(|fault| fault.host == instance.hostname && fault.id == instance.id);
+    let step = |fault: &InstanceFault| {
+        let problem = Problem {
+            remedy: "read its logs".to_owned(),
+            command: String::new(),
+            ..fault.problem(&instance.name)
+        };
+        problem.into()
+    };
+    BTreeSet::from_iter(own).into_iter().map(step).collect()
 }
 
 /// Formats an endpoint's address, and its tunnel if it has one.

@@ -73,6 +73,7 @@ fn to_api_port(service_port: u16, port: &PortStatus, mode: Mode) -> ProxyPort {
         retries_total: port.retries_total,
         own_answers: port.own_answers.clone(),
         endpoints: port.endpoints.iter().map(to_api_endpoint).collect(),
+        faults: port.faults.clone(),
     }
 }
 

@@ -1,5 +1,7 @@
 //! Metrics of the built-in data plane: by ServicePort, and by endpoint.
 
+use std::collections::BTreeSet;
+
 use super::{MetricsText, UDP_LABEL, escape_label};
 use proxy::builtin::{
     BuiltinProxyStatus, EndpointRequestMetrics, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS,
@@ -28,6 +30,7 @@ pub(super) fn write_builtin_proxy_metrics(plane: &BuiltinProxyStatus, text: &mut
         .write_unlabelled(total - endpoints.len());
     write_endpoint_metrics(&endpoints, text);
     write_endpoint_request_metrics(&endpoints, text);
+    write_failing_instances(plane, text);
     text.begin_family(
         "Lines missing from the access log because they could not be written fast enough.",
     )
@@ -63,6 +66,24 @@ fn select_endpoints_for_metrics<'a>(
         (format!("{labels},endpoint=\"{destination}\""), endpoint)
     });
     labelled.collect()
+}
+
+/// Writes a series for each failing instance. Unlike those of endpoints, these also cover the calls
+/// by name in Compose projects.
+fn write_failing_instances(plane: &BuiltinProxyStatus, text: &mut MetricsText) {
+    let failing = plane.failing_instances().into_iter();
+    let labels = BTreeSet::from_iter(failing.map(|(service, fault)| {
+        let [service, host, id] = [service, &fault.host, &fault.id].map(escape_label);
+        format!("service=\"{service}\",host=\"{host}\",id=\"{id}\"")
+    }));
+    let help = "1 for an instance that passes its health check, but fails more calls than the \
+                others or accepts no connections.";
+    let mut family = text
+        .begin_family(help)
+        .gauge("sidecar_proxy_instance_failing");
+    for labels in labels.iter().take(ENDPOINTS_IN_METRICS_MAX) {
+        family.add_sample(format_args!("{labels}"), 1);
+    }
 }
 
 fn write_tunnel_metrics(tunnels: &TunnelStatus, text: &mut MetricsText) {
@@ -150,14 +171,16 @@ fn write_endpoint_metrics(endpoints: &[(String, &EndpointStatus)], text: &mut Me
     text.begin_family("Failed connection attempts to the endpoint.")
         .counter("sidecar_proxy_endpoint_connect_failures_total")
         .add_sample_per_item(endpoints, |endpoint| endpoint.connect_failures);
-    let help = "Whether the endpoint is used only as a last resort, because recent connections \
-                to it failed.";
+    let help = "Whether the endpoint is used only as a last resort, because it does not \
+                respond or keeps failing calls.";
     text.begin_family(help)
         .gauge("sidecar_proxy_endpoint_avoided")
         .add_sample_per_item(endpoints, |endpoint| u8::from(endpoint.avoided));
-    text.begin_family("Times that the endpoint became a last resort.")
-        .counter("sidecar_proxy_endpoint_ejections_total")
-        .add_sample_per_item(endpoints, |endpoint| endpoint.ejections);
+    text.begin_family(
+        "Times that the endpoint became a last resort because it could not be reached.",
+    )
+    .counter("sidecar_proxy_endpoint_ejections_total")
+    .add_sample_per_item(endpoints, |endpoint| endpoint.ejections);
     text.begin_family("Bytes sent to the endpoint.")
         .counter("sidecar_proxy_endpoint_sent_bytes_total")
         .add_sample_per_item(endpoints, |endpoint| endpoint.sent_bytes);

@@ -202,6 +202,10 @@ pub struct ProxyPort {
     /// Responses that the proxy generated itself, by status.
     pub own_answers: BTreeMap<u16, u64>,
     pub endpoints: Vec<ProxyEndpoint>,
+    /// The instances that pass their health checks, but do worse than the others; missing if there
+    /// are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub faults: Vec<proxy::builtin::InstanceFault>,
 }
 
 /// An endpoint of the built-in proxy.
@@ -216,7 +220,8 @@ pub struct ProxyEndpoint {
     pub in_flight: u64,
     pub connections_total: u64,
     pub connect_failures: u64,
-    /// Whether the proxy uses this endpoint only as a last resort, because it does not respond.
+    /// Whether the proxy uses this endpoint only as a last resort, because it does not respond or
+    /// keeps failing calls.
     pub avoided: bool,
     pub ejections: u64,
     pub sent_bytes: u64,

@@ -83,7 +83,11 @@ pub(crate) async fn start_mock_agent(
             let head = String::from_utf8(head).unwrap();
             let path = head.split([' ', '?']).nth(1).unwrap_or_default();
             let unknown = raw_http_response(404, r#"{"message":"not known","status":"error"}"#);
-            let text = script.by_path.get(path).or(script.otherwise.as_ref());
+            let with_query = script
+                .by_path
+                .get(head.split(' ').nth(1).unwrap_or_default());
+            let text = with_query.or_else(|| script.by_path.get(path));
+            let text = text.or(script.otherwise.as_ref());
             let text = text.unwrap_or(&unknown).clone();
             let _ = heads_tx.send(head);
             let _ = stream.write_all(text.as_bytes()).await;

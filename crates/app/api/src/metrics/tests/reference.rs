@@ -104,6 +104,11 @@ fn plane() -> BuiltinProxyStatus {
     let port = PortStatus {
         service: "web".into(),
         own_answers: [(503, 1)].into(),
+        faults: vec![proxy::builtin::InstanceFault {
+            host: "here".into(),
+            id: "a".into(),
+            kind: proxy::builtin::FaultKind::Errors,
+        }],
         endpoints: vec![endpoint],
         ..PortStatus::default()
     };

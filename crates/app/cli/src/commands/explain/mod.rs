@@ -92,7 +92,7 @@ pub(super) async fn run(
         // Print the traffic last, because fetching it is slow if a host is down.
         if let Some(service) = service {
             output.write_lines(&http_mode_hint(&agent, service, &explanation).await)?;
-            let lines = failure_and_caller_lines(&agent, service, output).await;
+            let lines = failure_and_caller_lines(&agent, service, &explanation, output).await;
             output.write_lines(&lines)?;
         }
     }
@@ -124,13 +124,15 @@ async fn http_mode_hint(
 async fn failure_and_caller_lines(
     agent: &AgentClient,
     service: &str,
+    explanation: &Explanation,
     output: &Output,
 ) -> Vec<String> {
     let summaries = tokio::try_join!(
         agent.fetch_traffic(traffic::FAILING_CALLS_WINDOW, Some(service)),
+        agent.fetch_traffic(traffic::SHORT_TRAFFIC_WINDOW, Some(service)),
         agent.fetch_traffic("1h", Some(service)),
     );
-    let (recent, hour) = match summaries {
+    let (recent, latest, hour) = match summaries {
         Ok(summaries) => summaries,
         Err(failure) => {
             let text = format!("{service}: its callers are unknown: {failure}");
@@ -138,14 +140,28 @@ async fn failure_and_caller_lines(
         }
     };
     let mut lines = Vec::new();
-    for stats in recent.services.iter().filter(|stats| stats.failing) {
-        let problem = Problem::failed("calls", traffic::describe_failed_calls(stats))
-            .with_remedy("read the logs of its instances, and see what has changed")
-            .with_command(format!("sidecar history {}", shell_quote(service)));
+    let failing = recent.services.iter().filter(|stats| stats.failing);
+    let mut problems = Vec::from_iter(
+        failing.map(|stats| Problem::failed("calls", traffic::describe_failed_calls(stats))),
+    );
+    for (fault, problem) in traffic::outlier_problems(&recent.services, &latest.services) {
+        // Leave out an instance that is gone, or that this host's proxy has reported above.
+        let is_new = explanation.parts.iter().any(|part| {
+            let is_reported = |step: &DiagnosticStep| step.step == problem.part;
+            part.routed && part.title.contains(&fault.id) && !part.steps.iter().any(is_reported)
+        });
+        problems.extend(is_new.then_some(problem));
+    }
+    if !problems.is_empty() {
         lines.push(format!(
             "{}: failing in the last minute",
             escape_for_terminal(service)
         ));
+    }
+    for problem in problems {
+        let problem = problem
+            .with_remedy("read the logs of its instances, and see what has changed")
+            .with_command(format!("sidecar history {}", shell_quote(service)));
         let step = finding::format_finding(&DiagnosticStep::from(problem), output);
         lines.push(format!("  {step}"));
     }

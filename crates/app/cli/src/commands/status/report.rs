@@ -396,5 +396,17 @@ fn service_problems(responses: &StatusResponses) -> Vec<Problem> {
         };
         problems.push(about(name, problem.with_cause(causes(service))));
     }
+    problems.extend(failing_instance_problems(responses));
     problems
+}
+
+/// Reports the routed instances that fail many calls, unless their service counts as failing or a
+/// proxy reports them. Only the built-in proxy does, and only from the calls of its own host.
+fn failing_instance_problems(responses: &StatusResponses) -> Vec<Problem> {
+    let of_others = responses.cluster.problems.iter().map(|one| &one.problem);
+    let reported = responses.local.problems.iter().chain(of_others);
+    let routed = responses.instances.iter().filter(|one| one.is_alive());
+    let outliers = routed.filter_map(|one| responses.failing.outlier(&one.hostname, &one.id));
+    let unreported = outliers.filter(|new| reported.clone().all(|old| old.what != new.what));
+    unreported.cloned().collect()
 }

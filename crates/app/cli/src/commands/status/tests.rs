@@ -111,6 +111,37 @@ async fn problem_of_another_member_names_its_host() {
 }
 
 #[tokio::test]
+async fn routed_instance_that_keeps_failing_more_than_the_others_is_listed_once() {
+    let line = "shop0/api: instance a on web-02 fails more calls than the others";
+    let of_proxy = json!([{"hosts": ["web-02"], "problem": Problem::warning("calls", line)}]);
+    for (id, errors_of_other, latest_errors, reported, expected) in [
+        ("a", 10, 1, json!([]), 1),
+        ("a", 10, 1, of_proxy, 1),
+        ("a", 40, 1, json!([]), 0),
+        ("replaced", 10, 1, json!([]), 0),
+        // One burst, recent or not.
+        ("a", 10, 6, json!([]), 0),
+        ("a", 10, 0, json!([]), 0),
+    ] {
+        let traffic = |errors: u64| {
+            let instances = json!([
+                {"host": "web-01", "id": "a", "total": 1000, "errors": errors_of_other},
+                {"host": "web-02", "id": id, "total": 100, "errors": errors, "error_share": 0.06, "failing": true},
+            ]);
+            json!({"at": "2026-02-03T12:00:00Z", "window_seconds": 60, "refresh_ms": 2000,
+                "curve_step_seconds": 20, "hosts": [], "services": [{"name": "shop0/api", "instances": instances}]})
+        };
+        let script = script(1)
+            .with_v2_response("traffic", &traffic(6).to_string())
+            .with_v2_response("traffic?window=10s", &traffic(latest_errors).to_string())
+            .with_v2_response("problems", &json!({"problems": reported}).to_string());
+        let text = printed(script, true).await;
+        assert_eq!(text.matches("fails more").count(), expected, "{text}");
+        assert_eq!(text.matches(line).count(), expected, "{text}");
+    }
+}
+
+#[tokio::test]
 async fn docker_outage_comes_before_other_failures() {
     let problem = Problem::failed("docker", "Docker is unreachable");
     let problems = json!({"problems": [{"hosts": ["web-02"], "problem": problem}]});

@@ -4,8 +4,9 @@ pub(super) mod coverage;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use api::schema::{ServiceSummary, ServiceTraffic, TrafficSummary};
-use problem::{CommandExitCode, Error};
+use api::schema::{InstanceTraffic, ServiceSummary, ServiceTraffic, TrafficSummary};
+use problem::{CommandExitCode, Error, Problem};
+use proxy::builtin::{FaultKind, InstanceFault};
 use tokio::time::timeout;
 
 use self::coverage::has_complete_stats;
@@ -27,12 +28,16 @@ pub(super) const FAILING_CALLS_WINDOW: &str = "1m";
 /// A second, shorter time window for traffic statistics, which reveals an outage sooner. In the
 /// one-minute window, a service counts as failing only once 5 % of its calls have failed. Reaching
 /// that share can take a long time, because clients that are stuck waiting make few calls.
-const SHORT_TRAFFIC_WINDOW: &str = "10s";
+pub(super) const SHORT_TRAFFIC_WINDOW: &str = "10s";
+
+/// An instance stands out if its error rate is this many times that of its service's other ones.
+const OUTLIER_ERROR_FACTOR: f64 = 3.0;
 
 /// The traffic of the last minute, from which commands report the failing calls.
 #[derive(Debug, Default)]
 pub(super) struct RecentCallFailures {
     services: Vec<ServiceTraffic>,
+    outliers: Vec<(InstanceFault, Problem)>,
     /// Message about missing traffic statistics, if any.
     gap: Option<String>,
 }
@@ -62,9 +67,9 @@ impl RecentCallFailures {
             agent.fetch_traffic(SHORT_TRAFFIC_WINDOW, None)
         );
         let mut failing = Self::from_response(minute);
-        failing.mark_services_failing_in_last_10s(
-            latest.map(|summary| summary.services).unwrap_or_default(),
-        );
+        let latest = latest.map(|summary| summary.services).unwrap_or_default();
+        failing.mark_services_failing_in_last_10s(latest.clone());
+        failing.outliers = outlier_problems(&failing.services, &latest);
         failing
     }
 
@@ -97,8 +102,8 @@ impl RecentCallFailures {
 
     fn unavailable(reason: &str) -> Self {
         Self {
-            services: Vec::new(),
             gap: Some(format!("traffic figures are missing: {reason}")),
+            ..Self::default()
         }
     }
 
@@ -112,6 +117,7 @@ impl RecentCallFailures {
         Self {
             services: summary.services,
             gap: (!hosts.is_empty()).then_some(gap),
+            ..Self::default()
         }
     }
 
@@ -158,6 +164,13 @@ impl RecentCallFailures {
         instance.failing.then(|| format!("{share} of calls fail"))
     }
 
+    /// Reports an instance that [stands out](outlier_problems) in a service that is not failing.
+    pub(super) fn outlier(&self, host: &str, id: &str) -> Option<&Problem> {
+        let mut outliers = self.outliers.iter();
+        let found = outliers.find(|(instance, _)| instance.host == host && instance.id == id);
+        found.map(|(_, problem)| problem)
+    }
+
     /// Returns a text that names the services whose instances on `host` have failing calls, if
     /// there are any.
     pub(super) fn describe_host_failures(&self, host: &str) -> Option<String> {
@@ -183,6 +196,45 @@ pub(super) fn down_service_names(
     let names = listed.map(|service| &service.name);
     let names = BTreeSet::from_iter(names.chain(called.map(|stats| &stats.name)));
     names.into_iter().cloned().collect()
+}
+
+/// Reports the instances that keep failing far more calls than the others, in services that do not
+/// count as failing themselves. A proxy that avoids such an instance keeps its service's error rate
+/// low, and so does a small weight.
+///
+/// The errors must be both in the `latest` 10 s and earlier in the `minute`. One burst is no such
+/// fault, as when a new instance fails its first calls, or a restart cuts off its streams.
+pub(super) fn outlier_problems(
+    minute: &[ServiceTraffic],
+    latest: &[ServiceTraffic],
+) -> Vec<(InstanceFault, Problem)> {
+    let mut found = Vec::new();
+    for service in minute.iter().filter(|service| !service.failing) {
+        let sum = |count: fn(&InstanceTraffic) -> u64| service.instances.iter().map(count).sum();
+        let (total, errors): (u64, u64) = (sum(|one| one.total), sum(|one| one.errors));
+        let latest = latest.iter().filter(|other| other.name == service.name);
+        let latest = latest.flat_map(|service| &service.instances);
+        for own in service.instances.iter().filter(|own| own.failing) {
+            let share_of_others = (errors - own.errors) as f64 / (total - own.total) as f64;
+            let stands_out = own.error_share >= Some(OUTLIER_ERROR_FACTOR * share_of_others);
+            let keeps_failing = latest.clone().any(|now| {
+                (&now.host, &now.id) == (&own.host, &own.id)
+                    && (1..own.errors).contains(&now.errors)
+            });
+            if stands_out && keeps_failing {
+                let fault = InstanceFault {
+                    host: own.host.clone(),
+                    id: own.id.clone(),
+                    kind: FaultKind::Errors,
+                };
+                let share = format_percent(own.error_share);
+                let cause = format!("{share} of its calls failed in the last minute");
+                let problem = fault.problem(&service.name).with_cause(cause);
+                found.push((fault, problem));
+            }
+        }
+    }
+    found
 }
 
 /// Describes the failing calls of a service. If only some of its instances fail, also names their
@@ -224,7 +276,7 @@ mod tests {
         for (errors, latest_share, fails) in [(2, 1.0, true), (1, 1.0, false), (2, 0.01, false)] {
             let mut failing = RecentCallFailures {
                 services: stats(errors, 0.001),
-                gap: None,
+                ..RecentCallFailures::default()
             };
             failing.mark_services_failing_in_last_10s(stats(1, latest_share));
             assert_eq!(failing.describe_service_failures("").is_some(), fails);
