@@ -77,7 +77,8 @@ fn run(flow: Flow, to: SocketAddr, pause_ms: usize, mut file: &File) -> io::Resu
         }
         let last_in_session = session.last.clone();
         let socket = socket.map_or_else(|| Socket::open(flow, to), Ok);
-        let result = socket.and_then(|socket| Ok((socket.exchange(&mut session.cookie)?, socket)));
+        let result =
+            socket.and_then(|socket| Ok((socket.exchange(sent, &mut session.cookie)?, socket)));
         let outcome = match result {
             Ok((instance, socket)) => {
                 if flow.connection == Connection::Kept {
@@ -88,9 +89,7 @@ fn run(flow: Flow, to: SocketAddr, pause_ms: usize, mut file: &File) -> io::Resu
                 }
                 Outcome::Answered(instance)
             }
-            Err(error) if is_end(&error) => Outcome::Closed(error.to_string()),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => Outcome::TimedOut,
-            Err(error) => Outcome::Failed(error.to_string()),
+            Err(error) => failure(&error),
         };
         let request = Request {
             flow,
@@ -105,9 +104,27 @@ fn run(flow: Flow, to: SocketAddr, pause_ms: usize, mut file: &File) -> io::Resu
     }
 }
 
-fn is_end(error: &io::Error) -> bool {
-    use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+/// Sends one request on a new connection, in the network of this thread.
+pub(super) fn ask_once(flow: Flow, sent: Duration) -> Request {
+    let socket = Socket::open(flow, local_address(flow));
+    let result = socket.and_then(|socket| socket.exchange(sent, &mut None));
+    Request {
+        flow,
+        earlier: None,
+        session: None,
+        sent,
+        ended: now(),
+        outcome: result.map_or_else(|error| failure(&error), Outcome::Answered),
+    }
+}
+
+fn failure(error: &io::Error) -> Outcome {
+    use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof, WouldBlock};
+    match error.kind() {
+        UnexpectedEof | ConnectionReset | BrokenPipe => Outcome::Closed(error.to_string()),
+        WouldBlock => Outcome::TimedOut,
+        _ => Outcome::Failed(error.to_string()),
+    }
 }
 
 /// The memory of a browser.
@@ -155,15 +172,17 @@ impl Socket {
         is_open && self.opened.elapsed() < KEPT_FOR
     }
 
-    /// Sends a request, and returns the name in its answer. That may replace the `cookie`.
-    fn exchange(&self, cookie: &mut Option<String>) -> io::Result<String> {
-        let question = format!("{QUESTION}\n");
+    /// Sends a request, and returns the name in its answer. That may replace the `cookie`. The request's number is
+    /// the time `sent` in nanoseconds.
+    fn exchange(&self, sent: Duration, cookie: &mut Option<String>) -> io::Result<String> {
+        let query = format!("{QUESTION}{}", sent.as_nanos());
+        let question = format!("{query}\n");
         match &self.transport {
             Transport::Http(stream) => {
                 let field = cookie
                     .as_ref()
                     .map_or_else(String::new, |pair| format!("Cookie: {pair}\r\n"));
-                let request = format!("GET / HTTP/1.1\r\nHost: lab\r\n{field}\r\n");
+                let request = format!("GET /{query} HTTP/1.1\r\nHost: lab\r\n{field}\r\n");
                 let parse = |read: &[u8]| {
                     Ok(Response::parse(read)?.map(|response| (response, new_cookie(read))))
                 };

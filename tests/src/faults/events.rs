@@ -35,6 +35,7 @@ impl Cluster<'_> {
         match event.kind {
             Kind::Change(change) => self.change(change, event),
             Kind::Fault(fault) => self.fault(fault, event),
+            Kind::Sick(sickness) => self.sicken(sickness, event),
             Kind::Shutdown => self.shut_down_and_boot(event),
         }
     }
@@ -199,7 +200,7 @@ impl<'lab> Cluster<'lab> {
     }
 
     /// Locks the whole service, so that planned changes leave its other instances alone.
-    fn with_container(&self, event: &Event, act: impl FnOnce(&mut Container<'lab>)) {
+    pub(super) fn with_container(&self, event: &Event, act: impl FnOnce(&mut Container<'lab>)) {
         let container = &mut lock(&self.services[event.service])[event.replica];
         self.announce(
             event,

@@ -12,6 +12,7 @@ use super::layout::{
     HOSTS, Protocol, SERVICES, SITE, SITE_HOSTS, SITE_NUMBER, STORE, Service, WITH_BACKUPS,
     is_backup, service_of, stood_in_on,
 };
+use crate::Sickness;
 
 /// A sequence of requests of one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -148,6 +149,34 @@ pub(super) enum Condition {
     IngressDown(usize),
     /// A planned restart of an agent. It excuses no request, but `sidecar up` may fail.
     AgentRestart,
+    /// This instance passes its check and misbehaves. By its own account, it has affected the calls with these numbers.
+    Sick {
+        instance: String,
+        sickness: Sickness,
+        affected: BTreeSet<u128>,
+    },
+}
+
+impl Condition {
+    /// Whether a sick instance has received this request, and has failed it in the way that its client saw.
+    fn is_sickness_that_failed(&self, request: &Request) -> bool {
+        let Self::Sick {
+            instance,
+            sickness,
+            affected,
+        } = self
+        else {
+            return false;
+        };
+        let is_symptom = match (sickness, &request.outcome) {
+            (Sickness::Fails | Sickness::FailsHalf, Outcome::Failed(error)) => {
+                error.trim_end() == format!("500: {instance}")
+            }
+            (Sickness::Hangs, Outcome::TimedOut) | (Sickness::Closes, Outcome::Closed(_)) => true,
+            _ => false,
+        };
+        is_symptom && affected.contains(&request.sent.as_nanos())
+    }
 }
 
 /// The time in which a condition holds.
@@ -168,6 +197,7 @@ pub(super) enum Verdict {
     AnsweredDuringFaults,
     FailedDuringFaults,
     FailedAsDocumented,
+    FailedBySickInstance,
     /// A violation, as are the following ones.
     WrongService,
     WrongVersion,
@@ -249,7 +279,10 @@ pub(super) fn judge(request: &Request, spans: &[Span]) -> Verdict {
             || meets(Condition::OldProxy(flow.host))
             || is_any_interrupted);
     let is_ingress_down = flow.place == Place::Ingress && meets(Condition::IngressDown(flow.host));
-    if meets(Condition::Faults) {
+    let mut conditions = spans.iter().map(|span| &span.condition);
+    if conditions.any(|condition| condition.is_sickness_that_failed(request)) {
+        Verdict::FailedBySickInstance
+    } else if meets(Condition::Faults) {
         Verdict::FailedDuringFaults
     } else if is_interrupted
         || has_lost_instance
@@ -427,6 +460,44 @@ mod tests {
         assert_eq!(reload(closed(Http)), FailedWithoutFault);
     }
 
+    #[test]
+    fn sick_instance_excuses_only_its_own_failures() {
+        let error = |text: &str| request(Http, Outcome::Failed(text.to_owned()));
+        let timeout = || request(Http, Outcome::TimedOut);
+        for (sickness, second, request, expected) in [
+            (
+                Sickness::Fails,
+                10,
+                error("500: web-1\n"),
+                FailedBySickInstance,
+            ),
+            (
+                Sickness::Fails,
+                10,
+                error("500: web-2\n"),
+                FailedWithoutFault,
+            ),
+            (
+                Sickness::Fails,
+                10,
+                error("503: sidecar"),
+                FailedWithoutFault,
+            ),
+            (Sickness::Hangs, 10, timeout(), FailedBySickInstance),
+            (Sickness::Hangs, 9, timeout(), FailedWithoutFault),
+            (Sickness::Slow, 10, timeout(), FailedWithoutFault),
+            (Sickness::Closes, 10, closed(Tcp), FailedBySickInstance),
+            (Sickness::Closes, 9, closed(Tcp), FailedWithoutFault),
+        ] {
+            let sick = Sick {
+                instance: "web-1".to_owned(),
+                sickness,
+                affected: [Duration::from_secs(second).as_nanos()].into(),
+            };
+            assert_eq!(verdict(&request, sick, 0, 20), expected, "{request:?}");
+        }
+    }
+
     /// The request as that of a visitor of the site.
     fn visit(mut request: Request) -> Request {
         (request.flow.place, request.flow.service) = (Place::Ingress, SITE_NUMBER);
@@ -523,6 +594,7 @@ mod tests {
             AnsweredDuringFaults,
             FailedDuringFaults,
             FailedAsDocumented,
+            FailedBySickInstance,
         ];
         assert!(!others.into_iter().any(Verdict::is_violation));
     }

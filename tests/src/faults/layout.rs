@@ -25,6 +25,9 @@ pub(super) const SERVICES: [Service; 5] = [
     Service::new("cache/app", 10_083, TCP_AND_UDP, Ports::Unpublished),
     Service::new("queue", 10_085, &[Protocol::Tcp], Ports::Fixed),
 ];
+/// The services in mode `http`, and those in mode `tcp` whose instances all serve.
+pub(super) const IN_HTTP: [usize; 2] = [0, 2];
+pub(super) const BALANCED_IN_TCP: [usize; 2] = [1, 3];
 const IN_PROJECTS: [usize; 2] = [3, 2];
 /// The service with `Sticky=cookie`. Only clients with kept connections return the cookie.
 pub(super) const STICKY: usize = 2;
@@ -116,6 +119,13 @@ impl Plane {
 
     pub(super) fn is_haproxy(self) -> bool {
         matches!(self, Self::Runtime | Self::Classic)
+    }
+
+    /// Whether a host with this data plane balances the TCP connections or HTTP requests of a service by the built-in proxy.
+    pub(super) fn uses_built_in_for(self, service: Service) -> bool {
+        self == Self::Builtin
+            || service.ports == Ports::Unpublished
+            || (self == Self::Kernel && service.protocols == [Protocol::Http])
     }
 }
 

@@ -3,14 +3,16 @@
 //! Five hosts have a Docker engine each, and begin with different data planes. Five services answer with their names, in
 //! HTTP, TCP and UDP, at published and unpublished ports. Two of them are in projects, and are also called through stand-ins.
 //! One has sticky sessions, and one has backups and `OnUnhealthy=close`. A sixth service, the store, has data and takes numbered
-//! writes. A laptop deploys a seventh, the site, with `sidecar up`, and visits its ingress on two hosts. Rounds of planned
-//! changes, of a shutdown, of a single short outage, of faults and of a lost service take turns.
+//! writes. A laptop deploys a seventh, the site, with `sidecar up`, and visits its ingress on two hosts. Rounds of sick
+//! instances, of planned changes, of a shutdown, of a single short outage, of faults and of a lost service take turns.
 //!
 //! | invariant | checked by |
 //! |---|---|
 //! | no answer of another service, ever | `judge` |
 //! | without a fault, no failed request, and none for a drained instance | `judge` |
 //! | without a fault or in a short outage, sessions stay, no backup serves beside its primary, and their clients get no error | `judge` |
+//! | an instance that passes its check and misbehaves fails only the calls that reach it | `judge` |
+//! | the built-in proxy at least halves those calls, compared with round robin, and returns to the recovered instance | `sick` |
 //! | `up` deploys a healthy version and rolls back a broken one; no answer of a broken or replaced version, ever | `site`, `judge` |
 //! | a shutdown ends only the host's ingress and the connections to its instances, and all return at the boot | `shutdown`, `judge` |
 //! | no write to an outdated copy from a host that knows of a newer one | `writes` |
@@ -33,6 +35,7 @@ mod run;
 mod schedule;
 mod server;
 mod shutdown;
+mod sick;
 mod site;
 mod status;
 mod store;

@@ -5,7 +5,10 @@
 
 use std::time::Duration;
 
-use super::layout::{HOSTS, PRIMARY_HOST, Plane, REPLICAS, SERVICES, STEADY_HOST};
+use super::layout::{
+    BALANCED_IN_TCP, HOSTS, IN_HTTP, PRIMARY_HOST, Plane, REPLICAS, SERVICES, STEADY_HOST,
+};
+use crate::Sickness;
 
 /// Longest pause between the beginnings of two events. Most events last longer, so they overlap.
 const PAUSE_MS_MAX: usize = 2_000;
@@ -18,6 +21,13 @@ const OUTAGE_MIN: Duration = Duration::from_secs(5);
 const OUTAGE_SPREAD_MS: usize = 2_000;
 /// Planned changes among the events of a round of faults.
 const CHANGES_AMONG_FAULTS: usize = 3;
+/// The sicknesses of services in mode `http`. That of mode `tcp` is [`Sickness::Closes`].
+const HTTP_SICKNESSES: [Sickness; 4] = [
+    Sickness::Fails,
+    Sickness::FailsHalf,
+    Sickness::Hangs,
+    Sickness::Slow,
+];
 
 /// Declares an enum, and the list of its variants from which the rounds are made.
 macro_rules! kinds {
@@ -103,6 +113,8 @@ kinds! {
 pub(super) enum Kind {
     Change(Change),
     Fault(Fault),
+    /// An instance passes its check and misbehaves, and then recovers.
+    Sick(Sickness),
     /// An orderly shutdown of a host, and its next boot.
     Shutdown,
 }
@@ -136,6 +148,7 @@ impl Kind {
         match self {
             Self::Change(change) => format!("{change:?}"),
             Self::Fault(fault) => format!("{fault:?}"),
+            Self::Sick(sickness) => format!("{sickness:?}"),
             Self::Shutdown => "Shutdown".to_owned(),
         }
     }
@@ -167,6 +180,7 @@ pub(super) struct Round {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Theme {
+    SickInstances,
     PlannedChanges,
     Shutdown,
     ShortOutage,
@@ -181,6 +195,8 @@ pub(super) struct Schedule {
     random: Random,
     /// Inserted events have numbers of their own, so that a new kind leaves the order of a seed's other events.
     inserted_random: Random,
+    /// The same for sick instances.
+    sick_random: Random,
 }
 
 impl Schedule {
@@ -191,12 +207,13 @@ impl Schedule {
             planes,
             random,
             inserted_random: Random(!seed),
+            sick_random: Random(seed ^ (1 << 63)),
         }
     }
 
-    /// A round with every planned change, one with a shutdown, one for each short outage, and one with every fault.
-    /// So the shortest run has all kinds.
-    pub(super) fn next_rounds(&mut self) -> [Round; 5] {
+    /// A round with every sickness, one with every planned change, one with a shutdown, one for each short outage, and one with
+    /// every fault. So the shortest run has all kinds, and its sicknesses meet all data planes.
+    pub(super) fn next_rounds(&mut self) -> [Round; 6] {
         let changes = Change::ALL.iter().copied().map(Kind::Change);
         let (inserted, mut changes): (Vec<_>, Vec<_>) =
             changes.partition(|kind| kind.is_inserted());
@@ -205,14 +222,43 @@ impl Schedule {
         changes.truncate(CHANGES_AMONG_FAULTS);
         let faults = Fault::ALL.iter().copied().map(Kind::Fault);
         let (inserted, others) = faults.chain(changes).partition(|kind| kind.is_inserted());
-        let faults = self.round(Theme::Faults, others, inserted);
+        let mut faults = self.round(Theme::Faults, others, inserted);
+        let sick = self.sick_instances();
+        let among_faults = sick.events[self.sick_random.below(sick.events.len())];
+        let place = self.sick_random.below(faults.events.len());
+        faults.events.insert(place, among_faults);
         [
+            sick,
             planned,
             self.shutdown(),
             self.outage(Fault::PauseHost),
             self.outage(Fault::CutOneWay),
             faults,
         ]
+    }
+
+    /// A round with every sickness. Those of different services run at the same time, which keeps the round short.
+    fn sick_instances(&mut self) -> Round {
+        let random = &mut self.sick_random;
+        let mut in_http = HTTP_SICKNESSES;
+        random.shuffle(&mut in_http);
+        let in_tcp = (
+            Sickness::Closes,
+            BALANCED_IN_TCP[random.below(BALANCED_IN_TCP.len())],
+        );
+        let all = in_http
+            .into_iter()
+            .zip(IN_HTTP.into_iter().cycle())
+            .chain([in_tcp]);
+        let events = all.map(|(sickness, service)| Event {
+            pause: Duration::ZERO,
+            service,
+            ..Self::event(random, Kind::Sick(sickness))
+        });
+        Round {
+            theme: Theme::SickInstances,
+            events: events.collect(),
+        }
     }
 
     /// A round with one shutdown. Other planned changes would need the host, and faults would excuse all failures.
@@ -268,7 +314,7 @@ impl Schedule {
             replica: random.below(REPLICAS),
             plane: Plane::ALL[random.below(Plane::ALL.len())],
             hold: random.millis(match kind {
-                Kind::Change(_) | Kind::Shutdown => CHANGE_MS_MAX,
+                Kind::Change(_) | Kind::Sick(_) | Kind::Shutdown => CHANGE_MS_MAX,
                 Kind::Fault(_) => FAULT_MS_MAX,
             }),
         }
@@ -315,7 +361,7 @@ mod tests {
     fn seed_alone_decides_the_events() {
         assert_eq!(rounds(1), rounds(1));
         assert_ne!(rounds(1), rounds(2));
-        assert_ne!(rounds(1)[0], rounds(1)[5]);
+        assert_ne!(rounds(1)[0], rounds(1)[6]);
     }
 
     #[test]
@@ -324,10 +370,13 @@ mod tests {
             let mut schedule = Schedule::new(seed);
             let planes = schedule.planes;
             assert!(Plane::ALL.iter().all(|plane| planes.contains(plane)));
-            let [planned, shutdown, .., faults] = schedule.next_rounds();
+            let [sick, planned, shutdown, .., faults] = schedule.next_rounds();
             assert_eq!(planned.events.len(), Change::ALL.len());
             let has = |round: &Round, kind| round.events.iter().any(|event| event.kind == kind);
             assert!(has(&shutdown, Kind::Shutdown), "{seed}");
+            for sickness in HTTP_SICKNESSES.into_iter().chain([Sickness::Closes]) {
+                assert!(has(&sick, Kind::Sick(sickness)), "{seed}: {sickness:?}");
+            }
             for &change in Change::ALL {
                 assert!(has(&planned, Kind::Change(change)), "{seed}: {change:?}");
             }

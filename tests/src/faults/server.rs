@@ -1,4 +1,5 @@
 //! The program of the services' containers. It answers HTTP requests, lines and datagrams with its name.
+//! A [`Sickness`](crate::Sickness) affects requests and lines.
 
 use std::{
     io::{self, BufRead as _, BufReader, Write as _},
@@ -7,11 +8,15 @@ use std::{
     time::Duration,
 };
 
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::{
+    runtime::Handle,
+    signal::unix::{SignalKind, signal},
+};
 
 use super::layout::{DATAGRAM_PORT, STREAM_PORT};
+use crate::sickness::{CONTROL_PATH, Health, Reaction};
 
-/// Request in TCP and UDP, without its line feed.
+/// Precedes the number of a call: at the beginning of a request in TCP and UDP, and as the query in HTTP.
 pub(super) const QUESTION: &str = "?";
 /// Time for which it serves after SIGTERM, so that a stopping engine takes a while. As the first process of a container,
 /// it ignores the other signals.
@@ -36,31 +41,59 @@ pub(super) fn serve(name: &str) -> io::Result<()> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, DATAGRAM_PORT))?;
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, STREAM_PORT))?;
     thread::spawn(move || {
-        while let Ok((_, client)) = socket.recv_from(&mut [0; 16]) {
+        while let Ok((_, client)) = socket.recv_from(&mut [0; 64]) {
             // The client notices a lost answer.
             let _ = socket.send_to(name.as_bytes(), client);
         }
     });
+    let health: &'static Health = Box::leak(Box::new(Health::new()));
+    let timers = runtime.handle().clone();
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            thread::spawn(move || answer(&stream, name));
+            let timers = timers.clone();
+            thread::spawn(move || answer(&stream, name, health, &timers));
         }
     });
-    runtime.block_on(sigterm.recv());
-    thread::sleep(LINGER);
+    runtime.block_on(async {
+        sigterm.recv().await;
+        tokio::time::sleep(LINGER).await;
+    });
     Ok(())
 }
 
-fn answer(mut stream: &TcpStream, name: &str) -> io::Result<()> {
-    let length = name.len();
-    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{name}");
+fn answer(mut stream: &TcpStream, name: &str, health: &Health, timers: &Handle) -> io::Result<()> {
+    let react = |number: &str| timers.block_on(health.react(number.parse().ok(), Duration::ZERO));
+    let response = |status: u16, body: &str| {
+        let length = body.len();
+        format!("HTTP/1.1 {status} X\r\nContent-Length: {length}\r\n\r\n{body}")
+    };
+    let mut path = String::new();
     for line in BufReader::new(stream).lines() {
-        match line?.as_str() {
-            QUESTION => stream.write_all(name.as_bytes())?,
-            // The end of a request's head.
-            "" => stream.write_all(response.as_bytes())?,
-            _ => {}
-        }
+        let line = line?;
+        let reply = if let Some(number) = line.strip_prefix(QUESTION) {
+            match react(number) {
+                Reaction::Answer => name.to_owned(),
+                Reaction::Fail { .. } | Reaction::Close => break,
+            }
+        } else if !line.is_empty() {
+            // A line of a request's head.
+            if let Some((target, _)) = line
+                .strip_prefix("GET ")
+                .and_then(|rest| rest.split_once(' '))
+            {
+                target.clone_into(&mut path);
+            }
+            continue;
+        } else if let Some(sickness) = path.strip_prefix(CONTROL_PATH) {
+            response(200, &health.control(sickness))
+        } else {
+            match react(path.rsplit(QUESTION).next().unwrap_or_default()) {
+                Reaction::Answer => response(200, name),
+                Reaction::Fail { status } => response(status, name),
+                Reaction::Close => break,
+            }
+        };
+        stream.write_all(reply.as_bytes())?;
     }
     Ok(())
 }
