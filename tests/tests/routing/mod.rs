@@ -13,4 +13,5 @@ mod proxy_outlives_agents;
 mod published_ports;
 mod service_ports;
 mod sessions;
+mod sick_instances;
 mod weights;
