@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use blackbox::{Image, PROXY_IP, Page, Traffic, eventually, require};
+use blackbox::{Image, PROXY_IP, Page, Traffic, eventually, require, throughout};
 
 use super::*;
 
@@ -288,6 +288,36 @@ fn server(name: &str, settings: &str) -> String {
   {name}: {{ image: lab/app:1, command: [sh, -c, '[ $V != bad ] && exec /lab-backend 0.0.0.0:80 $V'], stop_signal: KILL, {settings} }}
 "
     )
+}
+
+/// A proxy that avoided the new container would leave it with a few errors among many good calls, and the deploy would pass.
+#[test]
+fn release_whose_errors_begin_late_is_rolled_back() {
+    /// Longer than any new instance keeps its share in spite of errors.
+    const GOOD_TIME: Duration = Duration::from_secs(6);
+    let lab = Lab::new(&["one"]);
+    let engines = [Engine::start_newest(&lab, lab.host(0), "one")];
+    import_app(&lab, &engines);
+    let _agents = agents(&lab, &engines);
+    let project = &ProjectDirectory::new(&lab, 0, &engines[0], "shop");
+    let settings = format!(
+        "environment: [V], expose: ['80'], labels: {{ ServicePort_80: '{SERVICE_PORT}', HealthCheck: Tcp }}"
+    );
+    project.write("compose.yaml", &server("api", &settings));
+    project.types("V=old sidecar deploy api --http api --watch 0s");
+    let call = format!("curl -s {PROXY_IP}:{SERVICE_PORT}");
+    let traffic = Traffic::start(lab.host(0), (PROXY_IP, SERVICE_PORT).into(), 20);
+    let output = thread::scope(|scope| {
+        let deploy = scope.spawn(|| ends(project, "V=new sidecar deploy --watch 40s", 6));
+        await_output(project, &call, "new");
+        throughout("both versions work", GOOD_TIME, || {
+            project.attempts(&format!("{call} --fail")).map(drop)
+        });
+        project.types("docker exec shop-api-2 busybox wget -qO- 127.0.0.1/sickness/Fails");
+        deploy.join().unwrap()
+    });
+    traffic.stop();
+    assert_says(&output, &["requests to it failed", "rolled back"]);
 }
 
 #[test]
