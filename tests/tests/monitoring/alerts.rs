@@ -92,13 +92,17 @@ fn service_that_passes_its_check_and_fails_calls_raises_an_alert() {
         equals(agent.host.answers(9500, 4)?.len(), 2)
     });
     let prometheus = Prometheus::start(&lab, 0, &[0, 1]);
-    servers[1].set("/", Answer::status(500));
-    eventually("the alert fires", FIRES, || {
-        for host in lab.hosts() {
-            host.route(9500);
-        }
-        fire(&prometheus, &["SidecarServiceFailing web"])
-    });
+    // The proxies avoid one failing instance, so the service fails only when both do.
+    let alerts = ["SidecarServiceFailing web", "SidecarInstanceFailing beta"];
+    for (server, alert) in servers.iter().zip(alerts).rev() {
+        server.set("/", Answer::status(500));
+        eventually("the alert fires", FIRES, || {
+            for host in lab.hosts() {
+                host.route(9500);
+            }
+            fire(&prometheus, &[alert])
+        });
+    }
 }
 
 /// The shorter durations make this harder: the deploy and the restarts take their real time.
