@@ -44,6 +44,7 @@ clients, if [open files](#open-files) suffice | dataplane/proxy/src/builtin/limi
 HTTP header size | dataplane/proxy/src/builtin/http/mod.rs MESSAGE_HEAD_BYTES_MAX
 HTTP header fields | dataplane/proxy/src/builtin/http/head_error.rs HEADER_FIELDS_MAX
 streams of an HTTP/2 connection | dataplane/proxy/src/builtin/http/h2/mod.rs STREAMS_PER_CONNECTION_MAX
+data of an HTTP/2 stream in one round trip | dataplane/proxy/src/builtin/http/h2/mod.rs STREAM_WINDOW_BYTES
 time to send request headers | dataplane/proxy/src/builtin/limits/mod.rs client_timeout
 idle time between requests | dataplane/proxy/src/builtin/limits/mod.rs idle_timeout
 pause of an upload after a successful response | dataplane/proxy/src/builtin/limits/mod.rs idle_timeout

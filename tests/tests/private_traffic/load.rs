@@ -1,6 +1,8 @@
 //! Tunnels with more clients than the server's host has ports, and behind a firewall.
 
-use blackbox::{Agent, GOSSIP_PORT, PROXY_IP};
+use std::time::Duration;
+
+use blackbox::{Agent, GOSSIP_PORT, PROXY_IP, eventually};
 
 use super::*;
 use crate::keys::join_token::private;
@@ -77,4 +79,35 @@ fn new_client_passes_a_firewall_that_has_forgotten_the_tunnels() {
     for protocol in [Protocol::Udp, Protocol::Database] {
         open(client, 0, protocol).unwrap().close().unwrap();
     }
+}
+
+/// Returns the keep-alive timers of a host's tunnels. `ss` prints them as `29sec` or `1min`.
+fn seconds_until_probes(host: &Host) -> Vec<u32> {
+    let filter = format!("dport = :{GOSSIP_PORT}");
+    let sockets = host.output(&["ss", "-Htno", "state", "established", &filter]);
+    let timers = sockets.split("timer:(keepalive,").skip(1);
+    let seconds = |timer: &str| match timer.split_once(|char: char| !char.is_ascii_digit()) {
+        Some((_, unit)) if unit.starts_with("in") => 60,
+        Some((count, _)) => count.parse().unwrap(),
+        None => panic!("{sockets}"),
+    };
+    timers.map(seconds).collect()
+}
+
+/// Many firewalls forget a connection within a minute. An unused one is not worth the probes.
+#[test]
+fn tunnel_is_probed_within_half_a_minute_only_while_it_is_in_use() {
+    let lab = Lab::new(&["server", "client"]);
+    let client = lab.host(1);
+    let _running = start(&lab);
+    let is_probed_soon = || {
+        let timers = seconds_until_probes(client);
+        timers.iter().any(|seconds| (20..=30).contains(seconds))
+    };
+    let session = open(client, 0, Protocol::Database).unwrap();
+    assert!(is_probed_soon());
+    session.close().unwrap();
+    eventually("the tunnel is quiet", Duration::from_secs(8), || {
+        equals(is_probed_soon(), false)
+    });
 }

@@ -2,13 +2,15 @@
 //! gone from an instance that has merely stopped reading, whose kernel still sends ACKs.
 //! `TCP_USER_TIMEOUT` cannot be used for this, since it would close the connection in both cases.
 
-use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use net::linux::{
     netlink::NetlinkError,
     sock_diag::{self, SocketQueryFilter},
 };
 use tokio::net::TcpStream;
+
+use crate::lost_host_signs::TcpAckState;
 
 /// Interval at which a connection's ACK state is checked for a lost peer.
 const PEER_LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,12 +35,7 @@ const OPEN_TCP_SOCKETS_FILTER: SocketQueryFilter = (6, 1 << (INET_DIAG_INFO - 1)
 /// Completes when the peer of `stream` stops acknowledging data. The socket must be in this
 /// process's network namespace.
 pub(crate) async fn wait_for_peer_loss(stream: &TcpStream) {
-    loop {
-        match read_ack_state(stream) {
-            Ok(Some(seen)) if seen.is_peer_lost() => return,
-            Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "cannot read the state of a connection"),
-        }
+    while !TcpAckState::read(stream).is_some_and(TcpAckState::is_peer_lost) {
         tokio::time::sleep(PEER_LOSS_CHECK_INTERVAL).await;
     }
 }
@@ -47,9 +44,9 @@ pub(crate) async fn wait_for_peer_loss(stream: &TcpStream) {
 /// `true` in the second case.
 pub(crate) async fn wait_for_ack_or_retransmission(stream: &TcpStream) -> bool {
     loop {
-        match read_ack_state(stream) {
-            Ok(Some(seen)) if seen.retransmissions > 0 => return true,
-            Ok(Some(seen)) if seen.in_flight > 0 => {
+        match TcpAckState::read(stream) {
+            Some(seen) if seen.retransmissions > 0 => return true,
+            Some(seen) if seen.in_flight > 0 => {
                 tokio::time::sleep(UNACKED_DATA_POLL_INTERVAL).await;
             }
             _ => return false,
@@ -72,34 +69,29 @@ pub fn peers_that_stopped_acking() -> Result<BTreeSet<SocketAddr>, NetlinkError>
     Ok(lost)
 }
 
-fn read_ack_state(stream: &TcpStream) -> io::Result<Option<TcpAckState>> {
-    let mut seen = None;
-    let take = |message: &[u8]| seen = TcpAckState::parse(message);
-    sock_diag::query_socket_of_stream(OPEN_TCP_SOCKETS_FILTER, stream, take)?;
-    Ok(seen)
-}
-
-/// The kernel's ACK and retransmission state of one TCP connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct TcpAckState {
-    /// Number of unacknowledged retransmissions. While the peer's receive window is full, the
-    /// number of unanswered window probes instead.
-    retransmissions: u8,
-    /// Number of segments without an acknowledgement.
-    in_flight: u32,
-    /// Time since the last acknowledgement.
-    since_last_ack: Duration,
-}
-
 impl TcpAckState {
-    /// Reads `tcpi_retransmits`, `tcpi_probes`, `tcpi_unacked` and `tcpi_last_ack_recv`.
+    /// Returns the state of an open connection in this process's network namespace.
+    pub(crate) fn read(stream: &TcpStream) -> Option<Self> {
+        let mut seen = None;
+        let take = |message: &[u8]| seen = Self::parse(message);
+        if let Err(error) = sock_diag::query_socket_of_stream(OPEN_TCP_SOCKETS_FILTER, stream, take)
+        {
+            tracing::debug!(%error, "cannot read the state of a connection");
+        }
+        seen
+    }
+
+    /// Reads `tcpi_retransmits`, `tcpi_probes`, `tcpi_unacked`, `tcpi_last_data_recv`,
+    /// `tcpi_last_ack_recv` and `tcpi_rtt`.
     fn parse(message: &[u8]) -> Option<Self> {
         let info = sock_diag::read_attributes(message)?.get_bytes(INET_DIAG_INFO)?;
-        let silence = u32::from_ne_bytes(info.get(56..60)?.try_into().ok()?);
+        let field = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+        let silence = field(52)?.min(field(56)?);
         Some(Self {
             retransmissions: info[2].max(info[3]),
-            in_flight: u32::from_ne_bytes(info.get(24..28)?.try_into().ok()?),
+            in_flight: field(24)?,
             since_last_ack: Duration::from_millis(silence.into()),
+            round_trip: Duration::from_micros(field(68)?.into()),
         })
     }
 
@@ -128,15 +120,10 @@ mod tests {
             socket.bind_device(interface).unwrap();
             let mut client = socket.connect(peer).await.unwrap();
             client.write_all(b"x").await.unwrap();
-            let seen = read_ack_state(&client)
-                .unwrap()
-                .expect("the connection is open");
+            let seen = TcpAckState::read(&client).expect("the connection is open");
             assert!(seen.since_last_ack < TIME_WITHOUT_ACK_MAX, "{seen:?}");
             client.shutdown().await.unwrap();
-            assert!(
-                read_ack_state(&client).unwrap().is_some(),
-                "half of it is open"
-            );
+            assert!(TcpAckState::read(&client).is_some(), "half of it is open");
             assert!(!peers_that_stopped_acking().unwrap().contains(&peer));
         }
     }
@@ -153,6 +140,7 @@ mod tests {
                 retransmissions,
                 in_flight: 1,
                 since_last_ack: Duration::from_secs(secs),
+                round_trip: Duration::ZERO,
             };
             assert_eq!(seen.is_peer_lost(), is_lost, "{seen:?}");
         }

@@ -4,9 +4,7 @@ use std::{
     future::poll_fn,
     io::{self, ErrorKind},
     net::Shutdown,
-    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 use socket2::SockRef;
@@ -14,7 +12,7 @@ use tokio::net::TcpStream;
 
 use super::{
     nonblocking::{is_would_block, try_read},
-    socket_options::set_socket_options,
+    socket_options::{SocketUse, set_socket_options},
     tunnel::{TlsChannel, TunnelStream},
 };
 
@@ -45,20 +43,11 @@ impl ProxyStream {
         self.socket().tcp()
     }
 
-    /// Sets the socket options of a new connection with [`set_socket_options`]. Skips that for a
-    /// reused tunnel connection that still has these options.
-    pub(super) fn set_options(&self, user_timeout: Option<Duration>) {
-        let is_special = user_timeout.is_some();
-        let lacks_defaults = match self {
-            Self::Tcp(_) => true,
-            // A pooled tunnel connection keeps the socket options of its previous stream.
-            Self::Tunnel(stream) => stream
-                .channel()
-                .has_custom_options
-                .swap(is_special, Relaxed),
-        };
-        if is_special || lacks_defaults {
-            set_socket_options(self.socket().raw_tcp(), user_timeout);
+    /// See [`set_socket_options`].
+    pub(super) fn set_options(&self, socket_use: SocketUse) {
+        match self {
+            Self::Tcp(stream) => set_socket_options(stream, socket_use),
+            Self::Tunnel(stream) => stream.channel().set_options(socket_use),
         }
     }
 

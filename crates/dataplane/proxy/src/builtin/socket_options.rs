@@ -10,6 +10,13 @@ use tokio::{net::TcpStream, time::timeout};
 const TCP_KEEPALIVE_DEFAULT: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(60))
     .with_interval(Duration::from_secs(10));
+/// TCP keep-alive of a relayed connection. The client's own probes end at the proxy, so these have
+/// to keep the firewalls on the path from forgetting the connection. They span 100 s, so it
+/// survives an outage of 90 s.
+const TCP_KEEPALIVE_RELAYED: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(30))
+    .with_interval(Duration::from_secs(10))
+    .with_retries(11);
 /// TCP keep-alive for an endpoint connection that has a request in flight, or whose endpoint has
 /// left the routes. It detects a lost host within 17 s. The probes span 9 s, so the connection
 /// survives an outage of 8 s.
@@ -23,39 +30,39 @@ pub(super) const TCP_KEEPALIVE_SHORT: TcpKeepalive = TcpKeepalive::new()
 /// pool makes no system calls to switch between requests.
 pub(super) const IDLE_TIME_TO_RESET_KEEPALIVE: Duration = Duration::from_secs(2);
 
-/// If a retryable request has no response after this time, the proxy starts to monitor the
-/// endpoint's host: see [`enable_fast_host_loss_detection`].
-pub(super) const HOST_LOSS_MONITORING_START_DELAY: Duration = Duration::from_millis(300);
-/// `TCP_USER_TIMEOUT` while an endpoint's host is monitored: after this time without an ACK, the
-/// request goes to another endpoint.
-const HOST_LOSS_TCP_USER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The shortest keep-alive times that the kernel allows. If a host acknowledges a request and then
-/// vanishes, the probes detect that within 2 s.
-const TCP_KEEPALIVE_FASTEST: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(1))
-    .with_interval(Duration::from_secs(1));
+/// The shortest keep-alive time that the kernel allows.
+pub(super) const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(1);
+/// TCP keep-alive while a request watches its endpoint's host. These probes end no connection,
+/// because its user timeout overrides their count.
+pub(super) const TCP_KEEPALIVE_FASTEST: TcpKeepalive = TcpKeepalive::new()
+    .with_time(KEEPALIVE_TIME_MIN)
+    .with_interval(KEEPALIVE_TIME_MIN);
 
-/// Disables Nagle's algorithm and enables TCP keep-alive. A `user_timeout` makes the kernel detect
-/// dead peers sooner: see [`set_user_timeout`]. Errors are only logged, since a socket that rejects
-/// these options also fails on its first read or write.
-pub(super) fn set_socket_options(stream: &TcpStream, user_timeout: Option<Duration>) {
+/// What a connection is used for, which decides how the kernel probes its peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SocketUse {
+    /// An accepted connection, or an unused one in a pool.
+    Passive,
+    /// A connection towards an instance that may be idle for hours while a client holds it.
+    Relayed,
+    /// A connection that fails when its peer accepts no data for this time: see
+    /// [`set_user_timeout`].
+    Urgent(Duration),
+}
+
+/// Disables Nagle's algorithm and enables TCP keep-alive. Errors are only logged, since a socket
+/// that rejects these options also fails on its first read or write.
+pub(super) fn set_socket_options(stream: &TcpStream, socket_use: SocketUse) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set options of a socket");
     }
-    let keepalive = match user_timeout {
-        None => TCP_KEEPALIVE_DEFAULT,
-        Some(_) => TCP_KEEPALIVE_SHORT,
+    let (keepalive, user_timeout) = match socket_use {
+        SocketUse::Passive => (TCP_KEEPALIVE_DEFAULT, None),
+        SocketUse::Relayed => (TCP_KEEPALIVE_RELAYED, None),
+        SocketUse::Urgent(user_timeout) => (TCP_KEEPALIVE_SHORT, Some(user_timeout)),
     };
     set_keepalive(stream, &keepalive);
     set_user_timeout(stream, user_timeout);
-}
-
-/// Makes a connection fail quickly if the endpoint's host stops sending ACKs. This lasts until
-/// [`set_socket_options`] is called again. An endpoint that is merely slow is not affected, since
-/// its kernel still sends ACKs.
-pub(super) fn enable_fast_host_loss_detection(stream: &TcpStream) {
-    set_keepalive(stream, &TCP_KEEPALIVE_FASTEST);
-    set_user_timeout(stream, Some(HOST_LOSS_TCP_USER_TIMEOUT));
 }
 
 pub(super) fn set_keepalive(stream: &TcpStream, keepalive: &TcpKeepalive) {

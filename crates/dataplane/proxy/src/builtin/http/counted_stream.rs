@@ -38,7 +38,8 @@ pub(super) enum TrafficCounterOwner {
 /// Connection with byte counters.
 #[derive(Debug)]
 pub(super) struct ByteCountingStream {
-    pub(super) stream: ProxyStream,
+    /// Shared with the requests that [watch](super::host_watch) the socket.
+    pub(super) stream: Arc<Mutex<ProxyStream>>,
     pub(super) byte_counter: TrafficCounterOwner,
     /// Bytes that were already read from the socket. Reads return them first.
     pub(super) prefetched: Bytes,
@@ -85,7 +86,7 @@ impl AsyncRead for ByteCountingStream {
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
-        match &mut self.stream {
+        match &mut *lock(&self.stream) {
             // Reading from a TCP stream needs no initialised buffer.
             ProxyStream::Tcp(stream) => ready!(Pin::new(stream).poll_read(cx, buffer))?,
             link @ ProxyStream::Tunnel(_) => {
@@ -116,19 +117,19 @@ impl AsyncWrite for ByteCountingStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let polled = self.stream.socket().poll_write(cx, bytes);
+        let polled = lock(&self.stream).socket().poll_write(cx, bytes);
         self.count_written_bytes(polled)
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         // For small writes, copying the slices into one buffer for a plain write is cheaper than a
         // vectored write system call.
         let length: usize = bytes.iter().map(|slice| slice.len()).sum();
-        let polled = match (bytes, &mut self.stream) {
+        let polled = match (bytes, &mut *lock(&self.stream)) {
             ([only], link) => link.socket().poll_write(cx, only),
             (_, link) if length <= COALESCED_WRITE_BYTES_MAX => {
                 let mut gathered = [0; COALESCED_WRITE_BYTES_MAX];
@@ -154,10 +155,10 @@ impl AsyncWrite for ByteCountingStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream.socket().poll_flush(cx)
+        lock(&self.stream).socket().poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream.socket().poll_shutdown(cx)
+        lock(&self.stream).socket().poll_shutdown(cx)
     }
 }

@@ -26,6 +26,7 @@ use super::{
     deadline_timer::DeadlineTimer,
     error_responses::ProxyError,
     head_error::HeadParseResult,
+    host_watch::{HostWatch, WatchedConnection},
     retry::{Attempt, AttemptError, RetryState},
     upload::{RequestBodyUpload, UploadProgress},
 };
@@ -33,7 +34,6 @@ use crate::builtin::{
     access_log::PendingAccessLogEntry,
     balance::Outcome,
     metrics::call::{CallTracker, ClientDeadline},
-    socket_options::HOST_LOSS_MONITORING_START_DELAY,
     tcp::connection::ConnectedClient,
 };
 
@@ -89,12 +89,6 @@ pub(super) trait ClientSide: Send {
 pub(super) trait EndpointSide<C> {
     /// Head of the final response.
     type Head;
-    /// Whether the connection to the endpoint also carries other requests.
-    ///
-    /// On a multiplexed connection, the proxy always watches for the loss of the endpoint's host.
-    /// On other connections it watches only if another endpoint could serve the request, so that a
-    /// short network outage does not abort a request that has nowhere else to go.
-    const IS_MULTIPLEXED: bool;
 
     /// Returns ready once the request head has been written to the endpoint's connection.
     fn poll_request_head_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
@@ -106,10 +100,6 @@ pub(super) trait EndpointSide<C> {
         cx: &mut Context<'_>,
         client: &mut C,
     ) -> Poll<Result<Option<Self::Head>, AttemptError>>;
-
-    /// Polls for the loss of the endpoint's host. The first call starts the monitoring. If the host
-    /// is gone, either this returns ready or the connection fails.
-    fn poll_endpoint_host_lost(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 }
 
 /// State of one HTTP request, shared by all attempts to forward it.
@@ -181,6 +171,9 @@ impl HttpExchange<'_> {
             if let Some(outcome) = failure.outcome() {
                 self.record_outcome(&attempt, outcome, Instant::now());
             }
+            if matches!(failure, AttemptError::HostLost) {
+                attempt.avoid_host();
+            }
             if box_cold_future(self.attempts.wait_for_unresponsive_host(&attempt, &failure)).await {
                 continue;
             }
@@ -221,11 +214,13 @@ impl HttpExchange<'_> {
         attempt: &Attempt<'_>,
         client: &mut C,
         endpoint: &mut E,
+        connection: WatchedConnection<'_>,
         upload: &mut RequestBodyUpload<'_>,
         now: Instant,
     ) -> impl Future<Output = Result<E::Head, AttemptError>> {
         // Start of the response timeout; `None` while the upload continues.
         let mut waiting_since = Some(now);
+        let mut watch = HostWatch::new(connection, now);
         poll_fn(move |cx| {
             let mut is_client_ready = client.poll_ready_for_response_head(cx)?.is_ready();
             if endpoint.poll_request_head_sent(cx)?.is_ready() {
@@ -260,26 +255,21 @@ impl HttpExchange<'_> {
             let deadline = waiting_since
                 .filter(|_| !limit.is_zero())
                 .map(|since| since + limit);
-            // One timer serves three events in order: start monitoring the endpoint's host, report
-            // the request as overdue, and time out. Most responses arrive before the first event,
-            // so the timer rarely fires.
-            let watch_from = now + HOST_LOSS_MONITORING_START_DELAY;
-            if (E::IS_MULTIPLEXED || attempt.can_fail_over)
-                && deadline.is_none_or(|due| watch_from < due)
-            {
-                ready!(self.timer.poll(cx, Some(watch_from)));
-                if endpoint.poll_endpoint_host_lost(cx).is_ready() {
-                    return Poll::Ready(Err(AttemptError::HostLost));
+            // One timer serves three kinds of event: check the endpoint's host, report the request
+            // as overdue, and time out. Most responses arrive before the first event, so the timer
+            // rarely fires.
+            loop {
+                let overdue = self.call.response_overdue_at();
+                let next = earlier(watch.due, earlier(overdue, deadline));
+                ready!(self.timer.poll(cx, next));
+                if next == deadline {
+                    return Poll::Ready(Err(ProxyError::ResponseTimeout.into()));
+                } else if next == overdue {
+                    self.call.mark_response_overdue();
+                } else {
+                    watch.check(attempt)?;
                 }
             }
-            if let Some(overdue) = self.call.response_overdue_at()
-                && deadline.is_none_or(|due| overdue < due)
-            {
-                ready!(self.timer.poll(cx, Some(overdue)));
-                self.call.mark_response_overdue();
-            }
-            ready!(self.timer.poll(cx, deadline));
-            Poll::Ready(Err(ProxyError::ResponseTimeout.into()))
         })
     }
 
@@ -335,5 +325,13 @@ impl HttpExchange<'_> {
             record.bytes = bytes;
             record.is_complete = is_whole;
         }
+    }
+}
+
+/// Returns the earlier of two times, where `None` is never.
+fn earlier(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.min(other)),
+        _ => one.or(other),
     }
 }

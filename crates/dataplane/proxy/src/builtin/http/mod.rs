@@ -26,6 +26,7 @@ mod h2;
 mod h2_header_rewrite;
 mod head_error;
 mod header_fields;
+mod host_watch;
 mod non_http;
 mod retry;
 mod upload;
@@ -40,7 +41,7 @@ use super::{
     metrics::call_meter::CallMeter,
     proxy_state::ProxyState,
     served_port::ServedPort,
-    socket_options::set_socket_options,
+    socket_options::{SocketUse, set_socket_options},
     tcp::connection::{self, ConnectedClient},
 };
 
@@ -85,7 +86,7 @@ async fn serve_connection(
     meter: &Arc<CallMeter>,
     shared: &Arc<ProxyState>,
 ) {
-    set_socket_options(&client, None);
+    set_socket_options(&client, SocketUse::Passive);
     let mut is_new = true;
     loop {
         match h1::serve_connection(&mut client, caller, port, meter, shared, is_new).await {

@@ -6,7 +6,8 @@
 //! - If only the connection broke, the request is retried once, since it may have crashed the
 //!   instance.
 //! - If the endpoint's host stopped responding, all other endpoints are tried, since several hosts
-//!   can lose power together.
+//!   can lose power together. The time for these retries starts at the first such loss, however
+//!   long the request had been waiting for its response.
 //!
 //! A request that is safe to send again may also [wait](ClientWait) for an unresponsive host or for
 //! an instance.
@@ -31,11 +32,16 @@ use crate::{
         link::ProxyStream,
         proxy_state::ProxyState,
         served_port::ServedPort,
+        socket_options::SocketUse,
         tcp::connection,
         upstream::Upstream,
     },
     lost_host_signs::is_host_unreachable,
 };
+
+/// After the loss of one host, a request trusts the pooled connections of another endpoint only if
+/// that has shown a sign of life within this time.
+const RECENT_SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
 /// Reason why an attempt produced no response.
 #[derive(Debug)]
@@ -114,8 +120,15 @@ impl Attempt<'_> {
     /// # Errors
     /// When the endpoint refuses, or does not accept in time.
     pub(super) async fn dial(&self) -> io::Result<ProxyStream> {
-        let user_timeout = Some(self.shared.limits.unheard_max);
-        connection::dial_endpoint(&self.selected, self.port, self.shared, user_timeout).await
+        let socket_use = SocketUse::Urgent(self.shared.limits.unheard_max);
+        connection::dial_endpoint(&self.selected, self.port, self.shared, socket_use).await
+    }
+
+    /// Moves new requests away from the endpoint's host, which does not respond. Requests in flight
+    /// continue, since the outage may be short.
+    pub(super) fn avoid_host(&self) {
+        (self.port.pool).record_host_failure(&self.selected, Instant::now());
+        self.upstream().drop_pooled_connections();
     }
 
     /// Records a failure on an HTTP/1.1 connection. `is_fresh` means that the connection was opened
@@ -129,7 +142,6 @@ impl Attempt<'_> {
                 self.upstream().h1_pool.close_unauthenticated_connections();
                 return AttemptError::Stale;
             }
-            AttemptError::HostLost => pool.record_host_failure(&self.selected, Instant::now()),
             AttemptError::Lost | AttemptError::Final(ProxyError::MalformedResponse(_))
                 if is_fresh =>
             {
@@ -172,6 +184,7 @@ pub(super) struct RetryState<'a> {
     /// Whether the request is being retried on an endpoint that has already failed to respond to
     /// it, because no other endpoint is left.
     is_last_resort: bool,
+    has_lost_host: bool,
     wait: InstanceWaitTracker,
     sticky: Option<RequestStickySession>,
     /// Endpoint to use for the first attempt, because the client has authenticated a connection to
@@ -198,6 +211,7 @@ impl<'a> RetryState<'a> {
             lost: Vec::new(),
             was_repeated: false,
             is_last_resort: false,
+            has_lost_host: false,
             wait: InstanceWaitTracker::for_request(),
             sticky: None,
             authenticated_upstream: None,
@@ -278,6 +292,11 @@ impl<'a> RetryState<'a> {
             self.port.counts.retries.fetch_add(1, Relaxed);
         }
         self.count += 1;
+        // If this host is lost too, a connect finds that out much sooner than a request does.
+        let upstream = selected.upstream();
+        if self.has_lost_host && upstream.last_sign_of_life() + RECENT_SIGN_OF_LIFE < self.now {
+            upstream.drop_pooled_connections();
+        }
         Ok(Attempt {
             port: self.port,
             shared: self.shared,
@@ -325,12 +344,7 @@ impl<'a> RetryState<'a> {
         if let (RetryableFailure::UnresponsiveHost(selected), RetryDecision::RetryAfterDelay) =
             (failure, decision)
         {
-            // Drop the pooled connections. A new connect shows whether the host is back, without
-            // the risk of losing the request.
-            selected
-                .upstream()
-                .h1_pool
-                .close_unauthenticated_connections();
+            selected.upstream().drop_pooled_connections();
             self.lost.clear();
         }
         if !decision
@@ -385,6 +399,9 @@ impl<'a> RetryState<'a> {
                 // Idle connections to the same endpoint are probably lost, too.
                 upstream.h1_pool.close_unauthenticated_connections();
                 let is_final = if matches!(failure, AttemptError::HostLost) {
+                    if !std::mem::replace(&mut self.has_lost_host, true) {
+                        self.started = Instant::now();
+                    }
                     // Several hosts can go down together, so keep retrying until every endpoint has
                     // been tried.
                     self.is_last_resort
@@ -438,15 +455,20 @@ mod tests {
     use super::*;
     use crate::builtin::limits::BuiltinProxyOptions;
 
-    /// Fails a request at each attempt on a pool of four hosts. Returns the hosts that were tried,
-    /// and the error for the client.
-    fn failures(failure: impl Fn() -> AttemptError) -> (Vec<u8>, ProxyError) {
+    /// Fails a request that is `age` old at each attempt on a pool of four hosts. Returns the hosts
+    /// that were tried, and the error for the client.
+    fn failures(age: Duration, failure: impl Fn() -> AttemptError) -> (Vec<u8>, ProxyError) {
         let port = ServedPort::new(([127, 0, 0, 1], 80).into());
         let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
         port.pool
             .replace_endpoints(&(1..=4).map(endpoint).collect());
         let shared = ProxyState::new(&BuiltinProxyOptions::default(), 1024);
-        let mut attempts = RetryState::new(&port, &shared, Instant::now(), true);
+        let mut attempts = RetryState::new(
+            &port,
+            &shared,
+            Instant::now().checked_sub(age).unwrap(),
+            true,
+        );
         let mut hosts = Vec::new();
         loop {
             let attempt = match attempts.next_attempt() {
@@ -465,7 +487,7 @@ mod tests {
 
     #[test]
     fn request_moves_to_the_next_host_while_hosts_vanish() {
-        let (mut hosts, error) = failures(|| AttemptError::HostLost);
+        let (mut hosts, error) = failures(Duration::ZERO, || AttemptError::HostLost);
         assert_eq!(error, ProxyError::ConnectionTerminated);
         assert_eq!(hosts.len(), 5, "one of them is tried again: {hosts:?}");
         hosts.truncate(4);
@@ -474,8 +496,15 @@ mod tests {
     }
 
     #[test]
+    fn old_request_is_repeated_only_after_a_lost_host() {
+        let age = Duration::from_secs(11);
+        assert_eq!(failures(age, || AttemptError::HostLost).0.len(), 5);
+        assert_eq!(failures(age, || AttemptError::Lost).0.len(), 1);
+    }
+
+    #[test]
     fn request_is_repeated_once_after_a_lost_connection() {
-        let (hosts, error) = failures(|| AttemptError::Lost);
+        let (hosts, error) = failures(Duration::ZERO, || AttemptError::Lost);
         assert_eq!((hosts.len(), error), (2, ProxyError::ConnectionTerminated));
     }
 }

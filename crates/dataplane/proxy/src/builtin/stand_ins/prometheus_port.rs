@@ -24,6 +24,7 @@ use tokio::{
 use crate::builtin::{
     link::{BorrowedProxyStream, ProxyStream},
     proxy_state::{ProxyState, acquire_client_permit},
+    socket_options::SocketUse,
     tcp::connection::connect_directly,
     upstream::Upstream,
 };
@@ -147,7 +148,7 @@ async fn relay(
     request: &[u8],
     buffer: &mut [u8],
 ) -> io::Result<()> {
-    instance.set_options(None);
+    instance.set_options(SocketUse::Relayed);
     let instance = instance.socket();
     instance.write(request).await?;
     let (mut next, mut may_send) = ([0], true);

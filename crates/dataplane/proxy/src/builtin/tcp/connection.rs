@@ -27,7 +27,7 @@ use crate::{
         metrics::{call::CallTracker, call_meter::CallMeter},
         proxy_state::{DESCRIPTOR_SHORTAGE_BACKOFF, ProxyState},
         served_port::ServedPort,
-        socket_options::{set_socket_options, with_io_timeout},
+        socket_options::{SocketUse, set_socket_options, with_io_timeout},
         upstream::{
             Upstream,
             silence::{EndpointHostReachability, SLOW_CONNECT_THRESHOLD},
@@ -139,7 +139,7 @@ pub(in crate::builtin) async fn serve_tcp(
         }
     };
     let call = RelayedCall::start(&selected, port, meter, shared);
-    set_socket_options(&client, None);
+    set_socket_options(&client, SocketUse::Passive);
     // Ignore a write error: the relay below hits the same error and handles it.
     let _ = endpoint.socket().write(already_read).await;
     relay(client, endpoint, &call, shared).await;
@@ -193,7 +193,7 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
         if !caller.may_use_selected_endpoint(port, shared) {
             return Err(ConnectFailure { last_tried: None });
         }
-        let is_unanswered = match dial_endpoint(&selected, port, shared, None).await {
+        let is_unanswered = match dial_endpoint(&selected, port, shared, SocketUse::Relayed).await {
             Ok(endpoint) => return Ok((endpoint, selected)),
             Err(error) => is_host_unreachable(&error),
         };
@@ -217,7 +217,6 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
 }
 
 /// Connects to one endpoint, and records the success or failure in the port's endpoint pool.
-/// `user_timeout` is passed to [`set_socket_options`].
 ///
 /// # Errors
 /// When the endpoint refuses, or does not accept in time.
@@ -225,7 +224,7 @@ pub(in crate::builtin) async fn dial_endpoint(
     selected: &SelectedEndpoint,
     port: &ServedPort,
     shared: &ProxyState,
-    user_timeout: Option<Duration>,
+    socket_use: SocketUse,
 ) -> io::Result<ProxyStream> {
     let limits = &shared.limits;
     let destination = selected.destination();
@@ -287,7 +286,7 @@ pub(in crate::builtin) async fn dial_endpoint(
     port.pool.record(selected, Outcome::Reached, now);
     selected.upstream().total.fetch_add(1, Relaxed);
     selected.upstream().record_sign_of_life(now);
-    stream.set_options(user_timeout);
+    stream.set_options(socket_use);
     Ok(stream)
 }
 

@@ -7,6 +7,9 @@ pub(super) mod early_responses;
 mod framing;
 pub(super) mod http2;
 mod non_http;
+#[cfg(target_os = "linux")]
+mod outages;
+mod pauses;
 mod sticky_sessions;
 pub(super) mod streams;
 

@@ -25,7 +25,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{TlsChannel, TunnelManager, TunnelStream};
-use crate::{builtin::socket_options::set_socket_options, lock};
+use crate::{builtin::socket_options::SocketUse, lock};
 
 /// Reserved length value that marks the end of a session instead of a datagram.
 const SESSION_END_LENGTH_SENTINEL: u16 = u16::MAX;
@@ -81,8 +81,8 @@ pub(in crate::builtin) struct OutgoingDatagramQueue {
 
 impl TunnelUdpSession {
     /// Starts a session with the endpoint behind the tunnel at `address`. Cancels `refused` if the
-    /// instance refuses a datagram, or if the tunnel fails. `user_timeout` is passed to
-    /// [`set_socket_options`].
+    /// instance refuses a datagram, or if the tunnel fails. `user_timeout` is that of
+    /// [`SocketUse::Urgent`].
     pub(in crate::builtin) fn open(
         slot: &SharedDatagramStream,
         (address, tag): (SocketAddr, u64),
@@ -170,7 +170,7 @@ impl DatagramStream {
         let carrying = async {
             let stream = tunnels.open_stream(address, tag, connect_timeout).await?;
             let channel = stream.channel();
-            set_socket_options(channel.tcp_marking_options_changed(), Some(user_timeout));
+            channel.set_options(SocketUse::Urgent(user_timeout));
             let deliver = |number, reply: Option<&[u8]>| {
                 self.is_retired
                     .store(channel.is_marked_not_reusable(), Relaxed);

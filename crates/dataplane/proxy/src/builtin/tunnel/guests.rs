@@ -11,7 +11,10 @@ use catalog::{Fingerprint, GuestTunnelAuthorization, Timestamp};
 use net::bind_address;
 
 use super::{TlsChannel, TunnelManager, tls_channel::PeerIdentity};
-use crate::{builtin::socket_options::set_socket_options, lock};
+use crate::{
+    builtin::socket_options::{SocketUse, set_socket_options},
+    lock,
+};
 
 /// TCP user timeout while a guest rechecks its connections: the peer must acknowledge data or a
 /// keep-alive probe within this time. It counts from the start of an outage, so it has to cover a
@@ -89,7 +92,10 @@ impl GuestTunnels {
             channel.mark_not_reusable();
             let own = channel.tcp().local_addr();
             if own.is_ok_and(|own| bind_address::host_has_address(own.ip())) {
-                set_socket_options(channel.tcp(), Some(GUEST_RECHECK_TCP_USER_TIMEOUT));
+                set_socket_options(
+                    channel.tcp(),
+                    SocketUse::Urgent(GUEST_RECHECK_TCP_USER_TIMEOUT),
+                );
             } else {
                 channel.force_close();
             }
@@ -97,10 +103,13 @@ impl GuestTunnels {
         let rechecked = Vec::from_iter(channels.iter().map(Arc::downgrade));
         sys::task::spawn(async move {
             tokio::time::sleep(2 * GUEST_RECHECK_TCP_USER_TIMEOUT).await;
-            // Connections that are still open have worked. Restore their default options, as they
+            // Connections that are still open have worked. Restore their options, as they
             // may be idle for hours.
             for channel in rechecked.iter().filter_map(Weak::upgrade) {
-                set_socket_options(channel.tcp(), None);
+                set_socket_options(
+                    channel.tcp(),
+                    channel.options().unwrap_or(SocketUse::Relayed),
+                );
             }
         });
     }

@@ -23,7 +23,9 @@ use super::{
     outbound_handshakes::OutboundHandshakeLimiter, tls_channel::PeerIdentity,
 };
 use crate::{
-    builtin::socket_options::{IDLE_TIME_TO_RESET_KEEPALIVE, set_socket_options, with_io_timeout},
+    builtin::socket_options::{
+        IDLE_TIME_TO_RESET_KEEPALIVE, SocketUse, set_socket_options, with_io_timeout,
+    },
     lock,
 };
 
@@ -245,7 +247,7 @@ impl TunnelManager {
                 }
                 Err(error) => return Err(error),
             };
-            set_socket_options(&tcp, None);
+            set_socket_options(&tcp, SocketUse::Passive);
             match queue
                 .wait_for_handshake_response(
                     step_timeout,
@@ -444,12 +446,8 @@ impl TunnelPool {
                 && idle.channel.is_reusable()
         });
         for IdlePooledTlsChannel { channel, since } in idle.iter() {
-            if now.saturating_duration_since(*since) < IDLE_TIME_TO_RESET_KEEPALIVE {
-                continue;
-            }
-            let had_other_options = channel.has_custom_options.swap(false, Relaxed);
-            if had_other_options {
-                set_socket_options(channel.tcp(), None);
+            if now.saturating_duration_since(*since) >= IDLE_TIME_TO_RESET_KEEPALIVE {
+                channel.set_options(SocketUse::Passive);
             }
         }
         let mut failure = lock(&self.failure);

@@ -9,10 +9,7 @@ use std::{
     future::poll_fn,
     io::{self, BufRead as _, ErrorKind, IoSlice, Write},
     net::{Shutdown, SocketAddr},
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex},
     task::{Context, Poll, ready},
 };
 
@@ -23,7 +20,10 @@ use tokio::net::TcpStream;
 
 use super::tls_config::ALPN_HOST_KEY;
 use crate::{
-    builtin::nonblocking::{is_would_block, try_read},
+    builtin::{
+        nonblocking::{is_would_block, try_read},
+        socket_options::{SocketUse, set_socket_options},
+    },
     lock,
 };
 
@@ -60,8 +60,8 @@ pub(in crate::builtin) struct TlsChannel {
     tcp: TcpStream,
     state: Mutex<TlsChannelIoState>,
     pub(in crate::builtin) peer: Mutex<TunnelPeer>,
-    /// Whether a stream may have changed the options of the socket.
-    pub(in crate::builtin) has_custom_options: AtomicBool,
+    /// The options that the socket has; `None` if a stream may have changed them.
+    options: Mutex<Option<SocketUse>>,
 }
 
 /// The proxy at the other end of a tunnel connection.
@@ -161,7 +161,7 @@ impl TlsChannel {
         Ok(Self {
             tcp,
             peer: Mutex::new(peer),
-            has_custom_options: AtomicBool::new(false),
+            options: Mutex::new(Some(SocketUse::Passive)),
             state: Mutex::new(TlsChannelIoState {
                 tls,
                 unread: Some(Vec::new()),
@@ -181,8 +181,20 @@ impl TlsChannel {
     /// Like [`Self::tcp`], but records that the socket options may change, so that the next stream
     /// resets them.
     pub(in crate::builtin) fn tcp_marking_options_changed(&self) -> &TcpStream {
-        self.has_custom_options.store(true, Relaxed);
+        *lock(&self.options) = None;
         &self.tcp
+    }
+
+    /// Sets the options of the socket, unless it has them from its previous stream.
+    pub(in crate::builtin) fn set_options(&self, socket_use: SocketUse) {
+        if lock(&self.options).replace(socket_use) != Some(socket_use) {
+            set_socket_options(&self.tcp, socket_use);
+        }
+    }
+
+    /// Returns the options that [`Self::set_options`] has set, if the socket still has them.
+    pub(super) fn options(&self) -> Option<SocketUse> {
+        *lock(&self.options)
     }
 
     /// Reads data of the stream. Returns 0 after its end.

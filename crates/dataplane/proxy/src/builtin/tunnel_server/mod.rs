@@ -21,7 +21,7 @@ use super::{
     link::{BorrowedProxyStream, ProxyStream},
     metrics::port_counters::{GaugeGuard, PortCounters},
     proxy_state::{ProxyState, acquire_client_permit},
-    socket_options::set_socket_options,
+    socket_options::{SocketUse, set_socket_options},
     tcp::{connection, copy},
     tunnel::{
         OpenStreamRequest, OpenStreamResponse, TlsChannel,
@@ -119,7 +119,7 @@ async fn accept_tls_channel(
     let mut keyring_rx = tunnels.keyring_tx.subscribe();
     let keyring = keyring_rx.wait_for(Option::is_some).await.ok()?.clone()?;
     slot.set_stage(peek_handshake_stage(&tcp));
-    set_socket_options(&tcp, None);
+    set_socket_options(&tcp, SocketUse::Passive);
     let admitted =
         match TlsChannel::establish(tcp, keyring.new_server_connection().ok()?, (ip, 0).into())
             .await
@@ -265,7 +265,7 @@ async fn relay(
     // connections.
     let mut unfinished = ResetOnDrop(Some(instance));
     client.write(&[OpenStreamResponse::Connected as u8]).await?;
-    link.set_options(None);
+    link.set_options(SocketUse::Relayed);
     let counts = &shared.tunnels.counts;
     let mut copying = pin!(copy::copy_bidirectional(
         client, instance, counts, upstream, None

@@ -14,7 +14,10 @@ use std::{
 
 use super::Upstream;
 use crate::{
-    builtin::{link::ProxyStream, socket_options::IDLE_TIME_TO_RESET_KEEPALIVE},
+    builtin::{
+        link::ProxyStream,
+        socket_options::{IDLE_TIME_TO_RESET_KEEPALIVE, SocketUse},
+    },
     lock,
 };
 
@@ -132,7 +135,7 @@ impl H1Pool {
             drop(links);
             if now <= link.expires_at && link.stream.is_reusable() {
                 if link.relax_keepalive_at.is_none() {
-                    link.stream.set_options(Some(user_timeout));
+                    link.stream.set_options(SocketUse::Urgent(user_timeout));
                 }
                 return Some(link.stream);
             }
@@ -189,7 +192,7 @@ impl H1Pool {
                 .take_if(|from| *from <= now)
                 .is_some()
             {
-                link.stream.set_options(None);
+                link.stream.set_options(SocketUse::Passive);
             }
         }
     }
@@ -209,7 +212,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stream = ProxyStream::Tcp(tokio::net::TcpStream::connect(address).await.unwrap());
-        stream.set_options(Some(UNHEARD_MAX));
+        stream.set_options(SocketUse::Urgent(UNHEARD_MAX));
         let socket = socket2::SockRef::from(stream.tcp()).try_clone().unwrap();
         let probe_secs = || socket.tcp_keepalive_time().unwrap().as_secs();
         let (links, now) = (H1Pool::default(), Instant::now());

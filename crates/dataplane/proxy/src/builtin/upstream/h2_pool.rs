@@ -18,10 +18,14 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::Either;
 use h2::client::SendRequest;
+use routes::Destination;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
 
 use super::Upstream;
-use crate::{builtin::limits::client_capacity::ClientConnectionLimiter, lock};
+use crate::{
+    builtin::{limits::client_capacity::ClientConnectionLimiter, link::ProxyStream},
+    lock,
+};
 
 /// Maximum idle time of an HTTP/2 connection to an endpoint while its client is connected.
 const POOLED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,13 +33,31 @@ const POOLED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// firewall may lose its state for a connection that is idle for longer. The next request on that
 /// connection would be lost, and often could not be retried.
 const ORPHANED_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(1);
+/// Once an endpoint has failed the HTTP/2 handshake, the proxy uses only HTTP/1.1 with it for this
+/// long. The shorter `H2_RETRY_DELAY_AFTER_EARLY_CLOSE` applies after [`NoHttp2::Closed`].
+const H2_RETRY_DELAY_IF_UNSUPPORTED: Duration = Duration::from_secs(60);
+const H2_RETRY_DELAY_AFTER_EARLY_CLOSE: Duration = Duration::from_secs(1);
+
+/// How an endpoint has failed the HTTP/2 handshake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::builtin) enum NoHttp2 {
+    /// It has responded in another protocol.
+    OtherProtocol,
+    /// It has closed the connection without a response, perhaps because it was just starting.
+    Closed,
+    /// It has not responded. Some HTTP/1.1 servers never do, but a paused server looks the same.
+    Silent,
+}
+
+/// Locked while a client's connection to one endpoint is opened, so that the client's other
+/// requests use the same one. It holds the time at which the endpoint was last found to be paused.
+pub(in crate::builtin) type ConnectLock = tokio::sync::Mutex<Option<Instant>>;
 
 /// Identifies one HTTP/2 client connection as the owner of pooled endpoint connections, and holds
 /// its locks.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct H2ClientPoolOwner {
-    /// Locked while a connection is opened, so that the client's other requests use the same one.
-    pub(in crate::builtin) connect_lock: tokio::sync::Mutex<()>,
+    connect_locks: Mutex<Vec<(Destination, Weak<ConnectLock>)>>,
     /// Every HTTP/2 client may have one HTTP/1.1 connection to an endpoint that does not count
     /// against the proxy's connection limit. This is locked while a request uses that connection.
     own_permit: Arc<tokio::sync::Mutex<()>>,
@@ -48,6 +70,20 @@ pub(in crate::builtin) type H1ConnectionPermit =
     Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
 
 impl H2ClientPoolOwner {
+    /// Returns the lock for opening a connection to `endpoint`. Each endpoint has its own, so that
+    /// a paused one does not hold up the connections to others.
+    pub(in crate::builtin) fn connect_lock(&self, endpoint: Destination) -> Arc<ConnectLock> {
+        let mut locks = lock(&self.connect_locks);
+        locks.retain(|(_, held)| held.strong_count() > 0);
+        let known = locks.iter().find(|(other, _)| *other == endpoint);
+        if let Some(held) = known.and_then(|(_, held)| held.upgrade()) {
+            return held;
+        }
+        let new = Arc::default();
+        locks.push((endpoint, Arc::downgrade(&new)));
+        new
+    }
+
     /// Waits until a request of the client may use an HTTP/1.1 connection. If no additional permit
     /// is free, the client's requests take turns on the one connection that it always has.
     pub(in crate::builtin) async fn acquire_h1_connection_permit(
@@ -71,15 +107,24 @@ pub(in crate::builtin) struct H2Pool {
 #[derive(Debug, Default)]
 struct H2PoolState {
     connections: Vec<H2Connection>,
-    /// The endpoint is assumed not to support HTTP/2 until this time.
-    http1_only_until: Option<Instant>,
+    /// Why the endpoint is assumed not to support HTTP/2, and until when.
+    http1_only: Option<(NoHttp2, Instant)>,
+    /// Whether the endpoint's last response to a handshake was in HTTP/2.
+    has_spoken_http2: bool,
+}
+
+/// What the requests on one connection share.
+#[derive(Debug)]
+pub(in crate::builtin) struct SharedConnection {
+    /// Number of requests in flight.
+    pub(in crate::builtin) requests: AtomicUsize,
+    pub(in crate::builtin) socket: Weak<Mutex<ProxyStream>>,
 }
 
 #[derive(Debug)]
 struct H2Connection {
     sender: SendRequest<Bytes>,
-    /// Number of requests in flight on this connection.
-    requests: Arc<AtomicUsize>,
+    shared: Arc<SharedConnection>,
     client: Weak<H2ClientPoolOwner>,
     used: Instant,
 }
@@ -97,12 +142,12 @@ pub(in crate::builtin) enum H2PoolLookupResult {
 #[derive(Debug)]
 pub(in crate::builtin) struct ReservedStream {
     pub(in crate::builtin) sender: SendRequest<Bytes>,
-    requests: Arc<AtomicUsize>,
+    pub(in crate::builtin) shared: Arc<SharedConnection>,
 }
 
 impl Drop for ReservedStream {
     fn drop(&mut self) {
-        self.requests.fetch_sub(1, AcqRel);
+        self.shared.requests.fetch_sub(1, AcqRel);
     }
 }
 
@@ -113,42 +158,49 @@ impl H2Connection {
     }
 
     fn has_capacity(&self) -> bool {
-        self.requests.load(Acquire) < self.sender.current_max_send_streams()
+        self.shared.requests.load(Acquire) < self.sender.current_max_send_streams()
     }
 
     fn reserve_stream(&mut self, now: Instant) -> ReservedStream {
         self.used = now;
-        self.requests.fetch_add(1, AcqRel);
+        self.shared.requests.fetch_add(1, AcqRel);
         ReservedStream {
             sender: self.sender.clone(),
-            requests: self.requests.clone(),
+            shared: self.shared.clone(),
         }
     }
 }
 
 impl H2Pool {
-    /// Records the result of an HTTP/2 handshake that was made for `client`, and reserves a stream
-    /// on the new connection. If the handshake failed, `sender` is an `Err` with the time for which
-    /// to use only HTTP/1.1 with this endpoint.
+    pub(in crate::builtin) fn has_spoken_http2(&self) -> bool {
+        lock(&self.state).has_spoken_http2
+    }
+
+    /// Records a failed handshake, after which requests use HTTP/1.1 for a while.
+    pub(in crate::builtin) fn fall_back_to_http1(&self, reason: NoHttp2) {
+        let delay = match reason {
+            NoHttp2::Closed => H2_RETRY_DELAY_AFTER_EARLY_CLOSE,
+            NoHttp2::OtherProtocol | NoHttp2::Silent => H2_RETRY_DELAY_IF_UNSUPPORTED,
+        };
+        let mut state = lock(&self.state);
+        state.http1_only = Some((reason, Instant::now() + delay));
+        state.has_spoken_http2 &= reason != NoHttp2::OtherProtocol;
+    }
+
+    /// Adds a connection that was opened for `client`, and reserves a stream on it.
     pub(in crate::builtin) fn add_and_reserve_stream(
         &self,
-        sender: Result<SendRequest<Bytes>, Duration>,
-        requests: Arc<AtomicUsize>,
+        sender: SendRequest<Bytes>,
+        shared: Arc<SharedConnection>,
         client: &Arc<H2ClientPoolOwner>,
         upstream: &Upstream,
-    ) -> Option<ReservedStream> {
+    ) -> ReservedStream {
         let now = Instant::now();
         let mut state = lock(&self.state);
-        let sender = match sender {
-            Ok(sender) => sender,
-            Err(holds) => {
-                state.http1_only_until = Some(now + holds);
-                return None;
-            }
-        };
+        (state.http1_only, state.has_spoken_http2) = (None, true);
         let mut link = H2Connection {
             sender,
-            requests,
+            shared,
             client: Arc::downgrade(client),
             used: now,
         };
@@ -157,19 +209,18 @@ impl H2Pool {
         if !upstream.is_removed_from_routes() {
             state.connections.push(link);
         }
-        Some(reserved)
+        reserved
     }
 
     /// Looks for a connection for a request of `client`. Returns `None` if it has to open one.
+    /// `needs_http2` means that the request would fail over HTTP/1.1.
     pub(in crate::builtin) fn find_connection_for_client(
         &self,
         client: &Arc<H2ClientPoolOwner>,
+        needs_http2: bool,
     ) -> Option<H2PoolLookupResult> {
         let now = Instant::now();
         let mut state = lock(&self.state);
-        if state.http1_only_until.is_some_and(|until| now < until) {
-            return Some(H2PoolLookupResult::Http1Only);
-        }
         state.connections.retain_mut(H2Connection::is_open);
         let is_own = |link: &&mut H2Connection| link.client.as_ptr() == Arc::as_ptr(client);
         let own = state.connections.iter_mut().filter(is_own);
@@ -177,11 +228,15 @@ impl H2Pool {
             return Some(H2PoolLookupResult::Stream(link.reserve_stream(now)));
         }
         let is_free = |link: &&mut H2Connection| {
-            link.client.strong_count() == 0 && link.requests.load(Acquire) == 0
+            link.client.strong_count() == 0 && link.shared.requests.load(Acquire) == 0
         };
-        let link = state.connections.iter_mut().find(is_free)?;
-        link.client = Arc::downgrade(client);
-        Some(H2PoolLookupResult::Stream(link.reserve_stream(now)))
+        if let Some(link) = state.connections.iter_mut().find(is_free) {
+            link.client = Arc::downgrade(client);
+            return Some(H2PoolLookupResult::Stream(link.reserve_stream(now)));
+        }
+        let (reason, until) = state.http1_only?;
+        let is_doubtful = reason == NoHttp2::Silent && needs_http2;
+        (now < until && !is_doubtful).then_some(H2PoolLookupResult::Http1Only)
     }
 
     /// Removes all connections from the pool, so that they get no new requests. Requests in flight
@@ -195,7 +250,7 @@ impl H2Pool {
     pub(in crate::builtin) fn close_expired_connections(&self, now: Instant) {
         lock(&self.state).connections.retain_mut(|link| {
             let waited = now.saturating_duration_since(link.used);
-            let is_used = link.requests.load(Acquire) > 0;
+            let is_used = link.shared.requests.load(Acquire) > 0;
             if is_used {
                 link.used = now;
             }

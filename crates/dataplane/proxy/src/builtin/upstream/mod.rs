@@ -25,7 +25,7 @@ use super::{
     metrics::{call_meter::InstanceWithCallMeter, requests::RequestMetrics},
     tunnel::datagrams::SharedDatagramStream,
 };
-use crate::{calls::InstanceIdentifier, lock, lost_host_signs::probe_host_is_unresponsive};
+use crate::{calls::InstanceIdentifier, lock};
 
 /// One endpoint of a route, with its counters and pooled connections.
 #[derive(Debug)]
@@ -58,13 +58,10 @@ pub(super) struct Upstream {
     /// [`Self::connection_close_signal_key`].
     pub(super) got_close_key: CancelFlag,
     created: Instant,
-    /// Time of the last accepted connection or response, in milliseconds after `created`.
+    /// Time of the last sign of life, in milliseconds after `created`.
     last_contact_millis: AtomicU64,
     /// Set when the endpoint has left the routes.
     pub(super) retired: CancelFlag,
-    /// Time and result of the last probe of whether the host is unresponsive. Locked during a
-    /// probe.
-    host_probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
 }
 
 impl Upstream {
@@ -89,23 +86,7 @@ impl Upstream {
             created: Instant::now(),
             last_contact_millis: AtomicU64::new(0),
             retired: CancelFlag::default(),
-            host_probe: tokio::sync::Mutex::default(),
         }
-    }
-
-    /// Returns whether the host neither accepts nor refuses a connection within `limit`. Concurrent
-    /// callers share the result.
-    pub(super) async fn probe_host_is_unresponsive(&self, limit: Duration) -> bool {
-        let requested = Instant::now();
-        let mut host = self.host_probe.lock().await;
-        if let Some((tried, is_silent)) = *host
-            && tried >= requested
-        {
-            return is_silent;
-        }
-        let is_silent = probe_host_is_unresponsive(self.destination.address, limit).await;
-        *host = Some((Instant::now(), is_silent));
-        is_silent
     }
 
     /// Marks the endpoint as removed from the routes, and closes its idle connections. Connections
@@ -113,6 +94,13 @@ impl Upstream {
     pub(super) fn mark_removed_from_routes(&self) {
         self.retired.cancel();
         self.h1_pool.close_all();
+        self.h2_pool.drain_connections();
+    }
+
+    /// Makes the next requests open new connections. A connect shows whether the host is there,
+    /// without the risk of losing a request.
+    pub(super) fn drop_pooled_connections(&self) {
+        self.h1_pool.close_unauthenticated_connections();
         self.h2_pool.drain_connections();
     }
 
@@ -159,7 +147,13 @@ impl Upstream {
             .store(millis_between(self.created, now), Relaxed);
     }
 
-    /// Returns the time of the last accepted connection or response. If there was none, returns the
+    /// Records a sign of life that is `age` old, unless a later one is known.
+    pub(super) fn record_earlier_sign_of_life(&self, age: Duration, now: Instant) {
+        let at = now.checked_sub(age).unwrap_or(self.created);
+        (self.last_contact_millis).fetch_max(millis_between(self.created, at), Relaxed);
+    }
+
+    /// Returns the time of the last sign of life. If there was none, returns the
     /// time at which the endpoint was added, since its instance had just been found healthy then.
     pub(super) fn last_sign_of_life(&self) -> Instant {
         self.created + Duration::from_millis(self.last_contact_millis.load(Relaxed))
@@ -187,33 +181,4 @@ pub(super) async fn wait_for_host_loss(stream: &TcpStream, upstream: &Upstream) 
 fn millis_between(start: Instant, now: Instant) -> u64 {
     let since = now.saturating_duration_since(start);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::TcpListener;
-
-    use tokio::{net::TcpStream, time::timeout};
-
-    use super::*;
-
-    #[cfg_attr(not(target_os = "linux"), ignore = "needs a full backlog to drop SYNs")]
-    #[tokio::test]
-    async fn refusing_host_is_alive_and_unresponsive_host_is_silent() {
-        const LIMIT: Duration = Duration::from_millis(200);
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let upstream = Upstream::new(listener.local_addr().unwrap().into());
-        assert!(!upstream.probe_host_is_unresponsive(LIMIT).await);
-        // With a full accept queue the kernel drops SYNs.
-        rustix::net::listen(&listener, 0).unwrap();
-        let mut waiting = Vec::new();
-        while let Ok(Ok(stream)) =
-            timeout(LIMIT, TcpStream::connect(upstream.destination.address)).await
-        {
-            waiting.push(stream);
-        }
-        assert!(upstream.probe_host_is_unresponsive(LIMIT).await);
-        drop(listener);
-        assert!(!upstream.probe_host_is_unresponsive(LIMIT).await);
-    }
 }

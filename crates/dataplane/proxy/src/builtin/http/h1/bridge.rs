@@ -22,6 +22,7 @@ use super::{
             client::{H2Request, H2Responder},
         },
         head_error::HeadParseResult,
+        host_watch::WatchedConnection,
         retry::{Attempt, AttemptError},
         upload::{RequestBodyUpload, UploadProgress},
     },
@@ -81,6 +82,7 @@ pub(in super::super) async fn forward_over_http1(
             attempt,
             client,
             &mut endpoint,
+            WatchedConnection::Own(to.half),
             &mut upload,
             Instant::now(),
         );

@@ -18,6 +18,7 @@ use super::{
         LINGER_TOTAL_TIMEOUT, box_cold_future,
         exchange::{ClientSide, HttpExchange},
         head_error::HeadParseResult,
+        host_watch::WatchedConnection,
         retry::{Attempt, AttemptError, RetryState},
         upload::{
             PostResponseUploadOutcome, RequestBodyUpload, UploadProgress, is_success,
@@ -42,7 +43,7 @@ use crate::builtin::{
     metrics::call::{CallTracker, HARMLESS_HALF_CLOSE_WINDOW},
     proxy_state::ProxyState,
     served_port::ServedPort,
-    socket_options::set_socket_options,
+    socket_options::SocketUse,
     tcp::copy::{self, CopyError},
     upstream::{h1_pool::AuthenticatedConnectionGuard, wait_for_host_loss},
 };
@@ -291,8 +292,15 @@ impl H1Responder<'_> {
                 .await
         });
         let mut upload = RequestBodyUpload::new(sending, progress);
-        let waiting =
-            exchange.await_response_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
+        let connection = WatchedConnection::Own(to.half);
+        let waiting = exchange.await_response_head(
+            attempt,
+            self,
+            &mut endpoint,
+            connection,
+            &mut upload,
+            attempt.begun,
+        );
         let mut head = waiting.await?;
         let mut at =
             exchange.record_response_head(attempt, head.status, Outcome::of_status(head.status));
@@ -399,7 +407,7 @@ impl H1Responder<'_> {
     ) -> io::Result<()> {
         // From here on, use the socket options of tcp mode: an upgraded connection may be idle for
         // hours.
-        set_socket_options(link.stream.tcp(), None);
+        link.stream.set_options(SocketUse::Relayed);
         self.to.write(&request.out).await?;
         exchange.record_response_body_end(0, true);
         // Drop the access log record, so that its line is written now rather than when the upgraded

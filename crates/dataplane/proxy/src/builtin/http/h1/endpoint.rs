@@ -18,10 +18,7 @@ use super::{
     socket::{self, Reader, Writer},
 };
 use crate::{
-    builtin::{
-        http::error_responses::ProxyError,
-        socket_options::{enable_fast_host_loss_detection, set_socket_options, set_user_timeout},
-    },
+    builtin::{http::error_responses::ProxyError, socket_options::set_user_timeout},
     lost_host_signs::is_host_unreachable,
 };
 
@@ -37,7 +34,6 @@ pub(super) struct H1EndpointAttempt<'a> {
     sent: usize,
     /// Number of buffered bytes that were already searched for the end of the response head.
     examined: usize,
-    is_monitoring_host: bool,
 }
 
 impl<'a> H1EndpointAttempt<'a> {
@@ -61,7 +57,6 @@ impl<'a> H1EndpointAttempt<'a> {
             out,
             sent: 0,
             examined: 0,
-            is_monitoring_host: false,
         };
         (endpoint, to)
     }
@@ -69,7 +64,6 @@ impl<'a> H1EndpointAttempt<'a> {
 
 impl<C: ClientSide> EndpointSide<C> for H1EndpointAttempt<'_> {
     type Head = C::Head;
-    const IS_MULTIPLEXED: bool = false;
 
     fn poll_request_head_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         let (to, counter) = (self.from.half, &self.attempt.upstream().sent_bytes);
@@ -101,13 +95,7 @@ impl<C: ClientSide> EndpointSide<C> for H1EndpointAttempt<'_> {
             });
             match parsed {
                 Ok(None) => {}
-                Ok(Some(head)) => {
-                    if head.is_some() && self.is_monitoring_host {
-                        let user_timeout = self.attempt.shared.limits.unheard_max;
-                        set_socket_options(self.from.half.tcp(), Some(user_timeout));
-                    }
-                    return Poll::Ready(Ok(head));
-                }
+                Ok(Some(head)) => return Poll::Ready(Ok(head)),
                 Err(error) => {
                     break response::invalid_response_head_error(self.from.buffer.bytes(), error)
                         .into();
@@ -126,14 +114,5 @@ impl<C: ClientSide> EndpointSide<C> for H1EndpointAttempt<'_> {
             }
         };
         Poll::Ready(Err(failure))
-    }
-
-    /// Enables short TCP timeouts, so that the kernel fails the connection if the endpoint's host
-    /// is gone. Always returns `Pending`, since the loss shows up as an I/O error.
-    fn poll_endpoint_host_lost(&mut self, _: &mut Context<'_>) -> Poll<()> {
-        if !std::mem::replace(&mut self.is_monitoring_host, true) {
-            enable_fast_host_loss_detection(self.from.half.tcp());
-        }
-        Poll::Pending
     }
 }

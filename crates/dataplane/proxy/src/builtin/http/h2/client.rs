@@ -85,6 +85,8 @@ pub(in super::super) struct H2Responder<'a> {
     permit: Option<H1ConnectionPermit>,
     pub(in super::super) is_head: bool,
     pub(super) is_grpc: bool,
+    /// Whether the request is a gRPC call, other than of gRPC-Web.
+    needs_http2: bool,
     has_late_upload: bool,
 }
 
@@ -131,12 +133,14 @@ impl ClientConnection {
         };
         exchange.attempts.read_sticky_session_key(&head.headers);
         let kind = head.headers.get(header::CONTENT_TYPE);
+        let grpc_variant = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
         let mut client = H2Responder {
             respond,
             connection: &self,
             permit: None,
             is_head: head.method == Method::HEAD,
-            is_grpc: kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")),
+            is_grpc: grpc_variant.is_some(),
+            needs_http2: grpc_variant.is_some_and(|variant| !variant.starts_with(b"-web")),
             has_late_upload: false,
         };
         if client.is_grpc {
@@ -159,16 +163,21 @@ impl ClientSide for H2Responder<'_> {
         exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
-        let upstream = attempt.upstream();
+        let limit = exchange.response_timeout;
+        let given_up = poll_fn(|cx| {
+            if self.respond.poll_reset(cx).is_ready() {
+                return Poll::Ready(ProxyError::ClientGone.into());
+            }
+            let deadline = (!limit.is_zero()).then(|| attempt.begun + limit);
+            (exchange.timer.poll(cx, deadline)).map(|()| ProxyError::ResponseTimeout.into())
+        });
         let opening = endpoint_connection::get_or_open_connection(
             &self.connection.connection_owner,
-            upstream,
-            attempt.dial(),
+            attempt,
+            self.needs_http2,
+            given_up,
         );
-        let Some(link) = opening
-            .await
-            .map_err(|error| AttemptError::from_dial_error(&error))?
-        else {
+        let Some(link) = opening.await? else {
             // The endpoint supports only HTTP/1.1, where each request takes a connection of its
             // own.
             if self.permit.is_none() {

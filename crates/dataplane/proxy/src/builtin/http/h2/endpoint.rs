@@ -3,7 +3,6 @@
 use std::{
     future::poll_fn,
     pin::{Pin, pin},
-    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll},
     time::Instant,
 };
@@ -14,6 +13,7 @@ use hyper::{Request, Response, Uri, Version, header, http::request};
 use super::{
     super::{
         exchange::{EndpointSide, HttpExchange},
+        host_watch::WatchedConnection,
         retry::{Attempt, AttemptError},
         upload::{RequestBodyUpload, UploadProgress},
     },
@@ -21,7 +21,10 @@ use super::{
     client::{H2Request, H2Responder},
     grpc,
 };
-use crate::builtin::{http::error_responses::ProxyError, upstream::h2_pool::ReservedStream};
+use crate::{
+    builtin::{http::error_responses::ProxyError, upstream::h2_pool::ReservedStream},
+    lost_host_signs::is_host_unreachable,
+};
 
 /// Sends a request on a new stream, and relays the response.
 ///
@@ -57,26 +60,17 @@ pub(super) async fn forward_over_http2(
         progress.record_upload_result(sent)
     });
     let mut upload = RequestBodyUpload::new(sending, &progress);
-    // Use a block, so that the `wait_for_host_loss_failover` future is dropped as soon as the
-    // response head arrives. That future may hold the lock for probing the endpoint's host, and
-    // other requests may be waiting for that lock.
-    let (head, body) = {
-        let received_bytes = attempt.upstream().received_bytes.load(Relaxed);
-        let host_loss = pin!(wait_for_host_loss_failover(attempt, received_bytes));
-        let mut endpoint = H2EndpointAttempt {
-            attempt,
-            response,
-            host_loss,
-        };
-        let waiting = exchange.await_response_head(
-            attempt,
-            client,
-            &mut endpoint,
-            &mut upload,
-            Instant::now(),
-        );
-        waiting.await?.into_parts()
-    };
+    let mut endpoint = H2EndpointAttempt { attempt, response };
+    let connection = WatchedConnection::Shared(&link.shared.socket);
+    let waiting = exchange.await_response_head(
+        attempt,
+        client,
+        &mut endpoint,
+        connection,
+        &mut upload,
+        Instant::now(),
+    );
+    let (head, body) = waiting.await?.into_parts();
     let mut body = H2Body::new(body, false);
     let relaying = client.send_response(head, &mut body, &mut upload, exchange, attempt);
     relaying.await;
@@ -87,12 +81,10 @@ pub(super) async fn forward_over_http2(
 struct H2EndpointAttempt<'a> {
     attempt: &'a Attempt<'a>,
     response: ResponseFuture,
-    host_loss: Pin<&'a mut (dyn Future<Output = ()> + Send)>,
 }
 
 impl EndpointSide<H2Responder<'_>> for H2EndpointAttempt<'_> {
     type Head = Response<RecvStream>;
-    const IS_MULTIPLEXED: bool = true;
 
     /// Always ready: the head was handed to the connection when the stream was opened.
     fn poll_request_head_sent(&mut self, _: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
@@ -127,32 +119,11 @@ impl EndpointSide<H2Responder<'_>> for H2EndpointAttempt<'_> {
                 None if error.is_library() && error.is_reset() => {
                     ProxyError::MalformedResponse(error.to_string().into()).into()
                 }
+                None if error.get_io().is_some_and(is_host_unreachable) => AttemptError::HostLost,
                 _ => AttemptError::Lost,
             }
         })
     }
-
-    fn poll_endpoint_host_lost(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.host_loss.as_mut().poll(cx)
-    }
-}
-
-/// Probes the endpoint's host. Completes only if the host does not respond and this request can be
-/// retried on another endpoint. An unresponsive host gets no new requests. The other requests in
-/// flight on the connection continue, since the outage may be short.
-async fn wait_for_host_loss_failover(attempt: &Attempt<'_>, received_bytes: u64) {
-    let (upstream, pool) = (attempt.upstream(), &attempt.port.pool);
-    // Any data since the request was sent shows that the host is alive.
-    let is_quiet = upstream.received_bytes.load(Relaxed) == received_bytes;
-    let limit = attempt.shared.limits.connect_timeout;
-    if is_quiet && upstream.probe_host_is_unresponsive(limit).await {
-        pool.record_host_failure(&attempt.selected, Instant::now());
-        upstream.h2_pool.drain_connections();
-        if attempt.can_fail_over {
-            return;
-        }
-    }
-    std::future::pending::<()>().await;
 }
 
 /// Converts a request to HTTP/2, with scheme and authority in its target.

@@ -1,18 +1,19 @@
 //! HTTP/2 connection to an endpoint: one from the pool of the endpoint, or a new one.
 //!
 //! HTTP/2 support of an endpoint is verified before a request is sent to it: an HTTP/2 server
-//! announces itself with its first frame.
+//! announces itself with its first frame. Silence is ambiguous, so it means HTTP/1.1 only if nothing
+//! else suggests HTTP/2. Otherwise the endpoint counts as paused, and the request goes to another
+//! one, or waits if there is none.
 
 use std::{
     future::poll_fn,
-    io,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Acquire},
     },
     task::Poll,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -25,11 +26,17 @@ use super::{
 };
 use crate::{
     builtin::{
-        http::counted_stream::{ByteCountingStream, H2_FRAME_HEADER_BYTES, TrafficCounterOwner},
+        balance::Outcome,
+        http::{
+            counted_stream::{ByteCountingStream, H2_FRAME_HEADER_BYTES, TrafficCounterOwner},
+            retry::{Attempt, AttemptError},
+        },
         link::ProxyStream,
         upstream::{
             Upstream,
-            h2_pool::{H2ClientPoolOwner, H2PoolLookupResult, ReservedStream},
+            h2_pool::{
+                H2ClientPoolOwner, H2PoolLookupResult, NoHttp2, ReservedStream, SharedConnection,
+            },
         },
     },
     lock,
@@ -37,53 +44,80 @@ use crate::{
 
 /// Time limit for an endpoint to send its SETTINGS frame, which shows that it supports HTTP/2.
 const SETTINGS_FRAME_TIMEOUT: Duration = Duration::from_secs(1);
-/// Once an endpoint has failed the HTTP/2 handshake, the proxy uses only HTTP/1.1 with it for this
-/// long. The shorter `H2_RETRY_DELAY_AFTER_EARLY_CLOSE` applies if the endpoint closed the
-/// connection without sending a frame header, since it may just have been starting.
-const H2_RETRY_DELAY_IF_UNSUPPORTED: Duration = Duration::from_secs(60);
-const H2_RETRY_DELAY_AFTER_EARLY_CLOSE: Duration = Duration::from_secs(1);
 /// Type code of the SETTINGS frame, which is the first frame that an HTTP/2 server sends (RFC 9113,
 /// 6.5).
 const SETTINGS_FRAME_TYPE: u8 = 4;
 
 /// Returns a connection for a request of `client`; `None` when the endpoint supports only HTTP/1.1.
+/// `needs_http2` means that the request would fail over HTTP/1.1.
 ///
 /// # Errors
-/// When the endpoint cannot be connected to.
+/// When the endpoint cannot be connected to, or is paused while there are others. The output of
+/// `given_up` if that completes during a wait for a paused endpoint.
 pub(super) async fn get_or_open_connection(
     client: &Arc<H2ClientPoolOwner>,
-    upstream: &Arc<Upstream>,
-    dial: impl Future<Output = io::Result<ProxyStream>>,
-) -> io::Result<Option<ReservedStream>> {
-    match upstream.h2_pool.find_connection_for_client(client) {
-        Some(H2PoolLookupResult::Stream(reserved)) => return Ok(Some(reserved)),
-        Some(H2PoolLookupResult::Http1Only) => return Ok(None),
-        None => {}
+    attempt: &Attempt<'_>,
+    needs_http2: bool,
+    given_up: impl Future<Output = AttemptError>,
+) -> Result<Option<ReservedStream>, AttemptError> {
+    let upstream = attempt.upstream();
+    let pool = &upstream.h2_pool;
+    let pooled = || match pool.find_connection_for_client(client, needs_http2)? {
+        H2PoolLookupResult::Stream(reserved) => Some(Some(reserved)),
+        H2PoolLookupResult::Http1Only => Some(None),
+    };
+    if let Some(found) = pooled() {
+        return Ok(found);
     }
-    let _connect_guard = client.connect_lock.lock().await;
-    // Another request of the client may have opened a connection during the wait.
-    match upstream.h2_pool.find_connection_for_client(client) {
-        Some(H2PoolLookupResult::Stream(reserved)) => return Ok(Some(reserved)),
-        Some(H2PoolLookupResult::Http1Only) => return Ok(None),
-        None => {}
+    let mut given_up = pin!(given_up);
+    let connect_lock = client.connect_lock(upstream.destination);
+    let mut last_pause = tokio::select! {
+        biased;
+        guard = connect_lock.lock() => guard,
+        error = &mut given_up => return Err(error),
+    };
+    // Another request of the client may have opened a connection during the wait, or failed to.
+    if let Some(found) = pooled() {
+        return Ok(found);
     }
-    let requests = Arc::<AtomicUsize>::default();
-    let sender = handshake(dial.await?, upstream.clone(), requests.clone()).await;
-    Ok(upstream
-        .h2_pool
-        .add_and_reserve_stream(sender, requests, client, upstream))
+    let may_move = attempt.selected.can_client_use_other_endpoint();
+    if may_move && *last_pause > Some(attempt.begun) {
+        return Err(AttemptError::Unsent);
+    }
+    let dialled = attempt.dial().await;
+    let stream = dialled.map_err(|error| AttemptError::from_dial_error(&error))?;
+    let mut handshake = pin!(handshake(stream, upstream.clone()));
+    let opened = match timeout(SETTINGS_FRAME_TIMEOUT, &mut handshake).await {
+        Ok(opened) => opened,
+        Err(_) if !needs_http2 && !pool.has_spoken_http2() => Err(NoHttp2::Silent),
+        Err(_) if may_move => {
+            let now = *last_pause.insert(Instant::now());
+            (attempt.port.pool).record(&attempt.selected, Outcome::Unreachable, now);
+            return Err(AttemptError::Unsent);
+        }
+        Err(_) => tokio::select! {
+            opened = handshake => opened,
+            error = given_up => return Err(error),
+        },
+    };
+    let opened = opened.inspect_err(|reason| pool.fall_back_to_http1(*reason));
+    let add = |(sender, shared)| pool.add_and_reserve_stream(sender, shared, client, upstream);
+    Ok(opened.ok().map(add))
 }
 
-/// Starts HTTP/2 on a connection. `requests` counts the requests in flight on it.
+/// Starts HTTP/2 on a connection. Waits for as long as the endpoint is silent.
 ///
 /// # Errors
-/// If the endpoint does not support HTTP/2. The error is the time to wait before trying HTTP/2
-/// again.
+/// If the endpoint does not support HTTP/2.
 async fn handshake(
     stream: ProxyStream,
     upstream: Arc<Upstream>,
-    requests: Arc<AtomicUsize>,
-) -> Result<SendRequest<Bytes>, Duration> {
+) -> Result<(SendRequest<Bytes>, Arc<SharedConnection>), NoHttp2> {
+    let stream = Arc::new(Mutex::new(stream));
+    let shared = Arc::new(SharedConnection {
+        requests: AtomicUsize::new(0),
+        socket: Arc::downgrade(&stream),
+    });
     let beginning = Arc::<Mutex<Vec<u8>>>::default();
     let io = ByteCountingStream {
         stream,
@@ -100,7 +134,7 @@ async fn handshake(
         .max_concurrent_reset_streams(TRACKED_RESET_STREAMS_MAX)
         .handshake(io)
         .await
-        .map_err(|_| H2_RETRY_DELAY_AFTER_EARLY_CLOSE)?;
+        .map_err(|_| NoHttp2::Closed)?;
     // Drives the connection until its first frame is read, so that the endpoint's limits are known.
     let settings = poll_fn(|cx| {
         let has_ended = Pin::new(&mut connection).poll(cx).is_ready();
@@ -108,17 +142,17 @@ async fn handshake(
         let is_complete = beginning.len() == H2_FRAME_HEADER_BYTES;
         match is_complete.then(|| beginning[3] == SETTINGS_FRAME_TYPE) {
             Some(true) if !has_ended => Poll::Ready(Ok(())),
-            Some(_) => Poll::Ready(Err(H2_RETRY_DELAY_IF_UNSUPPORTED)),
-            None if has_ended => Poll::Ready(Err(H2_RETRY_DELAY_AFTER_EARLY_CLOSE)),
-            None => Poll::Pending,
+            Some(false) => Poll::Ready(Err(NoHttp2::OtherProtocol)),
+            _ if has_ended => Poll::Ready(Err(NoHttp2::Closed)),
+            _ => Poll::Pending,
         }
     });
-    let settings = timeout(SETTINGS_FRAME_TIMEOUT, settings).await;
-    settings.unwrap_or(Err(H2_RETRY_DELAY_IF_UNSUPPORTED))?;
+    settings.await?;
+    let streams = shared.clone();
     let mut window = StreamFlowControlWindow(STREAM_WINDOW_BYTES);
     let ended = poll_fn(move |cx| {
         // This task wakes for every new request, so the window follows the number of requests.
-        window.adapt_to_stream_count(requests.load(Acquire), |bytes| {
+        window.adapt_to_stream_count(streams.requests.load(Acquire), |bytes| {
             connection.set_initial_window_size(bytes)
         });
         Pin::new(&mut connection).poll(cx)
@@ -128,5 +162,5 @@ async fn handshake(
             tracing::debug!(%error, "an HTTP/2 connection to an endpoint ended");
         }
     });
-    Ok(sender)
+    Ok((sender, shared))
 }

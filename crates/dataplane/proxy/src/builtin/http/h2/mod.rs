@@ -107,7 +107,7 @@ pub(super) async fn serve(
     shared: &Arc<ProxyState>,
 ) {
     let io = ByteCountingStream {
-        stream: ProxyStream::Tcp(client),
+        stream: Arc::new(ProxyStream::Tcp(client).into()),
         byte_counter: TrafficCounterOwner::Client(port.clone()),
         prefetched: already_read,
         sniffed: None,

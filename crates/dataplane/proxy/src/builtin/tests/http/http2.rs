@@ -28,10 +28,10 @@ pub(in super::super) async fn http2_endpoint() -> SocketAddr {
     serve(move |stream| server.serve_connection(TokioIo::new(stream), service)).await
 }
 
-type Sender = SendRequest<Full<Bytes>>;
+pub(super) type Sender = SendRequest<Full<Bytes>>;
 
 /// Returns a new client, and the task of its connection.
-async fn connect(rig: &Rig) -> (Sender, JoinHandle<hyper::Result<()>>) {
+pub(super) async fn connect(rig: &Rig) -> (Sender, JoinHandle<hyper::Result<()>>) {
     let io = TokioIo::new(rig.connect().await);
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io);
     let (sender, connection) = handshake.await.unwrap();
