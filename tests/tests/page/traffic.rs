@@ -95,7 +95,9 @@ fn service_with_a_failing_version_needs_attention() {
     let site = Site::start(3, |lab, host| {
         let mut shop = checked_service("shop", 9600);
         shop["Service"]["Image"] = ["shop:1.0", "shop:1.0", "shop:1.1"][host].into();
-        AgentBuilder::new(lab, host).services(&[shop, service("archive", 9601)])
+        // Otherwise the errors end within a second.
+        let agent = AgentBuilder::new(lab, host).env("SIDECAR_PROXY_AVOID_FAILING", "false");
+        agent.services(&[shop, service("archive", 9601)])
     });
     site.open("#overview?window=10s");
     site.until("text('#overview .well').includes('All instances are alive')");
