@@ -266,7 +266,7 @@ impl Agent {
         let is_copy = gossip.clone_check.is_copy;
         let sources = self.initial_discovery_sources().await;
         let source_events_rx = self.start_discovery(&sources);
-        let (local_rx, listeners_rx) = self.start_health_checks(source_events_rx);
+        let (local_rx, listeners_rx) = self.start_health_checks(source_events_rx, &views_rx);
         let handle = gossip.handle.clone();
         let changes = SharedJournal::new(Journal::new(RETAINED_CHANGES_MAX));
         let members = SharedJournal::new(Journal::new(RETAINED_CHANGES_MAX));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api::webhooks::{self, WebhookDispatcher};
-use catalog::CatalogInstanceChange;
+use catalog::{CatalogInstanceChange, Snapshot};
 use config::{DiscoverySourceSelection, checks::health_config};
 use discovery::{SourceEvent, SourceName, WebhookUrls};
 use health::{HealthConfig, LocalInstanceUpdate};
@@ -85,6 +85,7 @@ impl Agent {
     pub(super) fn start_health_checks(
         &self,
         source_events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> (
         mpsc::Receiver<LocalInstanceUpdate>,
         watch::Receiver<WebhookUrls>,
@@ -97,6 +98,7 @@ impl Agent {
         );
         let config = HealthConfig {
             listeners_tx,
+            catalog_rx: self.start_catalog_publisher(views_rx.clone()),
             withdrawal: self.withdrawal.clone(),
             host_tx: self.host_tx.clone(),
             ..health_config(&self.config, advertise_rx, checks_tx)
@@ -113,6 +115,21 @@ impl Agent {
             ),
         );
         (updates_rx, listeners_rx)
+    }
+
+    /// Publishes the catalog of each view, for the health checks, which know nothing of routes.
+    fn start_catalog_publisher(
+        &self,
+        mut views_rx: watch::Receiver<Arc<RoutingView>>,
+    ) -> watch::Receiver<Arc<Snapshot>> {
+        let (catalog_tx, catalog_rx) = watch::channel(views_rx.borrow().catalog.clone());
+        let shutdown = self.shutdown.clone();
+        sys::task::spawn_tracked(&self.tasks, async move {
+            while let Some(Ok(())) = shutdown.run_until_cancelled(views_rx.changed()).await {
+                catalog_tx.send_replace(views_rx.borrow_and_update().catalog.clone());
+            }
+        });
+        catalog_rx
     }
 
     /// Returns a dialer that also reaches the containers which discovery has found to be isolated

@@ -1,7 +1,8 @@
 //! The settings of health checks.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
+use catalog::Snapshot;
 use discovery::WebhookUrls;
 use health::{CheckStatuses, HealthConfig};
 use tokio::sync::watch;
@@ -25,6 +26,7 @@ pub fn health_config(
         default_endpoint: config.default_check_endpoint.clone(),
         interval: HEALTH_CHECK_INTERVAL,
         timeout: HEALTH_CHECK_TIMEOUT,
+        catalog_rx: watch::channel(Arc::new(Snapshot::empty("", ""))).1,
         status_tx: checks_tx,
         host_tx: watch::Sender::default(),
         listeners_tx: watch::channel(WebhookUrls::new()).0,

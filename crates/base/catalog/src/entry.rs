@@ -64,7 +64,7 @@ impl RecordEntry {
     ) -> Self {
         let status = match (validity, membership) {
             (RecordFreshness::Overdue, _) | (_, HostMembership::Down) => Status::Tombstone,
-            (RecordFreshness::Unverified, _) if record.is_alive() => Status::Unknown,
+            (RecordFreshness::Unverified, _) if record.may_get_traffic() => Status::Unknown,
             _ => record.status,
         };
         Self::with_visible_status(record, status, hides_ports, before)

@@ -209,9 +209,20 @@ impl Service {
         self.weight.unwrap_or(DEFAULT_WEIGHT)
     }
 
-    /// Returns whether the instance receives traffic.
+    /// Returns whether the instance is healthy and not drained.
     pub fn is_alive(&self) -> bool {
         self.status == Status::Alive
+    }
+
+    /// Whether the instance is unhealthy only because its latest checks timed out. It keeps its HTTP
+    /// traffic while its service has no healthy instance. Its own host limits that time.
+    pub fn is_late(&self) -> bool {
+        self.status == Status::Unhealthy && self.tags.has_late_tag()
+    }
+
+    /// Whether the instance is alive or [late](Self::is_late).
+    pub fn may_get_traffic(&self) -> bool {
+        self.is_alive() || self.is_late()
     }
 
     /// Whether the instance has a port that other hosts cannot reach. That happens if the port's

@@ -30,6 +30,7 @@ const UNDECLARED_PORT_COUNT_TAG: &str = "observed";
 const NON_LISTENING_PORTS_TAG: &str = "refuses";
 const DRAINED_BY_DEPLOY_TAG: &str = "held";
 const WATCHED_BY_DEPLOY_TAG: &str = "watched";
+const LATE_TAG: &str = "late";
 /// Name of the tag that lets an instance get connections while its service has no healthy instance;
 /// see [`Tags::is_routable_when_all_unhealthy`]. Agents of version 0.5.0 route by the same tag, but
 /// they remove it as soon as the instance's health check has passed once. This version keeps it.
@@ -249,6 +250,20 @@ impl Tags {
     /// Records that a deploy judges the instance; see [`Self::is_watched_by_deploy`].
     pub fn mark_watched_by_deploy(&mut self) {
         self.add_tag(WATCHED_BY_DEPLOY_TAG, "");
+    }
+
+    pub(crate) fn has_late_tag(&self) -> bool {
+        self.tag_value(LATE_TAG).is_some()
+    }
+
+    /// Marks an unhealthy instance as [late](crate::Service::is_late).
+    pub fn mark_as_late(&mut self) {
+        self.add_tag(LATE_TAG, "");
+    }
+
+    /// Removes the tag of [`Self::mark_as_late`].
+    pub fn clear_late(&mut self) {
+        self.remove_tag(LATE_TAG);
     }
 
     /// Whether a failed health check must be announced even while the instance is draining. That is

@@ -7,16 +7,18 @@
 
 mod evidence;
 mod monitor;
+mod peers;
 mod problems;
 mod task;
 
 use std::{
     collections::{BTreeMap, HashMap},
     net::SocketAddr,
+    sync::Arc,
     time::Duration,
 };
 
-use catalog::{LocalHost, Service, Status};
+use catalog::{LocalHost, ProxyMode, Service, Snapshot, Status};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -35,6 +37,7 @@ use super::{
     named_ports,
     nat::NatPortReachabilityTracker,
     probe::{Probe, ProbeFailure, ProbeSuccess},
+    timeout_grace::TimeoutGrace,
 };
 use crate::status::{CheckResultReport, CheckStatus, FlapDampingStatus, whole_millis};
 use discovery::{
@@ -63,6 +66,8 @@ struct MonitoredInstance {
     has_dns_names: bool,
     plan: CheckPlan,
     state: InstanceHealthState,
+    /// Not carried over when the record or the check changes: the instance may have moved.
+    grace: TimeoutGrace,
     guidance: TroubleshootingHints,
     reporter: ProblemReporter,
     /// End of the [`monitor::STARTUP_FAILURE_GRACE_PERIOD`] of a container that has not been alive
@@ -109,9 +114,10 @@ struct HealthChecker<P> {
     monitored: HashMap<String, MonitoredInstance>,
     /// The name of each instance's event listener (webhook), by instance ID.
     listeners: BTreeMap<String, String>,
-    /// Instances that flap damping keeps unhealthy although their checks pass, with the end of the
-    /// delay.
-    damped_until: BTreeMap<String, Instant>,
+    /// The instances that are damped or late, with the time at which that ends.
+    deadlines: BTreeMap<String, Instant>,
+    /// The last snapshot that [`Self::handle_catalog_change`] has seen.
+    catalog: Arc<Snapshot>,
     generation: u64,
     /// Tracks how often checks could not run for lack of file descriptors.
     shortage: FailureStreak,
@@ -153,6 +159,7 @@ impl<P: Probe> HealthChecker<P> {
         updates_tx: mpsc::Sender<LocalInstanceUpdate>,
     ) -> Self {
         let defaults = health_check_defaults(&config);
+        let catalog = config.catalog_rx.borrow().clone();
         let (examined_tx, examined_rx) = mpsc::channel(CHECK_OUTCOME_QUEUE_CAPACITY);
         Self {
             address: AdvertisedIpPresence::new(bind_address::host_has_address(
@@ -165,7 +172,8 @@ impl<P: Probe> HealthChecker<P> {
             inventory: InstanceInventory::default(),
             monitored: HashMap::new(),
             listeners: BTreeMap::new(),
-            damped_until: BTreeMap::new(),
+            deadlines: BTreeMap::new(),
+            catalog,
             generation: 0,
             shortage: FailureStreak::default(),
             shortage_reporter: ProblemReporter::default(),
@@ -184,8 +192,9 @@ impl<P: Probe> HealthChecker<P> {
         let mut has_sources = true;
         let mut has_withdrawn = false;
         let mut advertise_rx = self.config.advertise_rx.clone();
+        let mut catalog_rx = self.config.catalog_rx.clone();
         loop {
-            let release = self.damped_until.values().min().copied();
+            let deadline = self.deadlines.values().min().copied();
             let updates = tokio::select! {
                 event = events_rx.recv(), if has_sources => match event {
                     Some((source, event)) => self.handle_event(source, event),
@@ -201,12 +210,16 @@ impl<P: Probe> HealthChecker<P> {
                     Vec::new()
                 }
                 Ok(()) = advertise_rx.changed() => self.handle_advertised_ip_change(),
+                Ok(()) = catalog_rx.changed() => {
+                    let catalog = catalog_rx.borrow_and_update().clone();
+                    self.handle_catalog_change(catalog)
+                }
                 () = self.nat.publish_next_path_change() => self.handle_advertised_ip_change(),
                 () = self.config.withdrawal.cancelled(), if !has_withdrawn => {
                     has_withdrawn = true;
                     self.start_monitoring_all_instances()
                 }
-                () = sleep_until_or_forever(release) => self.end_expired_flap_damping(Instant::now()),
+                () = sleep_until_or_forever(deadline) => self.handle_deadlines(Instant::now()),
                 () = self.updates_tx.closed() => return,
             };
             for update in updates {
@@ -259,7 +272,7 @@ impl<P: Probe> HealthChecker<P> {
                 let Some(mut gone) = self.monitored.remove(&id) else {
                     return Vec::new();
                 };
-                self.damped_until.remove(&id);
+                self.deadlines.remove(&id);
                 self.nat.stop_testing_instance_ports(&id, &[]);
                 publish_failing_check_addresses(&self.config.host_tx, &id, None);
                 self.config.status_tx.send_modify(|checks| {
@@ -373,11 +386,19 @@ impl<P: Probe> HealthChecker<P> {
             monitored.state.clear_flap_penalty();
         }
         let was_damped = monitored.state.damped_until().is_some();
+        let was_late = monitored.is_late();
         let healthy = outcome.result.is_ok();
         let has_status_changed =
             monitored
                 .state
                 .record_result(healthy, &monitored.plan.policy, now);
+        match &outcome.result {
+            Ok(_) => monitored
+                .grace
+                .record_pass(monitored.state.is_passing(), now),
+            Err(failure) if failure.is_timeout() => monitored.grace.expire(now),
+            Err(_) => monitored.grace.end(),
+        }
         let is_damped = monitored.state.damped_until().is_some();
         if monitored.has_dns_names {
             let is_failing = !healthy && monitored.state.status == Status::Unhealthy;
@@ -393,7 +414,8 @@ impl<P: Probe> HealthChecker<P> {
         // The catalog writer must learn of a change in flap damping even if the status is
         // unchanged, because a damped instance still gets traffic if its service has no other
         // instance.
-        let has_changed = has_status_changed || is_damped != was_damped;
+        let has_changed =
+            has_status_changed || is_damped != was_damped || monitored.is_late() != was_late;
         let is_alive = monitored.state.status == Status::Alive;
         let has_start_ended = monitored
             .starting_until
@@ -433,9 +455,13 @@ impl<P: Probe> HealthChecker<P> {
                 monitored.flap_damping_status(now),
             );
         });
-        match monitored.state.damped_until() {
-            Some(until) => self.damped_until.insert(outcome.id, until),
-            None => self.damped_until.remove(&outcome.id),
+        match monitored
+            .state
+            .damped_until()
+            .or_else(|| monitored.late_until())
+        {
+            Some(until) => self.deadlines.insert(outcome.id, until),
+            None => self.deadlines.remove(&outcome.id),
         };
         has_changed.then(|| monitored.to_local_instance_update())
     }
@@ -451,15 +477,16 @@ impl<P: Probe> HealthChecker<P> {
         }
     }
 
-    /// Makes healthy instances alive again once their flap damping has expired.
-    fn end_expired_flap_damping(&mut self, now: Instant) -> Vec<LocalInstanceUpdate> {
+    /// Ends the flap damping and the grace periods that have expired.
+    fn handle_deadlines(&mut self, now: Instant) -> Vec<LocalInstanceUpdate> {
         let mut updates = Vec::new();
-        for (id, _) in self.damped_until.extract_if(.., |_, until| *until <= now) {
+        for (id, _) in self.deadlines.extract_if(.., |_, until| *until <= now) {
             let Some(monitored) = self.monitored.get_mut(&id) else {
                 continue;
             };
-            let has_changed = monitored.state.recompute_health_status(now);
-            if has_changed {
+            let was_late = monitored.is_late();
+            monitored.grace.expire(now);
+            if monitored.state.recompute_health_status(now) || monitored.is_late() != was_late {
                 monitored.report_problems();
                 updates.push(monitored.to_local_instance_update());
             }
@@ -482,6 +509,7 @@ pub fn check_status_before_first_run(config: &HealthConfig, instance: &Instance)
         has_dns_names: instance.written_ports.is_some(),
         plan: check::build_plan(instance, &health_check_defaults(config)),
         state: InstanceHealthState::new(),
+        grace: TimeoutGrace::default(),
         guidance: TroubleshootingHints::default(),
         reporter: ProblemReporter::default(),
         starting_until: None,
@@ -554,6 +582,20 @@ impl MonitoredInstance {
         !self.refusing_ports.insert(ports.collect()).is_empty()
     }
 
+    /// Returns the end of the grace period, if the instance is unhealthy only by timeouts. Primaries
+    /// run in mode `tcp` or with `OnUnhealthy=close`, so such instances are never late.
+    fn late_until(&self) -> Option<Instant> {
+        let may_be_late = self.state.is_failing()
+            && !self.is_unlabelled
+            && !self.service.tags.closes_connections_on_failure()
+            && self.service.parsed_proxy_mode() != Some(ProxyMode::Tcp);
+        self.grace.ends_at().filter(|_| may_be_late)
+    }
+
+    fn is_late(&self) -> bool {
+        self.late_until().is_some() && !self.is_leaving
+    }
+
     fn to_local_instance_update(&self) -> LocalInstanceUpdate {
         let mut service = self.service.clone();
         service
@@ -579,6 +621,9 @@ impl MonitoredInstance {
             status => status,
         };
         service.status = status;
+        if self.is_late() {
+            service.tags.mark_as_late();
+        }
         // An instance whose Docker health check is not passing may still get traffic while its
         // service has no healthy instance. Do not allow that if the instance is stopping or paused,
         // or if its ports have not been tested yet.

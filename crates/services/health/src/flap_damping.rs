@@ -65,6 +65,20 @@ impl InstanceHealthState {
         self.status != Status::Unknown
     }
 
+    /// Whether the check results alone make the instance unhealthy, whatever its flap damping.
+    pub(super) fn is_failing(&self) -> bool {
+        self.is_healthy == Some(false)
+    }
+
+    /// Whether the check results alone make the instance healthy, whatever its flap damping.
+    pub(super) fn is_passing(&self) -> bool {
+        self.is_healthy == Some(true)
+    }
+
+    pub(super) fn has_flap_penalty(&self) -> bool {
+        self.penalty > 0.0
+    }
+
     /// Resets the count of consecutive results. Call this when the check changes. The instance
     /// keeps its status until the new check's results reach a threshold.
     pub(super) fn reset_consecutive_results(&mut self) {
@@ -92,7 +106,7 @@ impl InstanceHealthState {
         self.last = Some(healthy);
         let wanted = if healthy { policy.rise } else { policy.fall };
         if self.in_a_row >= wanted.into() {
-            if self.is_healthy == Some(true) && !healthy {
+            if self.is_passing() && !healthy {
                 self.add_flap_penalty(now);
             }
             self.is_healthy = Some(healthy);
@@ -115,7 +129,7 @@ impl InstanceHealthState {
     /// Returns when damping ends for an instance that passes its checks; `None` if it is failing or
     /// not damped.
     pub(super) fn damped_until(&self) -> Option<Instant> {
-        let is_held = self.is_healthy == Some(true) && self.status != Status::Alive;
+        let is_held = self.is_passing() && self.status != Status::Alive;
         self.damping_ends_at().filter(|_| is_held)
     }
 

@@ -11,6 +11,7 @@
 //!
 //! Further modules handle special cases:
 //!
+//! - `timeout_grace` lets an instance keep its traffic for a while if its checks time out.
 //! - `trial` switches the default check to TCP for ports that do not speak HTTP.
 //! - `listening` finds out why a container refuses connections.
 //! - `nat` finds the address at which a host behind NAT reaches each of its own ports, for checks
@@ -34,11 +35,12 @@ mod probe;
 mod schedule;
 mod status;
 mod tcp;
+mod timeout_grace;
 mod trial;
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use catalog::{LocalHost, Service, Timestamp};
+use catalog::{LocalHost, Service, Snapshot, Timestamp};
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -106,6 +108,8 @@ pub struct HealthConfig {
     /// Default timeout of a check, including redirects; 2.999 s in Go Sidecar. A timeout longer
     /// than the interval delays the detection of a hanging instance.
     pub timeout: Duration,
+    /// The catalog, which shows how the other instances of each service fare.
+    pub catalog_rx: watch::Receiver<Arc<Snapshot>>,
     /// Publishes the status of the checks.
     pub status_tx: watch::Sender<CheckStatuses>,
     /// Publishes the ports that this host reaches at a local address because it is behind NAT

@@ -141,6 +141,23 @@ impl ProbeFailure {
         is_caused_by_resource_exhaustion(self)
     }
 
+    /// Whether the check got no answer at all within its time.
+    pub(super) fn is_timeout(&self) -> bool {
+        matches!(
+            self,
+            Self::Http(HttpError::Timeout { .. })
+                | Self::Tcp {
+                    cause: DialError::Timeout(_),
+                    ..
+                }
+                | Self::Grpc {
+                    cause: GrpcError::Dial(DialError::Timeout(_)),
+                    ..
+                }
+                | Self::External(CommandError::Timeout { .. })
+        )
+    }
+
     /// Whether an HTTP check reached a server that responded, even if not with valid HTTP.
     pub(super) fn got_server_response(&self) -> bool {
         matches!(

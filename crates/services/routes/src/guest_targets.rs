@@ -39,9 +39,10 @@ pub(super) fn guest_accessible_ports_by_tag(
             continue;
         }
         let is_here = instance.hostname == hostname;
-        // Skip a remote instance that is neither alive nor draining, because its published port may
-        // belong to another service by now.
-        let is_usable = is_here || matches!(instance.status, Status::Alive | Status::Draining);
+        // Skip a remote instance that is not alive, late or draining, because its published port
+        // may belong to another service by now.
+        let is_usable =
+            is_here || instance.may_get_traffic() || instance.status == Status::Draining;
         for ((protocol, _), offered) in offer.ports() {
             // An unhealthy instance may get traffic while its service has no healthy one. It is
             // still safe to use through a tunnel, because the receiving host verifies which service

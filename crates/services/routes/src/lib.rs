@@ -13,7 +13,9 @@
 //! 4. A ServicePort belongs to the service with the strongest claim. If all claims are in the
 //!    waiting state, the port has no owner and no route.
 //! 5. The endpoints are the alive instances of the owner. Instances of silent hosts are endpoints
-//!    only if there are no others.
+//!    only if there are no others. If none is alive, [late](catalog::Service::is_late) instances
+//!    are the endpoints in http and ws mode, unless the service has a backup or
+//!    `OnUnhealthy=close`.
 //! 6. A port without endpoints is *vacant*. In http and ws mode it keeps an empty route, for which
 //!    data planes respond with 503. In tcp mode it has no route.
 //!
@@ -77,7 +79,9 @@ pub use scrape_targets::{ScrapeTarget, ScrapeTargets, choose_prometheus_targets_
 pub use tunnels::{
     Destination, GuestAccessiblePort, NextHop, TunnelProxyConfig, TunnelTarget, TunneledPort,
 };
-pub use unrouted_problems::{PrivatePortReason, only_backup_instances_problem};
+pub use unrouted_problems::{
+    PrivatePortReason, late_instances_problem, only_backup_instances_problem,
+};
 pub use view::{RouteDeriver, RoutingView, wait_for_routing};
 
 use std::{
@@ -146,8 +150,8 @@ pub struct Route {
     pub service: String,
     /// Proxy mode of the port.
     pub mode: ProxyMode,
-    /// Alive instances, ordered by host, ID and address, without duplicates. In tcp mode never
-    /// empty.
+    /// Alive instances, or else late ones, ordered by host, ID and address, without duplicates. In
+    /// tcp mode never empty.
     pub endpoints: Vec<Endpoint>,
     /// Alive instances that only get requests when the endpoints fail. An instance is in the
     /// reserve if the endpoints are nearer, or if this host cannot connect to its host.

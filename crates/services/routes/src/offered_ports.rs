@@ -115,6 +115,11 @@ impl ServiceInstances {
         self.records().next().is_some() && self.records().all(|instance| instance.tags.is_backup())
     }
 
+    /// Whether the service's [late](Service::is_late) instances get its HTTP traffic.
+    pub(super) fn uses_late_instances(&self) -> bool {
+        self.records().any(Service::is_late) && should_route_to_fallbacks(self.records())
+    }
+
     /// Builds the route of one of the service's ports. `claims` are the instances that offer that
     /// port.
     pub(super) fn build_route(
@@ -147,11 +152,12 @@ impl ServiceInstances {
                 });
             }
         }
+        let uses_late = mode != ProxyMode::Tcp && self.uses_late_instances();
         let mut route = Route {
             service: name.to_owned(),
             mode,
             endpoints: sorted_endpoints(claims, |instance| {
-                instance.is_alive() && !is_standby(instance)
+                (instance.is_alive() && !is_standby(instance)) || (uses_late && instance.is_late())
             }),
             balancing: balancing.map(Box::new),
             home: self.home.clone().filter(|_| self.is_home_recorded),
@@ -283,10 +289,12 @@ impl ServiceInstances {
                 let hosts = with_mode(ProxyMode::Tcp).map(|claim| claim.service.hostname.clone());
                 named.tcp_hosts.extend(hosts);
             }
-            let mut alive = claims.iter().filter(|claim| claim.service.is_alive());
+            let mut serving = claims.iter().filter(|claim| {
+                claim.service.is_alive() || (uses_fallbacks && claim.service.is_late())
+            });
             if port.0 == Protocol::Tcp
                 && !route.has_no_endpoints()
-                && alive.all(|claim| claim.service.tags.is_non_listening_port(port.1))
+                && serving.all(|claim| claim.service.tags.is_non_listening_port(port.1))
             {
                 named.refused.push(port);
             }

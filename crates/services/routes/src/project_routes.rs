@@ -78,9 +78,10 @@ impl ServiceAvailability {
     }
 }
 
-/// Whether a service's traffic goes to its fallbacks, the instances whose Docker health check is
-/// not passing. That happens when no instance is alive. A service with `SidecarBackup` or
-/// `OnUnhealthy=close` never uses fallbacks, because its health check selects the primary instance.
+/// Whether a service's traffic goes to its fallbacks: instances that are late, or whose Docker
+/// health check is not passing. That happens when no instance is alive. A service with
+/// `SidecarBackup` or `OnUnhealthy=close` never uses fallbacks, because its health check selects
+/// the primary instance.
 pub(super) fn should_route_to_fallbacks<'a>(
     mut instances: impl Iterator<Item = &'a Service>,
 ) -> bool {

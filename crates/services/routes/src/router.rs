@@ -59,6 +59,8 @@ pub struct Router {
     preferences: RouteLocalityPreferences,
     /// Names of the services whose instances are all backups.
     pub(super) only_backups: BTreeSet<String>,
+    /// Names of the services whose traffic goes to late instances.
+    pub(super) only_late: BTreeSet<String>,
 }
 
 impl Router {
@@ -402,6 +404,10 @@ impl Router {
         match instances.has_only_backup_instances() {
             true => self.only_backups.insert(name.to_owned()),
             false => self.only_backups.remove(name),
+        };
+        match instances.uses_late_instances() {
+            true => self.only_late.insert(name.to_owned()),
+            false => self.only_late.remove(name),
         };
         for port in old_claims.keys() {
             if let Some(names) = self.claimants.get_mut(port) {

@@ -1,6 +1,7 @@
 mod balancing;
 mod data_planes;
 mod direct_clients;
+mod late;
 mod local_claims;
 mod named;
 mod near_instances;

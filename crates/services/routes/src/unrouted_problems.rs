@@ -1,4 +1,4 @@
-//! Problems of instances that get no traffic.
+//! Problems of instances that get no traffic, or get it only for lack of a better one.
 
 use catalog::Port;
 use problem::Problem;
@@ -12,6 +12,20 @@ pub fn only_backup_instances_problem(service: &str) -> Problem {
         .with_cause("all its instances on live hosts have SidecarBackup=true or Backup=true, so only the oldest healthy one gets traffic")
         .with_remedy("restore the primary's host, or start an instance that is not a backup; if \
               Backup=true is meant for another tool, add SidecarBackup=false")
+}
+
+/// Returns the problem of a service whose traffic goes to [late](catalog::Service::is_late)
+/// instances.
+pub fn late_instances_problem(service: &str) -> Problem {
+    Problem::warning(
+        "route",
+        format!("{service} still gets requests although its health checks time out"),
+    )
+    .with_subject(service)
+    .with_cause(
+        "no instance is healthy, so each is used for up to 20 s after its last passed check",
+    )
+    .with_remedy("if it is overloaded, add instances or raise HealthCheckTimeout")
 }
 
 /// The reason why a proxy without tunnels cannot reach a private port (one whose address is only

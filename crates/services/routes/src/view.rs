@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::{
     RouteExclusion, Router, Routes, data_homes::diverged_service_volumes_problems,
-    only_backup_instances_problem, project_problems,
+    late_instances_problem, only_backup_instances_problem, project_problems,
 };
 
 /// A catalog snapshot and the routes derived from it, shared by all readers. Its version is the
@@ -73,7 +73,7 @@ pub struct RouteDeriver {
     routes: Arc<Routes>,
     number: u64,
     exclusions: ProblemReporter,
-    backups: ProblemReporter,
+    fallbacks: ProblemReporter,
     projects: ProblemReporter,
 }
 
@@ -89,7 +89,7 @@ impl RouteDeriver {
             router: Router::with_advertised_ip(advertised),
             routes: Arc::default(),
             exclusions: ProblemReporter::default(),
-            backups: ProblemReporter::default(),
+            fallbacks: ProblemReporter::default(),
             projects: ProblemReporter::default(),
             number: u64::try_from(start).unwrap_or_default(),
         }
@@ -98,7 +98,11 @@ impl RouteDeriver {
     /// Makes the deriver log problems only at `debug` level. For guests, which cannot fix the
     /// cluster's problems.
     pub fn with_problems_logged_at_debug(mut self) -> Self {
-        for reporter in [&mut self.exclusions, &mut self.backups, &mut self.projects] {
+        for reporter in [
+            &mut self.exclusions,
+            &mut self.fallbacks,
+            &mut self.projects,
+        ] {
             reporter.log_at_debug_level();
         }
         self
@@ -111,8 +115,8 @@ impl RouteDeriver {
     }
 
     /// Returns the routes of a snapshot for this host. Also reports problems: excluded instances,
-    /// services with data on several hosts or with only backups, and those of this host's Compose
-    /// projects.
+    /// services with data on several hosts or with only backups or late instances, and those of this
+    /// host's Compose projects.
     pub fn derive_routes_and_report_problems(
         &mut self,
         snapshot: &Snapshot,
@@ -155,9 +159,11 @@ impl RouteDeriver {
                 ..newest.clone()
             });
         }
-        let services = self.router.only_backups.iter();
-        self.backups
-            .replace_problems(services.map(|name| only_backup_instances_problem(name)));
+        let backups = self.router.only_backups.iter();
+        let backups = backups.map(|name| only_backup_instances_problem(name));
+        let late = self.router.only_late.iter();
+        let late = late.map(|name| late_instances_problem(name));
+        self.fallbacks.replace_problems(backups.chain(late));
         self.routes.clone()
     }
 }

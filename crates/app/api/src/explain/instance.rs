@@ -48,13 +48,22 @@ pub(super) fn explain_instance(
         Some(&instance.hostname),
         context,
     ));
-    if project::serves_as_unhealthy_fallback(instance, context) {
+    let is_late = is_routed_while_late(instance, context);
+    let is_fallback = project::serves_as_unhealthy_fallback(instance, context);
+    if is_late || is_fallback {
         for step in steps
             .iter_mut()
             .filter(|step| ["check", "record"].contains(&&*step.step))
         {
             step.state = step.state.min(FindingStatus::Warning);
         }
+    }
+    if is_late {
+        steps.push(routes::late_instances_problem(&instance.name).into());
+        let claims = instance.ports_with_service_port();
+        let claims = claims.filter(|claim| claim.kind != Transport::Udp);
+        steps.extend(claims.flat_map(|claim| instance_route_steps(instance, claim, context)));
+    } else if is_fallback {
         steps.push(DiagnosticStep::ok(
             "route",
             "under its Compose service name, it still gets connections while no instance is healthy",
@@ -86,6 +95,15 @@ pub(super) fn explain_instance(
     // did, the service would look routed even when this host cannot reach the primary instance.
     part.routed &= !balancing::is_standby_backup(instance, context);
     part
+}
+
+/// Whether a service port routes to the instance although it is unhealthy.
+fn is_routed_while_late(instance: &Instance, context: &ExplainContext) -> bool {
+    let routes = context.routes.routes.iter();
+    let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));
+    instance.status == InstanceStatus::Unhealthy
+        && endpoints
+            .any(|endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id)
 }
 
 /// Reports whether a discovery source of this host lists the instance.
@@ -176,6 +194,10 @@ fn last_check_result_step(instance: &Instance, check: &CheckStatus) -> Diagnosti
     let passed = failed(format!("passed {times}, {ago} ago in {took}: {evidence}"));
     let failure = failed(format!("failed {times}, {ago} ago after {took}")).with_cause(evidence);
     DiagnosticStep::from(match (&check.damped, last.healthy, check.status) {
+        (Some(_), ..) if instance.is_alive() => failed("keeps changing its result".to_owned())
+            .with_cause("it still serves, as the last instance of its service")
+            .with_command(watch)
+            .into_warning(),
         (Some(damped), ..) => failed("keeps changing its result".to_owned())
             .with_cause(format!("{}; held back until {}", damped.rule, damped.until))
             .with_command(watch),

@@ -145,7 +145,13 @@ impl TemplateCatalog {
                 .is_empty()
         });
         for service in snapshot.services().chain(silent_but_routed) {
-            if service.is_alive() && service.public_ports().next().is_some() {
+            let is_routed = || {
+                !addresses_and_weight_of(&routed, service)
+                    .addresses
+                    .is_empty()
+            };
+            let is_listed = service.is_alive() || (service.is_late() && is_routed());
+            if is_listed && service.public_ports().next().is_some() {
                 names.entry(&service.name).or_default().push(service);
             }
         }

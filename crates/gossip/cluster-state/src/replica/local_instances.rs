@@ -616,6 +616,9 @@ impl CatalogReplica {
             ..own.service.clone()
         };
         self.use_loopback_if_peer_does(&mut record);
+        if is_drained || is_held {
+            record.tags.clear_late();
+        }
         if is_held {
             record.tags.mark_drained_by_deploy();
         }

@@ -70,7 +70,7 @@ impl CatalogReplica {
             .wall
             .minus(length + now.monotonic.saturating_duration_since(at));
         let may_have_stale_port =
-            record.is_alive() && record.has_ephemeral_port() && record.updated < booted;
+            record.may_get_traffic() && record.has_ephemeral_port() && record.updated < booted;
         let may_write = self.joined && self.name_conflict.is_none();
         if may_have_stale_port && may_write && !self.instances.contains_key(&key_of(record)) {
             let unknown = Service {

@@ -20,6 +20,7 @@ use crate::{
     named_ports::StandInTargetPortProber,
     probe::{Probe, ProbeFailure},
     status::CheckResultReport,
+    timeout_grace::TimeoutGrace,
 };
 
 /// How long a new container may fail its health checks before the failure is logged.
@@ -168,6 +169,7 @@ impl<P: Probe> HealthChecker<P> {
             guidance: instance.guidance,
             plan,
             state,
+            grace: TimeoutGrace::default(),
             reporter: kept.reporter,
             starting_until: kept.starting_until,
             start_reporter: ProblemReporter::default(),

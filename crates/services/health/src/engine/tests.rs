@@ -2,13 +2,16 @@
 
 mod default_check;
 mod exited_ports;
+mod late;
 mod real_checks;
+mod shared_outages;
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
 };
 
+use catalog::{CatalogState, RecordAuthor, Timestamp, WallAndMonotonicTime};
 use tokio::{
     sync::{oneshot, watch},
     task::JoinHandle,
@@ -79,6 +82,8 @@ struct Engine {
     calls_rx: mpsc::UnboundedReceiver<RecordedCheck>,
     checks_tx: watch::Sender<CheckStatuses>,
     advertise_tx: watch::Sender<IpAddr>,
+    catalog: CatalogState,
+    catalog_tx: watch::Sender<Arc<Snapshot>>,
     shutdown: CancellationToken,
     checker: JoinHandle<()>,
 }
@@ -91,6 +96,7 @@ fn config() -> HealthConfig {
         default_endpoint: "/version".to_owned(),
         interval: INTERVAL,
         timeout: Duration::from_millis(2999),
+        catalog_rx: watch::channel(Arc::new(Snapshot::empty("", ""))).1,
         status_tx: watch::Sender::default(),
         host_tx: watch::Sender::default(),
         listeners_tx: watch::channel(discovery::WebhookUrls::new()).0,
@@ -116,6 +122,9 @@ impl Engine {
         let shutdown = CancellationToken::new();
         let (advertise_tx, advertise_rx) = watch::channel(Ipv4Addr::LOCALHOST.into());
         config.advertise_rx = advertise_rx;
+        let catalog = CatalogState::new("node-a", "test");
+        let catalog_tx = watch::Sender::new(Arc::new(catalog.snapshot().clone()));
+        config.catalog_rx = catalog_tx.subscribe();
         let (checks_tx, stop) = (config.status_tx.clone(), shutdown.clone());
         let (probe, dialer) = (ManualProbe(calls_tx), Dialer::new(Resolver::default()));
         let checker = match probes {
@@ -128,6 +137,8 @@ impl Engine {
             calls_rx,
             checks_tx,
             advertise_tx,
+            catalog,
+            catalog_tx,
             shutdown,
             checker,
         }
@@ -155,6 +166,22 @@ impl Engine {
 
     async fn apply(&self, instance: &Instance) {
         self.send(SourceEvent::Apply(instance.clone())).await;
+    }
+
+    /// Puts a record into the catalog, and lets the checker handle that.
+    async fn publish(&mut self, mut record: Service) {
+        record.updated = Timestamp::from_unix_nanos(self.catalog.snapshot().version.into());
+        let now = WallAndMonotonicTime {
+            wall: record.updated,
+            monotonic: Instant::now().into_std(),
+        };
+        self.catalog
+            .merge_record(record, RecordAuthor::Own, now)
+            .unwrap();
+        self.catalog_tx
+            .send_replace(Arc::new(self.catalog.snapshot().clone()));
+        // Paused time only advances once all tasks are idle.
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
 
     /// The next check, however long it takes.
@@ -193,7 +220,11 @@ fn print(update: LocalInstanceUpdate) -> String {
             let checked = if checked { "checked" } else { "unchecked" };
             let port = service.port_list()[0].port;
             let serves = if can_serve { " can serve" } else { "" };
-            format!("{} {} {checked} {port}{serves}", service.id, service.status)
+            let late = if service.is_late() { " late" } else { "" };
+            format!(
+                "{} {} {checked} {port}{serves}{late}",
+                service.id, service.status
+            )
         }
         LocalInstanceUpdate::Crashed { service, .. } => format!("{} crashed", service.id),
         LocalInstanceUpdate::Gone { id } => format!("{id} gone"),
@@ -207,6 +238,16 @@ fn instance(id: &str, kind: &str, args: &str) -> Instance {
 
 fn http(id: &str) -> Instance {
     instance(id, "HttpGet", "http://{{ host }}:{{ tcp 8080 }}/{{ .ID }}")
+}
+
+/// The record of the instance `a` of the checker's host, or of another one elsewhere.
+fn record(id: &str, status: Status) -> Service {
+    let hostname = format!("node-{id}");
+    Service {
+        hostname,
+        status,
+        ..crate::tests::service(id)
+    }
 }
 
 fn moved(id: &str, port: u16) -> Instance {
@@ -572,7 +613,7 @@ async fn crash_is_reported_without_a_check_or_penalty() {
         is_out_of_memory: false,
         exit_code: 1,
         container: "web".to_owned(),
-        ended: catalog::Timestamp::EPOCH,
+        ended: Timestamp::EPOCH,
         kept_until: None,
     };
     // Crashes are no reason for flap damping.

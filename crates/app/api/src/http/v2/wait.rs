@@ -104,8 +104,12 @@ impl WaitCondition {
             }
             // Keep waiting while any of the instances is healthy, even if the routes exclude it: a
             // healthy instance may return to its route at any time. The other hosts use the same
-            // rule when they confirm that an instance is gone.
-            if expected.iter().any(|record| record.is_alive()) {
+            // rule when they confirm that an instance is gone. A late instance only counts while it
+            // is routed.
+            let serves = |record: &&Arc<Service>| {
+                record.is_alive() || (record.is_late() && is_in_a_route(&view.routes, record))
+            };
+            if expected.iter().any(serves) {
                 return WaitConditionStatus::Pending;
             }
         } else {
@@ -140,6 +144,11 @@ impl WaitCondition {
 /// Whether an instance is healthy and no route excludes it.
 pub(in crate::http) fn is_alive_and_routed(routes: &Routes, service: &Service) -> bool {
     service.is_alive() && first_route_exclusion(routes, service).is_none()
+}
+
+fn is_in_a_route(routes: &Routes, service: &Service) -> bool {
+    let hash = routes::stable_instance_hash(&service.hostname, &service.id);
+    routes.routed_instance_hashes().contains(&hash)
 }
 
 /// Returns the first reason why an instance is left out of a route.

@@ -292,3 +292,23 @@ fn undrain_takes_one_step_among_agents() {
     peer.remote(returned.broadcasts[0].record.clone(), now(103));
     assert_eq!(status_of(&peer, "me", "1"), Some(Alive));
 }
+
+#[test]
+fn drained_instance_is_never_late() {
+    let mut replica = serving();
+    let mut service = service("me", "1", 0, Unhealthy);
+    // With this label, a drained instance is announced as unhealthy.
+    service
+        .tags
+        .set_sticky_mode(&catalog::StickyMode::OwnCookie);
+    service.tags.mark_as_late();
+    let update = LocalInstanceUpdate::Present {
+        service,
+        checked: true,
+        can_serve: false,
+        container_names: Vec::new(),
+    };
+    assert!(replica.local(update, now(102)).broadcasts[0].is_late());
+    let (_, effects) = replica.drain("1", None, now(103));
+    assert!(!effects.broadcasts[0].may_get_traffic());
+}

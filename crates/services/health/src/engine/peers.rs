@@ -1,0 +1,88 @@
+//! Reacts to the other instances of a service, on this host and on others.
+//!
+//! Instances that fail together have a common cause, such as their database. They lose their flap
+//! penalty: damping would keep all but one away after that cause has gone, and overload the last.
+//!
+//! An instance that another one has replaced loses its [grace period](crate::timeout_grace). It may
+//! be a former primary, whose writes would be lost.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use catalog::{InstanceDiff, Service, Snapshot, Status};
+
+use super::HealthChecker;
+use crate::LocalInstanceUpdate;
+
+impl<P> HealthChecker<P> {
+    /// Applies the changes of status since the previous snapshot of the catalog.
+    pub(super) fn handle_catalog_change(
+        &mut self,
+        catalog: Arc<Snapshot>,
+    ) -> Vec<LocalInstanceUpdate> {
+        let older = std::mem::replace(&mut self.catalog, catalog);
+        let mut by_service = BTreeMap::<&str, Vec<InstanceDiff<'_>>>::new();
+        for change in self.catalog.changes_since(&older) {
+            if let Some(after) = change.after
+                && change
+                    .before
+                    .is_none_or(|before| before.status != after.status)
+            {
+                by_service.entry(&after.name).or_default().push(change);
+            }
+        }
+        let mut updates = Vec::new();
+        if by_service.is_empty() {
+            return updates;
+        }
+        for monitored in self.monitored.values_mut() {
+            let name = monitored.service.name.as_str();
+            let Some(changes) = by_service.get(name) else {
+                continue;
+            };
+            if monitored.state.is_failing()
+                && monitored.state.has_flap_penalty()
+                && have_all_instances_failed(&self.catalog, name)
+            {
+                monitored.state.clear_flap_penalty();
+            }
+            let was_late = monitored.is_late();
+            if changes
+                .iter()
+                .any(|change| is_takeover(change, &monitored.service, was_late))
+            {
+                monitored.grace.end();
+                updates.extend(was_late.then(|| monitored.to_local_instance_update()));
+            }
+        }
+        updates
+    }
+}
+
+/// Whether several instances of the service `name` are unhealthy, and none is alive.
+fn have_all_instances_failed(catalog: &Snapshot, name: &str) -> bool {
+    let mut unhealthy = 0;
+    for instance in catalog.services().filter(|instance| instance.name == name) {
+        match instance.status {
+            Status::Alive => return false,
+            Status::Unhealthy => unhealthy += 1,
+            Status::Unknown | Status::Draining | Status::Tombstone => {}
+        }
+    }
+    unhealthy > 1
+}
+
+/// Whether another instance may have replaced `own` by this change of its status.
+fn is_takeover(change: &InstanceDiff<'_>, own: &Service, is_own_late: bool) -> bool {
+    let is_other_alive = change.after.is_some_and(|after| {
+        after.is_alive() && (&after.hostname, &after.id) != (&own.hostname, &own.id)
+    });
+    is_other_alive
+        && match change.before {
+            // It has served all along.
+            Some(before) if before.is_late() => false,
+            // A standby may be promoted before the first check of the primary has timed out.
+            Some(before) if before.status == Status::Unhealthy => true,
+            // A new instance beside a healthy one only adds capacity.
+            _ => is_own_late,
+        }
+}
