@@ -36,6 +36,7 @@ header fields of a check | services/health/src/check/kinds.rs CONFIGURED_HTTP_HE
 response head of a check | base/net/src/http_client.rs RESPONSE_HEAD_BYTES_MAX
 response body of a check | base/net/src/http_client.rs RESPONSE_BODY_BYTES_MAX
 output of a check's command | base/sys/src/subprocess/command.rs CAPTURED_OUTPUT_BYTES_MAX
+time since the last passed check, if [all time out](../discovery/labels.md#checks-that-time-out) | services/health/src/timeout_grace.rs TIMEOUT_GRACE_PERIOD
 template size | base/gotemplate/src/lib.rs TEMPLATE_SOURCE_BYTES_MAX
 Docker's list of containers | base/docker/src/client.rs LIST_RESPONSE_BYTES_MAX
 labelled pods | services/discovery/src/kubernetes/store.rs OBJECTS_PER_KIND_MAX
