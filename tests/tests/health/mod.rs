@@ -3,3 +3,4 @@
 mod checks;
 mod databases;
 mod many;
+mod whole_service;
