@@ -1,5 +1,7 @@
 //! The lab: hosts on one bridge, a directory for logs and files, and the cleanup.
 
+mod packet_filter;
+
 use std::{
     fs::{self, File},
     net::{IpAddr, Ipv4Addr},
@@ -12,6 +14,7 @@ use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 
+pub use self::packet_filter::PacketFilter;
 use crate::{
     SETTLED,
     host::Host,

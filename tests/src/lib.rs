@@ -77,7 +77,7 @@ pub use http::{Request, Response, Stream};
 pub use image::Image;
 pub use json::Json;
 pub use kubernetes::{Backup, Cut, Fault, KubeApi, KubePod, manifest};
-pub use lab::Lab;
+pub use lab::{Lab, PacketFilter};
 pub use laptop::Laptop;
 pub use legacy::{
     Judgement, LegacyExecutor, LegacyPeer, LegacyPort, LegacyReceiver, LegacyRecord, Timing,
