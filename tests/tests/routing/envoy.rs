@@ -125,13 +125,15 @@ fn ask(mut stream: &TcpStream, request: &str) -> String {
     response
 }
 
-/// Envoy drains the connections of a listener that changes, and those of 0.6.0 lack HTTP/1.0.
+/// Envoy drains the connections of a listener that changes, and those of 0.6.0 lack HTTP/1.0, and those of 0.8.0 retries.
 #[test]
 fn upgrade_and_later_restarts_replace_no_listener() {
-    let released = Release::up_to("0.6.0").program();
+    let [older, newer] = ["0.6.0", "0.8.0"].map(|version| Release::up_to(version).program());
     for (first_program, bootstrap) in [
-        (released.clone(), Bootstrap::ours()),
-        (released, Bootstrap::ours_sotw()),
+        (older.clone(), Bootstrap::ours()),
+        (older, Bootstrap::ours_sotw()),
+        (newer.clone(), Bootstrap::ours()),
+        (newer, Bootstrap::ours_sotw()),
         (sidecar().to_path_buf(), Bootstrap::ours_sotw()),
     ] {
         let lab = Lab::new(&[HOST]);
@@ -313,6 +315,72 @@ fn instance_is_ejected_after_gateway_failures() {
         host.answers(WEB, 20)?;
         ensure(failing.request_times("/").len() >= 3, "it was not tried")
     });
+}
+
+#[test]
+fn lost_syn_only_delays_the_clients_of_a_sole_instance() {
+    let lab = Lab::new(&[HOST, "server"]);
+    let (host, server) = (lab.host(0), lab.host(1));
+    let web_server = respond(server, 8001, "web");
+    // A pooled connection would serve the requests whose own connects hang.
+    web_server.set_raw(
+        "/",
+        "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 3\r\n\r\nweb",
+    );
+    echo(server, any(8002));
+    let services = [web(), db()].map(|mut service| {
+        service["Service"]["Ports"][0]["IP"] = server.ip.to_string().into();
+        service
+    });
+    let _agent = agent(&lab, &services).start();
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    wait_served(host, WEB, "web");
+    wait("tcp is routed", || connect_echo(host, DB));
+    let lose_syns = |count: usize| {
+        let condition = format!("tcp flags == syn numgen inc mod 1000 < {count}");
+        lab.drop_packets(1, &condition)
+    };
+
+    // These are more than Envoy retries at a time by default.
+    let clients = [(); 8].map(|()| host.connect(proxied(WEB)).unwrap());
+    let loss = lose_syns(clients.len());
+    for mut client in &clients {
+        let request = "POST / HTTP/1.1\r\nHost: lab\r\nContent-Length: 0\r\n\r\n";
+        client.write_all(request.as_bytes()).unwrap();
+    }
+    for mut client in &clients {
+        let mut status = [0; 12];
+        client.read_exact(&mut status).unwrap();
+        assert_eq!(String::from_utf8_lossy(&status), "HTTP/1.1 200");
+    }
+    assert_eq!(loss.dropped(), clients.len());
+    drop(loss);
+
+    let loss = lose_syns(1);
+    connect_echo(host, DB).unwrap();
+    assert_eq!(loss.dropped(), 1);
+}
+
+#[test]
+fn refused_request_goes_to_another_instance_but_a_sent_one_is_not_repeated() {
+    let lab = Lab::new(&[HOST]);
+    let host = lab.host(0);
+    let server = respond(host, 8001, "web");
+    server.set("/unavailable", Answer::status(503));
+    server.set_raw("/garbled", "no response\r\n\r\n");
+    let refusing = with(target("web", "http", 8004, WEB), "Hostname", "elsewhere");
+    let _agent = agent(&lab, &[web(), refusing]).start();
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    wait("Envoy has tried both instances", || {
+        serves(host, WEB, "web")?;
+        let name = format!("cluster.web_{WEB}.upstream_cx_connect_fail");
+        ensure(Envoy::statistic(host, &name)? > 0, "no connect has failed")
+    });
+    host.answers(WEB, 10).unwrap();
+    for (path, status) in [("/unavailable", 503), ("/garbled", 502)] {
+        assert_eq!(host.get(proxied(WEB), path).unwrap().status, status);
+        assert_eq!(server.request_times(path).len(), 1, "{path}");
+    }
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! Derives per-service call counts from Envoy's cluster statistics (`/stats` of its admin
 //! interface).
 //!
-//! An Envoy cluster's counters include the responses that Envoy generates itself. They include no
-//! retries, as the agent configures none. Envoy measures the time to the end of a response in whole
-//! milliseconds, and updates its histograms every 5 s.
+//! An Envoy cluster's counters include the responses that Envoy generates itself. A call
+//! counts once, however many connects it takes, so the counters of single connects are not used.
+//! Envoy measures the time to the end of a response in whole milliseconds, and updates its
+//! histograms every 5 s.
 //!
 //! gRPC statuses and requests without a response appear only in the per-endpoint counters
 //! (`/clusters`): see [`super::outcomes`].
@@ -25,7 +26,7 @@ use proxy::calls::{
 
 /// Regular expression for the names of the Envoy cluster statistics that
 /// [`StatsResponse::calls_since_last_reading`] reads.
-const CALL_STAT_NAME_REGEX: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
+const CALL_STAT_NAME_REGEX: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|retry|retry_limit_exceeded|retry_overflow|2xx|5xx|active|time)|cx_(connect_attempts_exceeded|protocol_error|none_healthy|overflow|active))$";
 
 /// Counter values at the last reading, keyed by name and, for histogram buckets, by latency.
 pub(super) type EnvoyCounterDeltaTracker = CounterDeltas<(String, Option<Duration>)>;
@@ -107,6 +108,7 @@ impl StatsResponse {
         }
         cap_protocol_error_counts(&mut counters);
         count_cancelled_grpc_as_completed(&mut counters);
+        let mut grpc_retries = BTreeMap::new();
         let mut clusters = BTreeMap::<u16, [CallCountsFromClient; 2]>::new();
         for ((name, time), count) in last.update_and_diff(counters).into_iter().chain(gauges) {
             let Some((cluster, stat)) = split_stat_name(&name) else {
@@ -116,15 +118,20 @@ impl StatsResponse {
                 continue;
             };
             let (total, errors, open) = match (request_or_connection_unit(route), stat) {
+                // Envoy counts an established connection of its TCP proxy as a request.
                 (CallCountUnit::Requests, "rq_completed")
-                | (CallCountUnit::Connections, "cx_total") => (count, 0, 0),
-                (CallCountUnit::Requests, "rq_5xx" | "cx_protocol_error")
-                | (CallCountUnit::Connections, "cx_connect_fail") => (0, count, 0),
+                | (CallCountUnit::Connections, "rq_total") => (count, 0, 0),
+                (CallCountUnit::Requests, "rq_5xx" | "cx_protocol_error") => (0, count, 0),
                 (CallCountUnit::Requests, "rq_active")
                 | (CallCountUnit::Connections, "cx_active") => (0, 0, count),
-                // These connections failed before Envoy tried any endpoint.
-                (CallCountUnit::Connections, "cx_none_healthy" | "cx_overflow") => {
-                    (count, count, 0)
+                // These connections reached no endpoint.
+                (
+                    CallCountUnit::Connections,
+                    "cx_connect_attempts_exceeded" | "cx_none_healthy" | "cx_overflow",
+                ) => (count, count, 0),
+                (CallCountUnit::Requests, "rq_retry") if is_grpc_cluster(cluster) => {
+                    grpc_retries.insert(port, count);
+                    continue;
                 }
                 (CallCountUnit::Requests, "rq_time") => (0, 0, 0),
                 _ => continue,
@@ -146,8 +153,9 @@ impl StatsResponse {
             plain.errors += outcome.abandoned;
             // Both the cluster's and the endpoints' counters include failed connects, so a sum
             // would count those twice. Take the larger value, since only the cluster counts
-            // requests that reach no endpoint.
-            grpc.errors = grpc.errors.max(outcome.grpc_errors);
+            // requests that reach no endpoint. Only the endpoints count retried connects.
+            let retries = grpc_retries.get(&port).copied().unwrap_or_default();
+            grpc.errors = grpc.errors.max(outcome.grpc_errors.saturating_sub(retries));
         }
         let mut calls = Vec::new();
         for (port, [plain, grpc]) in clusters {
@@ -197,9 +205,13 @@ fn cap_protocol_error_counts(counters: &mut BTreeMap<(String, Option<Duration>),
 /// they would not be counted at all, and a hung service would seem to have no callers.
 fn count_cancelled_grpc_as_completed(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     // The sum of these counters is the number of started calls: those that were sent, those that
-    // found no healthy endpoint, and those whose connection failed.
-    const STARTED_CALL_COUNTERS: [&str; 3] =
-        ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
+    // found no healthy endpoint, and those whose last connect failed.
+    const STARTED_CALL_COUNTERS: [&str; 4] = [
+        "rq_total",
+        "cx_none_healthy",
+        "rq_retry_limit_exceeded",
+        "rq_retry_overflow",
+    ];
     let mut begun = BTreeMap::<_, u64>::new();
     for ((name, _), count) in &*counters {
         if let Some((cluster, stat)) = split_stat_name(name)
@@ -275,8 +287,8 @@ mod tests {
             ("acme/web_1.2_80_grpc.upstream_rq_completed", 5),
             ("acme/web_1.2_80_grpc.upstream_rq_active", 1),
             ("former_80.upstream_rq_completed", 50),
-            ("db_5432.upstream_cx_total", 7),
-            ("db_5432.upstream_cx_connect_fail", 1),
+            ("db_5432.upstream_rq_total", 6),
+            ("db_5432.upstream_cx_connect_attempts_exceeded", 1),
             ("db_5432.upstream_cx_none_healthy", 3),
             ("db_5432.upstream_cx_active", 4),
         ];
@@ -304,6 +316,22 @@ mod tests {
             ("acme/web_1.2_80_grpc.upstream_rq_completed", 3),
         ];
         assert_eq!(read(&mut last, &answered, &json!({}))[0].total, 3);
+    }
+
+    #[test]
+    fn retried_connect_of_a_grpc_call_is_no_error() {
+        let routes = proxy::test_data::routes(&[(80, "web", ProxyMode::Http)]);
+        let mut last = EnvoyCounterDeltaTracker::default();
+        read(&mut last, &[], &json!({}));
+        let stats = json!({"stats": [
+            {"name": "cluster.web_80_grpc.upstream_rq_total", "value": 10},
+            {"name": "cluster.web_80_grpc.upstream_rq_retry", "value": 3},
+        ]});
+        let mut outcomes = CallOutcomesSinceLastRead::default();
+        outcomes.by_port.entry(80).or_default().grpc_errors = 4;
+        let stats = StatsResponse::deserialize(stats).unwrap();
+        let sample = stats.calls_since_last_reading(&mut last, Some(outcomes), &routes);
+        assert_eq!((sample.calls[0].total, sample.calls[0].errors), (10, 1));
     }
 
     #[test]

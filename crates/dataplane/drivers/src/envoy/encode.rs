@@ -3,6 +3,7 @@
 //! - endpoint weights, if they are not all equal;
 //! - the health status of draining endpoints;
 //! - TCP keepalive and timeouts that detect lost hosts;
+//! - retries of failed connects;
 //! - a separate cluster and route for gRPC requests;
 //! - support for HTTP/1.0, and no idle timeout for requests;
 //! - a panic threshold of 0, because in panic mode Envoy sends traffic to draining endpoints.
@@ -29,6 +30,7 @@ use envoy_types::pb::{
                 http::router::v3::Router,
                 network::{http_connection_manager, tcp_proxy},
             },
+            retry::host::previous_hosts::v3::PreviousHostsPredicate,
             upstreams,
         },
         r#type::{
@@ -44,6 +46,15 @@ use super::{messages::*, names::grpc_cluster_name, service_settings::ServiceSett
 
 /// Connect timeout for endpoints, as in Go Sidecar.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Connects for one request or TCP client. An attempt ends before Linux retransmits a lost SYN, so
+/// the attempts take the place of these retransmissions. Together they outlast an outage of 1 s.
+const CONNECT_ATTEMPTS_MAX: u32 = 5;
+/// Default limit of a cluster's concurrent retries, equal to Envoy's limit of requests. An outage
+/// fails all connects at once, and by its own default Envoy would retry only three of them.
+const CONCURRENT_RETRIES_MAX: u32 = 1024;
+/// How often Envoy selects again to find an endpoint that a request has not tried. It then takes
+/// the last selection, so a sole endpoint is retried too.
+const ENDPOINT_RESELECTIONS_MAX: i64 = 3;
 /// TCP keepalive: idle time before the first probe, probe interval, and number of probes. An idle
 /// connection to a lost host closes within 22 s.
 const TCP_KEEPALIVE_IDLE_INTERVAL_COUNT: (u32, u32, u32) = (10, 3, 4);
@@ -76,7 +87,7 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
         }),
         upstream_connection_options: Some(keepalive_options()),
         upstream_bind_config: Some(tcp_user_timeout_config()),
-        circuit_breakers: circuit_breakers(service_settings),
+        circuit_breakers: Some(circuit_breakers(service_settings)),
         outlier_detection: outlier_detection(service_settings),
         typed_extension_protocol_options: options
             .into_iter()
@@ -130,24 +141,19 @@ fn http_options(is_grpc: bool, max_requests: Option<u32>) -> HttpProtocolOptions
     }
 }
 
-fn circuit_breakers(service_settings: &ServiceSettings) -> Option<CircuitBreakers> {
-    let limits = [
-        service_settings.max_connections,
-        service_settings.max_pending_requests,
-        service_settings.max_requests,
-        service_settings.max_retries,
-    ];
-    limits.iter().any(Option::is_some).then(|| {
-        let [connections, pending, requests, retries] = limits.map(uint32_value);
-        CircuitBreakers {
-            thresholds: vec![Thresholds {
-                max_connections: connections,
-                max_pending_requests: pending,
-                max_requests: requests,
-                max_retries: retries,
-            }],
-        }
-    })
+fn circuit_breakers(service_settings: &ServiceSettings) -> CircuitBreakers {
+    CircuitBreakers {
+        thresholds: vec![Thresholds {
+            max_connections: uint32_value(service_settings.max_connections),
+            max_pending_requests: uint32_value(service_settings.max_pending_requests),
+            max_requests: uint32_value(service_settings.max_requests),
+            max_retries: uint32_value(
+                service_settings
+                    .max_retries
+                    .or(Some(CONCURRENT_RETRIES_MAX)),
+            ),
+        }],
+    }
 }
 
 fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetection> {
@@ -219,22 +225,29 @@ pub(super) fn load_assignment(
     .encode_to_vec()
 }
 
-/// The encoding of an HTTP listener, which differs between sidecar releases. Envoy closes a
+/// The encoding of a listener, which differs between sidecar releases. Envoy closes a
 /// listener's connections when the listener's configuration changes. To avoid that after an
 /// upgrade, the agent can still produce each earlier encoding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ListenerEncodingVersion {
-    Current,
-    /// The encoding of sidecar 0.4.0 to 0.6.0. It lacks HTTP/1.0 support, so Envoy rejects such
-    /// requests with status 426.
-    V0_4,
     /// The encoding of sidecar 0.3.0. Like `V0_4`, but its routes do not disable the connection
     /// manager's idle timeout for requests.
     V0_3,
+    /// The encoding of sidecar 0.4.0 to 0.6.0. Like `V0_7`, but it lacks HTTP/1.0 support, so Envoy
+    /// rejects such requests with status 426.
+    V0_4,
+    /// The encoding of sidecar 0.7.0 and 0.8.0. It does not retry failed connects.
+    V0_7,
+    Current,
 }
 
 impl ListenerEncodingVersion {
-    pub(super) const LEGACY: [Self; 2] = [Self::V0_4, Self::V0_3];
+    /// The encodings of earlier releases, newest first.
+    pub(super) const LEGACY: [Self; 3] = [Self::V0_7, Self::V0_4, Self::V0_3];
+
+    fn retries_connects(self) -> bool {
+        self > Self::V0_7
+    }
 }
 
 pub(super) fn listener(
@@ -252,6 +265,9 @@ pub(super) fn listener(
                 pack_as_any::<tcp_proxy::v3::TcpProxy>(TcpProxy {
                     stat_prefix: "ingress_tcp".to_owned(),
                     cluster: name.to_owned(),
+                    max_connect_attempts: uint32_value(
+                        encoding.retries_connects().then_some(CONNECT_ATTEMPTS_MAX),
+                    ),
                     idle_timeout: service_settings.idle_timeout.map(to_proto_duration),
                 }),
             ),
@@ -293,9 +309,10 @@ fn connection_manager(
             timeout: Some(to_proto_duration(
                 service_settings.request_timeout.unwrap_or_default(),
             )),
+            retry_policy: encoding.retries_connects().then(connect_retry_policy),
             // A value of 0 disables the route's idle timeout. The connection manager's own timeout
             // still limits the wait for request headers.
-            idle_timeout: (encoding != ListenerEncodingVersion::V0_3)
+            idle_timeout: (encoding >= ListenerEncodingVersion::V0_4)
                 .then(|| to_proto_duration(service_settings.idle_timeout.unwrap_or_default())),
         }),
     };
@@ -322,7 +339,7 @@ fn connection_manager(
         }],
         route_config: Some(routes),
         // Accept HTTP/1.0, which nginx's `proxy_pass` sends by default.
-        http_protocol_options: (encoding == ListenerEncodingVersion::Current).then(|| {
+        http_protocol_options: (encoding >= ListenerEncodingVersion::V0_7).then(|| {
             Http1ProtocolOptions {
                 accept_http_10: true,
                 // `Host` is optional in HTTP/1.0, but Envoy needs one.
@@ -331,6 +348,19 @@ fn connection_manager(
         }),
         upgrade_configs: upgrade.into_iter().collect(),
         stream_idle_timeout: service_settings.idle_timeout.map(to_proto_duration),
+    }
+}
+
+/// Retries only requests that no endpoint has received, which is safe for every method.
+fn connect_retry_policy() -> RetryPolicy {
+    RetryPolicy {
+        retry_on: "connect-failure".to_owned(),
+        num_retries: uint32_value(Some(CONNECT_ATTEMPTS_MAX - 1)),
+        retry_host_predicate: vec![RetryHostPredicate {
+            name: "envoy.retry_host_predicates.previous_hosts".to_owned(),
+            typed_config: Some(pack_as_any::<PreviousHostsPredicate>(Empty {})),
+        }],
+        host_selection_retry_max_attempts: ENDPOINT_RESELECTIONS_MAX,
     }
 }
 

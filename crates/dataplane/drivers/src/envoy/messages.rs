@@ -207,6 +207,8 @@ pub(super) struct TcpProxy {
     pub(super) stat_prefix: String,
     #[prost(string, tag = "2")]
     pub(super) cluster: String,
+    #[prost(message, optional, tag = "7")]
+    pub(super) max_connect_attempts: Option<UInt32Value>,
     #[prost(message, optional, tag = "8")]
     pub(super) idle_timeout: Option<Duration>,
 }
@@ -283,6 +285,28 @@ pub(super) struct RouteAction {
     pub(super) cluster: String,
     #[prost(message, optional, tag = "8")]
     pub(super) timeout: Option<Duration>,
+    #[prost(message, optional, tag = "9")]
+    pub(super) retry_policy: Option<RetryPolicy>,
     #[prost(message, optional, tag = "24")]
     pub(super) idle_timeout: Option<Duration>,
+}
+
+#[derive(Message)]
+pub(super) struct RetryPolicy {
+    #[prost(string, tag = "1")]
+    pub(super) retry_on: String,
+    #[prost(message, optional, tag = "2")]
+    pub(super) num_retries: Option<UInt32Value>,
+    #[prost(message, repeated, tag = "5")]
+    pub(super) retry_host_predicate: Vec<RetryHostPredicate>,
+    #[prost(int64, tag = "6")]
+    pub(super) host_selection_retry_max_attempts: i64,
+}
+
+#[derive(Message)]
+pub(super) struct RetryHostPredicate {
+    #[prost(string, tag = "1")]
+    pub(super) name: String,
+    #[prost(message, optional, tag = "3")]
+    pub(super) typed_config: Option<Any>,
 }

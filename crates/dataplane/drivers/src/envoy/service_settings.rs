@@ -31,7 +31,7 @@ pub struct SettingsByService(BTreeMap<String, ServiceSettings>);
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceSettings {
-    /// Connect timeout for endpoints. Default: 500 ms.
+    /// Timeout of each attempt to connect to an endpoint. Default: 500 ms.
     #[serde(default, deserialize_with = "deserialize_duration")]
     pub connect_timeout: Option<Duration>,
     /// Request timeout, from the end of the request to the end of the response. Default: 0, no
@@ -48,7 +48,7 @@ pub struct ServiceSettings {
     pub max_pending_requests: Option<u32>,
     /// Maximum number of concurrent requests. Default: Envoy's 1,024.
     pub max_requests: Option<u32>,
-    /// Maximum number of concurrent retries. Default: Envoy's 3.
+    /// Maximum number of concurrent retries. Default: 1,024.
     pub max_retries: Option<u32>,
     /// Maximum number of requests per connection to an endpoint. Default: no limit.
     pub max_requests_per_connection: Option<u32>,

@@ -13,8 +13,8 @@
 //! - A listener that Envoy got from an earlier sidecar release keeps that release's
 //!   [encoding](ListenerEncodingVersion), since a change would close its connections.
 //! - A state-of-the-world Envoy that has such listeners gets its new listeners in the old encoding
-//!   too (without HTTP/1.0 support), until it restarts. In that protocol one version string covers
-//!   all listeners, so the next agent could not tell which listener has which encoding.
+//!   too, until it restarts. In that protocol one version string covers all listeners, so the next
+//!   agent could not tell which listener has which encoding.
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
@@ -35,10 +35,7 @@ use super::{
     resources::{Resource, ResourceType, Resources},
 };
 
-/// Suffix that the agent appends to the version of a state-of-the-world listener response. It tells
-/// a later agent that this Envoy has its listeners in [`ListenerEncodingVersion::Current`].
-const CURRENT_ENCODING_VERSION_SUFFIX: &str = "-2";
-/// Length of a version hash, without [`CURRENT_ENCODING_VERSION_SUFFIX`].
+/// Length of a version hash, without its [`version_suffix`].
 const VERSION_HASH_DIGITS: usize = 16;
 /// Maximum length, in bytes, of the error message in a NACK from Envoy. Longer messages are
 /// truncated.
@@ -505,10 +502,8 @@ impl XdsClientSession {
                     };
                 }
                 let mut version = hash_resource_versions(all.values());
-                if kind == ResourceType::Listener
-                    && encoding_for_new_listeners(state) == ListenerEncodingVersion::Current
-                {
-                    version.push_str(CURRENT_ENCODING_VERSION_SUFFIX);
+                if kind == ResourceType::Listener {
+                    version.push_str(version_suffix(encoding_for_new_listeners(state)));
                 }
                 // Envoy keeps endpoints that a response omits, but removes omitted clusters and
                 // listeners.
@@ -549,15 +544,26 @@ fn legacy_v0_3_version(kind: ResourceType, resources: &Resources) -> String {
     )
 }
 
+/// Returns the suffix of the version of a state-of-the-world listener response. It tells a later
+/// agent in which encoding this Envoy has its listeners.
+fn version_suffix(encoding: ListenerEncodingVersion) -> &'static str {
+    match encoding {
+        ListenerEncodingVersion::V0_3 | ListenerEncodingVersion::V0_4 => "",
+        ListenerEncodingVersion::V0_7 => "-2",
+        ListenerEncodingVersion::Current => "-3",
+    }
+}
+
 /// Returns the encoding for listeners that the client is not known to have already.
 ///
-/// If a state-of-the-world client first reported a version hash without a suffix, sidecar 0.6.0 or
-/// earlier configured it, so it gets a legacy encoding. All other clients get the current encoding.
+/// A state-of-the-world client that first reported a version of an earlier release gets that
+/// release's encoding. All other clients get the current encoding.
 fn encoding_for_new_listeners(state: &PerTypeSubscriptionState) -> ListenerEncodingVersion {
-    match state.first_version.len() {
-        VERSION_HASH_DIGITS => ListenerEncodingVersion::V0_4,
-        _ => ListenerEncodingVersion::Current,
-    }
+    let suffix = state.first_version.get(VERSION_HASH_DIGITS..);
+    ListenerEncodingVersion::LEGACY
+        .into_iter()
+        .find(|encoding| suffix == Some(version_suffix(*encoding)))
+        .unwrap_or(ListenerEncodingVersion::Current)
 }
 
 /// Truncates an Envoy's error message.

@@ -186,7 +186,14 @@ fn resources_are_those_of_go_sidecar_in_every_mode() {
     let timeout = cluster.connect_timeout.unwrap();
     assert_eq!((timeout.seconds, timeout.nanos), (0, 500_000_000));
     assert_eq!(cluster.lb_policy, 0, "round robin");
-    assert!(cluster.circuit_breakers.is_none() && cluster.outlier_detection.is_none());
+    let limits = &cluster.circuit_breakers.unwrap().thresholds[0];
+    let limits = [
+        limits.max_connections,
+        limits.max_pending_requests,
+        limits.max_requests,
+    ];
+    assert_eq!(limits, [None; 3]);
+    assert!(cluster.outlier_detection.is_none());
 
     let one = ("10.0.0.1:8001".to_owned(), HealthStatus::Unknown, None);
     assert_eq!(endpoints(&composer, "web:10001"), [one]);
@@ -230,6 +237,19 @@ fn resources_are_those_of_go_sidecar_in_every_mode() {
     assert_eq!(proxy.stat_prefix, "ingress_tcp");
     let cluster = tcp_proxy::ClusterSpecifier::Cluster("db:10003".to_owned());
     assert_eq!(proxy.cluster_specifier, Some(cluster));
+}
+
+#[test]
+fn only_failed_connects_are_retried() {
+    let composer = composed(&[web(1), db()]);
+    let (_, routes) = manager(&composer, "web:80");
+    for route in &routes.virtual_hosts[0].routes {
+        let policy = action(route).retry_policy.as_ref().unwrap();
+        assert_eq!(policy.retry_on, "connect-failure");
+        assert_eq!(policy.num_retries.unwrap().value, 4);
+    }
+    let proxy: TcpProxy = filter(&composer, "db:81", "tcp_proxy");
+    assert_eq!(proxy.max_connect_attempts.unwrap().value, 5);
 }
 
 #[test]
@@ -551,7 +571,7 @@ fn listeners_are_encoded_as_in_the_releases() {
         [
             ListenerEncodingVersion::V0_3,
             ListenerEncodingVersion::V0_4,
-            ListenerEncodingVersion::Current,
+            ListenerEncodingVersion::V0_7,
         ]
         .map(|form| &*listener.variant_for_encoding(form).version)
     };

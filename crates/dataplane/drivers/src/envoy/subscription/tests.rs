@@ -527,6 +527,10 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
     let listener = |inputs: &str| {
         let resource = Resource::new(&name, format!("{inputs} current").into())
             .with_legacy_encoding(
+                ListenerEncodingVersion::V0_7,
+                format!("{inputs} 0.7").into(),
+            )
+            .with_legacy_encoding(
                 ListenerEncodingVersion::V0_4,
                 format!("{inputs} 0.4").into(),
             )
@@ -539,10 +543,12 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
     for (protocol, before, expected, after_change) in [
         (Protocol::Delta, "a 0.3", "a 0.3", "b current"),
         (Protocol::Delta, "a 0.4", "a 0.4", "b current"),
+        (Protocol::Delta, "a 0.7", "a 0.7", "b current"),
         (Protocol::Delta, "a current", "a current", "b current"),
         (Protocol::Delta, "other 0.4", "a current", "b current"),
         (Protocol::Sotw, "a 0.3", "a 0.3", "b 0.4"),
         (Protocol::Sotw, "a 0.4", "a 0.4", "b 0.4"),
+        (Protocol::Sotw, "a 0.7", "a 0.7", "b 0.7"),
         (Protocol::Sotw, "a current", "a current", "b current"),
         (Protocol::Sotw, "other 0.4", "a 0.4", "b 0.4"),
         (Protocol::Sotw, "other current", "a current", "b current"),
@@ -554,9 +560,11 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
             version: hash_resource_versions(client.resources.all(ResourceType::Listener)),
             ..Request::default()
         };
-        if before.ends_with("current") {
-            first.version.push_str(CURRENT_ENCODING_VERSION_SUFFIX);
-        }
+        first.version += match before.split_once(' ') {
+            Some((_, "0.7")) => "-2",
+            Some((_, "current")) => "-3",
+            _ => "",
+        };
         client.resources.upsert_or_remove_resources(listener("a"));
         client.reconnect();
         client.resubscribe(ResourceType::Cluster);
