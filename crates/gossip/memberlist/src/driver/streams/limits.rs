@@ -21,7 +21,7 @@ use crate::driver::sockets;
 pub(super) const INBOUND_CONNECTIONS_MAX: usize = 256;
 const CONNECTIONS_PER_SOURCE_IP_MAX: usize = 16;
 /// Maximum number of connections on a shared port that may wait `FIRST_BYTE_TIMEOUT` for their
-/// first byte. A connection that sends nothing in time is treated as gossip.
+/// first byte. After that, a silent connection counts against the other limits.
 const CONNECTIONS_AWAITING_DATA_MAX: usize = 512;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// First byte of a TLS connection. No gossip stream starts with it, since those start with a
@@ -106,38 +106,17 @@ pub(in crate::driver) async fn run_accept_loop(
                     streams.stats.update(|stats| stats.streams_not_allowed += 1);
                     continue;
                 }
-                let Some(app_channels) = app_channels.clone() else {
-                    if let Some(serve) = streams.serve_if_within_limits(stream, peer) {
-                        tasks.spawn(cancel.clone().run_until_cancelled_owned(serve));
-                    }
-                    continue;
-                };
-                let (streams, permit) = (
-                    streams.clone(),
-                    first_byte_permits.clone().try_acquire_owned().ok(),
-                );
-                tasks.spawn(cancel.clone().run_until_cancelled_owned(async move {
-                    match peek_first_byte(&stream, permit).await {
-                        TLS_HANDSHAKE_BYTE => {
-                            streams
-                                .forward_non_gossip_connection(&app_channels.tls_tx, Some(stream));
-                        }
-                        APP_CONNECTION_FIRST_BYTE => {
-                            let connection = streams
-                                .try_acquire_permit(peer)
-                                .map(|permit| NonGossipConnection { stream, permit });
-                            streams.forward_non_gossip_connection(
-                                &app_channels.connections_tx,
-                                connection,
-                            );
-                        }
-                        _ => {
-                            if let Some(serve) = streams.serve_if_within_limits(stream, peer) {
-                                serve.await;
-                            }
-                        }
-                    }
-                }));
+                let streams = streams.clone();
+                if let Some(app_channels) = app_channels.clone() {
+                    let waiting = first_byte_permits.clone().try_acquire_owned().ok();
+                    tasks.spawn(cancel.clone().run_until_cancelled_owned(async move {
+                        streams.dispatch(stream, peer, &app_channels, waiting).await;
+                    }));
+                } else if let Some(permit) = streams.admit(peer) {
+                    tasks.spawn(cancel.clone().run_until_cancelled_owned(async move {
+                        streams.serve_connection(stream, peer, permit).await;
+                    }));
+                }
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_logged, true) {
@@ -150,47 +129,66 @@ pub(in crate::driver) async fn run_accept_loop(
     }
 }
 
-/// Peeks at a connection's first byte; returns 0 if none arrives in time. With a `permit`, which
-/// limits the number of waiting connections, this waits for `FIRST_BYTE_TIMEOUT`. Without one it
-/// waits only briefly.
-async fn peek_first_byte(stream: &TcpStream, permit: Option<OwnedSemaphorePermit>) -> u8 {
-    let timeout = permit
-        .as_ref()
-        .map_or(ACCEPT_ERROR_BACKOFF_INITIAL, |_| FIRST_BYTE_TIMEOUT);
+/// Peeks at a connection's first byte; returns 0 if the connection has ended.
+async fn peek_first_byte(stream: &TcpStream) -> u8 {
     let mut first = [0];
     // Ignore an error here: the next read reports it again.
-    let _ = tokio::time::timeout(timeout, stream.peek(&mut first)).await;
+    let _ = stream.peek(&mut first).await;
     first[0]
 }
 
 impl TcpConnectionContext {
-    /// Hands a connection to the application through `receiver_tx`. If `connection` is `None` or
-    /// the channel is full, counts a refused connection instead.
-    fn forward_non_gossip_connection<T>(
-        &self,
-        receiver_tx: &mpsc::Sender<T>,
-        connection: Option<T>,
+    /// Serves a connection on a shared port, or hands it to the application, as its first byte
+    /// says. Silence says nothing about the protocol: a congested network delays any of them.
+    ///
+    /// With the permit `waiting`, the connection stays outside the inbound limits for
+    /// `FIRST_BYTE_TIMEOUT`, and otherwise only briefly.
+    async fn dispatch(
+        self: Arc<Self>,
+        stream: TcpStream,
+        peer: SocketAddr,
+        app_channels: &NonGossipConnectionSenders,
+        waiting: Option<OwnedSemaphorePermit>,
     ) {
-        let is_taken =
-            connection.is_some_and(|connection| receiver_tx.try_send(connection).is_ok());
-        if !is_taken {
+        let grace = waiting
+            .as_ref()
+            .map_or(ACCEPT_ERROR_BACKOFF_INITIAL, |_| FIRST_BYTE_TIMEOUT);
+        let prompt = tokio::time::timeout(grace, peek_first_byte(&stream)).await;
+        drop(waiting);
+        if prompt == Ok(TLS_HANDSHAKE_BYTE) {
+            return self.forward(&app_channels.tls_tx, stream);
+        }
+        let Some(permit) = self.admit(peer) else {
+            return;
+        };
+        match self.with_timeout("reading", peek_first_byte(&stream)).await {
+            Ok(TLS_HANDSHAKE_BYTE) => self.forward(&app_channels.tls_tx, stream),
+            Ok(APP_CONNECTION_FIRST_BYTE) => {
+                let connection = NonGossipConnection { stream, permit };
+                self.forward(&app_channels.connections_tx, connection);
+            }
+            Ok(_) => self.serve_connection(stream, peer, permit).await,
+            Err(error) => {
+                self.stats.update(|stats| stats.streams_in += 1);
+                self.record_stream_failure(peer, &error);
+            }
+        }
+    }
+
+    /// Hands a connection to the application, or counts it as refused if the channel is full.
+    fn forward<T>(&self, receiver_tx: &mpsc::Sender<T>, connection: T) {
+        if receiver_tx.try_send(connection).is_err() {
             self.stats.update(|stats| stats.streams_refused += 1);
         }
     }
 
-    /// Returns the future that serves a gossip connection, or closes the connection if it is over a
-    /// limit.
-    fn serve_if_within_limits(
-        self: &Arc<Self>,
-        stream: TcpStream,
-        peer: SocketAddr,
-    ) -> Option<impl Future<Output = ()> + use<>> {
-        let Some(admitted) = self.try_acquire_permit(peer) else {
+    /// Returns the permit for a connection, or counts it as refused if it is over a limit.
+    fn admit(self: &Arc<Self>, peer: SocketAddr) -> Option<ConnectionPermit> {
+        let permit = self.try_acquire_permit(peer);
+        if permit.is_none() {
             self.stats.update(|stats| stats.streams_refused += 1);
-            return None;
-        };
-        let streams = self.clone();
-        Some(async move { streams.serve_connection(stream, peer, admitted).await })
+        }
+        permit
     }
 
     fn lock_connection_counts(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
