@@ -5,6 +5,7 @@ pub mod attachment_state;
 pub mod cluster_time;
 #[cfg(test)]
 mod compat_tests;
+mod connect_failure;
 pub mod data_homes;
 pub mod departures;
 pub mod detached;

@@ -5,6 +5,8 @@ use std::fmt;
 use memberlist::{PeerRequestError, PeerRequestErrorKind};
 use problem::{Problem, shell_quote};
 
+use crate::connect_failure::remedy_after_timeout;
+
 /// The default gossip port.
 const DEFAULT_GOSSIP_PORT: u16 = 7946;
 const DEFAULT_API_PORT: u16 = 7777;
@@ -49,6 +51,8 @@ pub enum SeedErrorKind {
 impl SeedErrorKind {
     /// The seed accepts no connection.
     pub const UNREACHABLE: Self = Self::Gossip(PeerRequestErrorKind::Unreachable);
+    /// The seed does not respond in time.
+    pub const TIMED_OUT: Self = Self::Gossip(PeerRequestErrorKind::Timeout);
 
     /// Whether the seed responded but rejected this host.
     pub(crate) fn is_rejection(self) -> bool {
@@ -59,7 +63,9 @@ impl SeedErrorKind {
                 ClusterName | Encryption | Label | OtherCluster | Plaintext | NoResponse | Refused
                 | Reset,
             ) => true,
-            Self::Gossip(Unreachable | Timeout | Malformed | Unsupported | Local) => false,
+            Self::Gossip(Unreachable | Timeout | Stalled | Malformed | Unsupported | Local) => {
+                false
+            }
             Self::Unresolved
             | Self::SeedExpelled
             | Self::KeysNotStored
@@ -161,6 +167,9 @@ impl Seeds {
             .line
             .unwrap_or(JoinLineSource::Setting)
             .replacement_instructions();
+        let make_reachable = format!(
+            "start an agent on {host}, {correct}, or open the firewall for TCP and UDP port {port}"
+        );
         match kind {
             _ if self.seed_uses_api_port(seed) && self.line.is_none() => problem
                 .with_remedy(format!(
@@ -171,9 +180,11 @@ impl Seeds {
             Unresolved => problem
                 .with_remedy(format!("{correct}, or add the name to DNS; to test the lookup"))
                 .with_command(format!("getent hosts {}", shell_quote(host))),
-            Gossip(Unreachable | Timeout) => problem.with_remedy(format!(
-                "start an agent on {host}, {correct}, or open the firewall \
-                 for TCP and UDP port {port}"
+            Gossip(Unreachable) => problem.with_remedy(make_reachable),
+            Gossip(Timeout) => problem.with_remedy(remedy_after_timeout(&make_reachable)),
+            Gossip(Stalled) => problem.with_remedy(format!(
+                "{host} accepts connections, but the exchange timed out; check the load of that \
+                 host, and the load and MTU of the network"
             )),
             // An agent closes connections from outside its SIDECAR_GOSSIP_ALLOW without reading
             // them.
@@ -295,6 +306,22 @@ mod tests {
                 .command,
             "SIDECAR_SEEDS='a:7000,[fd00::1]:7946,c:7946'"
         );
+    }
+
+    #[test]
+    fn only_a_seed_without_a_connection_may_be_behind_a_firewall() {
+        use PeerRequestErrorKind::{Stalled, Timeout, Unreachable};
+        let seeds = seeds(None);
+        for (kind, expected) in [
+            (Unreachable, [false, true]),
+            (Timeout, [true, true]),
+            (Stalled, [true, false]),
+        ] {
+            let problem =
+                seeds.join_failure_problem(&seeds.list[0], SeedErrorKind::Gossip(kind), "");
+            let mentions = ["timed out", "firewall"].map(|text| problem.remedy.contains(text));
+            assert_eq!(mentions, expected, "{problem}");
+        }
     }
 
     #[test]

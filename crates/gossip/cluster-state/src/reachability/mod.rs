@@ -38,6 +38,7 @@ use tokio::{
 use self::problems::{peers_cannot_reach_us_problem, unreachable_address_problem};
 use crate::status::{Reachability, ReachabilityState, UnreachableInstance};
 use crate::{
+    connect_failure::TIMEOUT_REASON_PREFIX,
     member_meta,
     peer_query::{PeerQuery, QueryTopic},
 };
@@ -194,7 +195,7 @@ pub(crate) async fn connect_error_with_timeout<T>(
     match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(_)) => None,
         Ok(Err(error)) => Some(error.to_string()),
-        Err(_) => Some(format!("no answer within {CONNECT_TIMEOUT:?}")),
+        Err(_) => Some(format!("{TIMEOUT_REASON_PREFIX} {CONNECT_TIMEOUT:?}")),
     }
 }
 

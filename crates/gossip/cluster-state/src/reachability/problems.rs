@@ -7,6 +7,7 @@ use problem::{Problem, ProblemReporter, shell_quote};
 use sys::text::format_list_up_to;
 use tokio::sync::watch;
 
+use crate::connect_failure::remedy_for;
 use crate::status::{BlockedUdpPath, ClusterStatus, UnreachableInstance, UnreachablePeer};
 
 /// Maximum number of peers named in one problem.
@@ -47,15 +48,16 @@ pub(crate) fn unreachable_address_problem(address: SocketAddr, reason: &str) -> 
     let problem = Problem::failed("address", summary).with_cause(reason);
     let firewall = format!("open the firewall for TCP and UDP port {port} to {ip}");
     if bind_address::host_has_address(ip) {
-        return problem.with_remedy(format!(
+        let remedy = format!(
             "{firewall}, or set SIDECAR_ADVERTISE_IP to the address at which other hosts reach this one"
-        ));
+        );
+        return problem.with_remedy(remedy_for(reason, &remedy));
     }
     let remedy = format!(
         "no interface has this address: behind NAT, {firewall}; otherwise let the agent choose its address"
     );
     problem
-        .with_remedy(remedy)
+        .with_remedy(remedy_for(reason, &remedy))
         .with_command("SIDECAR_ADVERTISE_IP=")
 }
 
@@ -92,8 +94,11 @@ pub(crate) fn peers_cannot_reach_us_problem(
         format!("only some hosts can connect to {address}"),
     )
     .with_cause(format!("{peers} cannot connect to {own}: {reason}"))
-    .with_remedy(format!(
-        "allow TCP and UDP port {port} from {peers} to {own}, in the firewalls on both sides"
+    .with_remedy(remedy_for(
+        reason,
+        &format!(
+            "allow TCP and UDP port {port} from {peers} to {own}, in the firewalls on both sides"
+        ),
     ))
 }
 
@@ -107,7 +112,10 @@ fn cannot_reach_peer_problem(own: &str, path: &UnreachablePeer) -> Problem {
     .with_cause(format!(
         "{reason}; {peer} is running, and requests use other instances if there are any"
     ))
-    .with_remedy("check the firewalls between the two hosts, and the route")
+    .with_remedy(remedy_for(
+        reason,
+        "check the firewalls between the two hosts, and the route",
+    ))
     .with_command(format!("ip route get {}", address.ip()))
 }
 
@@ -138,10 +146,13 @@ fn unreachable_instance_problem(instance: &UnreachableInstance) -> Problem {
     Problem::failed("services", summary)
         .with_subject(id)
         .with_cause(format!("{}: {}", instance.peer, instance.reason))
-        .with_remedy(format!(
-            "make the service listen on all addresses, and allow TCP port {port} in the \
+        .with_remedy(remedy_for(
+            &instance.reason,
+            &format!(
+                "make the service listen on all addresses, and allow TCP port {port} in the \
              firewall; this problem then clears within two minutes; to test the port, run \
              this on another host"
+            ),
         ))
         .with_command(format!("nc -vz {ip} {port}"))
 }
@@ -169,6 +180,38 @@ mod tests {
         assert!(from.cause.contains("n1, n2, n3, n4 and 2 more"), "{from}");
         assert!(from.remedy.contains("7946 in the firewall of this host"));
         assert!(to.cause.contains("with n7 uses") && to.remedy.contains("of these hosts"));
+    }
+
+    #[test]
+    fn timeout_is_named_before_the_advice_for_a_firewall() {
+        let (peer, address) = ("far".to_owned(), "127.0.0.1:7946".parse().unwrap());
+        for (reason, is_timeout) in [
+            ("no answer within 2.5s", true),
+            ("Connection refused", false),
+        ] {
+            let path = UnreachablePeer {
+                peer: peer.clone(),
+                address,
+                reason: reason.to_owned(),
+            };
+            let instance = UnreachableInstance {
+                id: "1".to_owned(),
+                service: "web".to_owned(),
+                endpoint: address,
+                peer: peer.clone(),
+                reason: reason.to_owned(),
+            };
+            for problem in [
+                unreachable_address_problem(address, reason),
+                peers_cannot_reach_us_problem(&[&peer], "here", address, reason),
+                cannot_reach_peer_problem("here", &path),
+                unreachable_instance_problem(&instance),
+            ] {
+                let names_timeout = problem.remedy.starts_with("the connection timed out");
+                assert_eq!(names_timeout, is_timeout, "{problem}");
+                assert!(problem.remedy.contains("firewall"), "{problem}");
+            }
+        }
     }
 
     #[test]

@@ -140,6 +140,12 @@ pub(crate) enum ExchangeError {
     Compat(PeerRequestError),
 }
 
+impl ExchangeError {
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Failed(error) if error.kind() == io::ErrorKind::TimedOut)
+    }
+}
+
 /// The host that a client expects at an address.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ExpectedPeerName<'a> {

@@ -34,9 +34,21 @@ pub struct ProbeTarget<'a> {
     pub label: &'a str,
 }
 
-/// Returns whether a member accepts gossip encrypted with `key`, or plain text if `key` is `None`.
-/// Returns `None` if the member does not respond.
-pub async fn member_accepts_key(key: Option<&Key>, receiver: ProbeTarget<'_>) -> Option<bool> {
+/// A member's reaction to the ping.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProbeOutcome {
+    /// The member acknowledged the ping.
+    Accepted,
+    /// The member sent another response.
+    Rejected,
+    /// The connection was refused, or closed without a response.
+    Closed,
+    /// No complete response arrived in time, which says nothing about the key.
+    TimedOut,
+}
+
+/// Tests whether a member accepts gossip encrypted with `key`, or plain text if `key` is `None`.
+pub async fn probe_key(key: Option<&Key>, receiver: ProbeTarget<'_>) -> ProbeOutcome {
     let mut envelope = match key {
         Some(key) => Envelope::default().with_only_key(key.clone()),
         None => Envelope::default(),
@@ -61,7 +73,7 @@ pub async fn member_accepts_key(key: Option<&Key>, receiver: ProbeTarget<'_>) ->
         stream.read_to_end(&mut response).await.ok()
     };
     // Use whatever was received, even if the connection failed or timed out.
-    let _ = timeout(PING_TIMEOUT, exchange).await;
+    let has_timed_out = timeout(PING_TIMEOUT, exchange).await.is_err();
     let filter = ClusterNameFilter {
         name: receiver.cluster.to_owned(),
         accept_missing: true,
@@ -69,7 +81,28 @@ pub async fn member_accepts_key(key: Option<&Key>, receiver: ProbeTarget<'_>) ->
     let reply =
         StreamDecoder::with_envelope(filter, envelope, StreamSide::Accepting).feed(&response);
     match reply {
-        Ok(StreamProgress::Complete(StreamMessage::Ack(ack))) => Some(ack.seq_no == seq_no),
-        _ => (!response.is_empty()).then_some(false),
+        Ok(StreamProgress::Complete(StreamMessage::Ack(ack))) if ack.seq_no == seq_no => {
+            ProbeOutcome::Accepted
+        }
+        Ok(StreamProgress::NeedMore) if has_timed_out => ProbeOutcome::TimedOut,
+        _ if response.is_empty() => ProbeOutcome::Closed,
+        _ => ProbeOutcome::Rejected,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_is_a_timeout() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let receiver = ProbeTarget {
+            address: listener.local_addr().unwrap(),
+            name: "",
+            cluster: "lab",
+            label: "",
+        };
+        assert_eq!(probe_key(None, receiver).await, ProbeOutcome::TimedOut);
     }
 }

@@ -152,15 +152,19 @@ pub(crate) async fn redeem_at_any_seed(
                 return Err(RedeemError::Refused(seed_error_from_rejection(rejection)));
             }
             Err(ExchangeError::OtherHost) => {}
-            Err(error) => unanswered = Some(format!("{seed}: {error}")),
+            Err(error) => unanswered = Some((seed, error)),
         }
     }
     let inviter = invited.inviter.to_short_hex();
     Err(RedeemError::Unanswered(match unanswered {
-        Some(error) => seed_error(
-            SeedErrorKind::UNREACHABLE,
+        Some((seed, error)) => seed_error(
+            if error.is_timeout() {
+                SeedErrorKind::TIMED_OUT
+            } else {
+                SeedErrorKind::UNREACHABLE
+            },
             format!(
-                "only the inviter, with the fingerprint {inviter}, accepts the invitation, and it was not reached ({error})"
+                "only the inviter, with the fingerprint {inviter}, accepts the invitation, and it was not reached ({seed}: {error})"
             ),
         ),
         None => seed_error(

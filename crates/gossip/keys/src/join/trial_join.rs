@@ -15,7 +15,7 @@ use sys::files::state_file::StateDirectory;
 use crate::{
     exchange::{ExchangeError, ExpectedPeerName, KeyExchangeOutcome, RosterSyncScope},
     join::{
-        key_probe::{self, ProbeTarget},
+        key_probe::{ProbeOutcome, ProbeTarget, probe_key},
         seed_key_exchange::{
             RedeemError, redeem_at_any_seed, seed_error, seed_error_from_rejection,
         },
@@ -108,7 +108,12 @@ impl JoinLineTester {
         while let Some((seed, outcome)) = attempts.next().await {
             match outcome {
                 Ok(admission) => return Ok(admission),
-                Err(error) if error.kind == SeedErrorKind::UNREACHABLE => {
+                Err(error)
+                    if matches!(
+                        error.kind,
+                        SeedErrorKind::UNREACHABLE | SeedErrorKind::TIMED_OUT
+                    ) =>
+                {
                     found = found.or(Some((seed, error)));
                 }
                 // A rejection is more informative than an unreachable seed.
@@ -134,6 +139,7 @@ impl JoinLineTester {
             Err(ExchangeError::Refused(rejection) | ExchangeError::Untrusted(rejection)) => {
                 Err(seed_error_from_rejection(rejection))
             }
+            Err(error) if error.is_timeout() => Err(seed_error(SeedErrorKind::TIMED_OUT, error)),
             Err(ExchangeError::Failed(error)) if is_unreachable(&error) => {
                 Err(seed_error(SeedErrorKind::UNREACHABLE, error))
             }
@@ -153,21 +159,26 @@ impl JoinLineTester {
             cluster,
             label,
         };
-        if key_probe::member_accepts_key(key, receiver).await == Some(true) {
-            return Ok(TrialJoinSuccess::default());
+        match probe_key(key, receiver).await {
+            ProbeOutcome::Accepted => Ok(TrialJoinSuccess::default()),
+            ProbeOutcome::TimedOut => {
+                Err(seed_error(SeedErrorKind::TIMED_OUT, "no answer in time"))
+            }
+            ProbeOutcome::Rejected | ProbeOutcome::Closed => {
+                let reason = format!(
+                    "the host at {address} does not use the key in the join line, or its \
+                     SIDECAR_GOSSIP_LABEL or SIDECAR_GOSSIP_ALLOW rejects this host"
+                );
+                Err(seed_error(SeedErrorKind::Uninvited, reason))
+            }
         }
-        let reason = format!(
-            "the host at {address} does not use the key in the join line, or its \
-             SIDECAR_GOSSIP_LABEL or SIDECAR_GOSSIP_ALLOW rejects this host"
-        );
-        Err(seed_error(SeedErrorKind::Uninvited, reason))
     }
 }
 
 fn is_unreachable(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
+    use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};
     matches!(
         error.kind(),
-        ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut
+        ConnectionRefused | HostUnreachable | NetworkUnreachable
     )
 }

@@ -20,6 +20,10 @@ const ERROR_HISTORY_ENTRIES_MAX: usize = 1024;
 const ERROR_KIND_ENCRYPTION: &str = "encryption";
 /// Error kind for input that should have been encrypted.
 const ERROR_KIND_PLAINTEXT: &str = "plaintext";
+/// Error kinds for a connection that stalled, and for one that broke. They say nothing about the
+/// peer's input or settings.
+pub(super) const ERROR_KIND_TIMEOUT: &str = "stream_timeout";
+pub(super) const ERROR_KIND_IO: &str = "stream_io";
 
 #[derive(Debug, Default)]
 struct LastErrorTimesByPeer {
@@ -72,6 +76,10 @@ impl ThrottledErrorLog {
             ERROR_KIND_PLAINTEXT => tracing::warn!(
                 "{peer} does not encrypt its gossip, so this host ignores it ({reason})"
             ),
+            ERROR_KIND_TIMEOUT => {
+                tracing::warn!(%peer, %reason, remedy = "if this repeats, check the load of the peer and of the network", "a gossip connection timed out");
+            }
+            ERROR_KIND_IO => tracing::warn!(%peer, %reason, "a gossip connection broke"),
             // The peer rejected a request from this host, so omit the usual advice to set an allow
             // list.
             "stream_refused" => tracing::warn!(%peer, %reason, "a peer refuses this host"),

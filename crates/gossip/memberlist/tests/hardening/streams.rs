@@ -2,6 +2,11 @@
 
 use std::time::Instant;
 
+use memberlist::{
+    APP_CONNECTION_FIRST_BYTE, NonGossipConnectionSenders, PeerRequestErrorKind, PortSharingOptions,
+};
+use tokio::sync::mpsc;
+
 use crate::support::*;
 
 /// Maximum number of connections, in total and from one address.
@@ -99,6 +104,58 @@ async fn stalled_reader_is_closed_at_the_deadline() {
     wait_for_malformed_counts(&a, &[("stream_timeout", 1)]).await;
     // The state of a peer that does not read the whole reply is not merged.
     assert_eq!((a.members().len(), a.stats().exchanges_in), (1, 0));
+}
+
+#[tokio::test]
+async fn late_first_byte_still_selects_the_protocol() {
+    let (tls_tx, mut tls_rx) = mpsc::channel(1);
+    let (connections_tx, mut connections_rx) = mpsc::channel(1);
+    let shared = PortSharingOptions {
+        app_channels: Some(NonGossipConnectionSenders {
+            tls_tx,
+            connections_tx,
+        }),
+        inherited: None,
+    };
+    let mut config = keyed_config("a", "", &[1]);
+    config.tcp_timeout = PATIENCE;
+    let started = memberlist::start_on_shared_port(config, Arc::new(State(Bytes::new())), shared);
+    let (a, _events_rx, _) = started.await.unwrap();
+    let mut silent = Vec::new();
+    for _ in 0..=INBOUND_PER_ADDRESS_MAX {
+        silent.push(open(2, &a, b"").await);
+    }
+    until("silent connections count against the limits", || {
+        a.stats().streams_refused == 1
+    })
+    .await;
+
+    // Any one of them may have been refused, so each protocol gets two.
+    let tls_handshake = 0x16;
+    for (stream, byte) in silent
+        .iter_mut()
+        .zip([tls_handshake, APP_CONNECTION_FIRST_BYTE].repeat(2))
+    {
+        let _ = stream.write_u8(byte).await;
+    }
+    with_timeout("the tunnel", tls_rx.recv()).await.unwrap();
+    with_timeout("the application's connection", connections_rx.recv())
+        .await
+        .unwrap();
+    assert_eq!(count(&a, "plaintext"), 0);
+
+    ask(3, &a, &stream_ping("a")).await;
+    wait_for_malformed_counts(&a, &[("plaintext", 1)]).await;
+}
+
+#[tokio::test]
+async fn seed_that_accepts_and_stays_silent_has_stalled() {
+    let (a, _events_rx) = start_a(|config| config.tcp_timeout = SECOND).await;
+    let (_listener, _socket, seed) = listen().await;
+    assert_eq!(
+        join_fails(&a, seed).await.kind,
+        PeerRequestErrorKind::Stalled
+    );
 }
 
 #[tokio::test]
@@ -251,8 +308,8 @@ async fn join_from_outside_the_allowed_networks_is_closed_without_an_answer() {
     // The host closes the connection before or after the first bytes arrive.
     assert!(
         [
-            memberlist::PeerRequestErrorKind::Reset,
-            memberlist::PeerRequestErrorKind::NoResponse
+            PeerRequestErrorKind::Reset,
+            PeerRequestErrorKind::NoResponse
         ]
         .contains(&error.kind),
         "{error:?}"

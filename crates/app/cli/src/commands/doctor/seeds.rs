@@ -70,6 +70,9 @@ async fn probe_seed(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> 
         Err(DialError::Resolve(error)) => {
             return Err(seeds.join_failure_problem(seed, SeedErrorKind::Unresolved, error));
         }
+        Err(DialError::Timeout(error)) => {
+            return Err(seeds.join_failure_problem(seed, SeedErrorKind::TIMED_OUT, error));
+        }
         Err(error) => {
             return Err(seeds.join_failure_problem(seed, SeedErrorKind::UNREACHABLE, error));
         }

@@ -25,7 +25,7 @@ use config::{
     service::RESTART_AGENT_COMMAND,
 };
 use keys::{
-    join::key_probe::{ProbeTarget, member_accepts_key},
+    join::key_probe::{ProbeOutcome, ProbeTarget, probe_key},
     key_document::{EncryptionMode, KeyDocument, StoredKeys},
     key_file::{self, GossipKeySource},
     rotation::new_key,
@@ -339,10 +339,10 @@ impl LocalAgentHandle {
                 cluster: &self.config.cluster_name,
                 label: &self.config.gossip_security.label,
             };
-            match member_accepts_key(Some(keys.primary()), receiver).await {
-                Some(true) => return GossipKeyProbeResult::Accepted,
-                Some(false) => return GossipKeyProbeResult::Rejected,
-                None => {}
+            match probe_key(Some(keys.primary()), receiver).await {
+                ProbeOutcome::Accepted => return GossipKeyProbeResult::Accepted,
+                ProbeOutcome::Rejected => return GossipKeyProbeResult::Rejected,
+                ProbeOutcome::Closed | ProbeOutcome::TimedOut => {}
             }
         }
         GossipKeyProbeResult::Unanswered

@@ -24,8 +24,10 @@ pub enum PeerRequestErrorKind {
     Unreachable,
     /// The host accepted the connection, and reset it.
     Reset,
-    /// The peer did not respond in time.
+    /// The peer did not respond in time. It may not have accepted the connection.
     Timeout,
+    /// The peer accepted the connection, but the exchange did not finish in time.
+    Stalled,
     /// The peer closed the connection without responding.
     NoResponse,
     /// The peer responded with an error.
@@ -78,6 +80,8 @@ pub(in crate::driver) enum StreamError {
     Connect(io::Error),
     #[error("{0}")]
     Io(#[from] io::Error),
+    #[error("no progress within {0:?} while connecting")]
+    ConnectTimeout(Duration),
     #[error("no progress within {0:?} while {1}")]
     Timeout(Duration, &'static str),
     #[error("closed without an answer")]
@@ -116,7 +120,7 @@ impl StreamError {
                 error.kind(),
                 io::ErrorKind::HostUnreachable | io::ErrorKind::TimedOut
             ),
-            Self::Timeout(..) => true,
+            Self::ConnectTimeout(_) => true,
             _ => false,
         }
     }
@@ -133,7 +137,8 @@ impl StreamError {
         match self {
             Self::Io(_) if self.is_reset() => PeerRequestErrorKind::Reset,
             Self::Connect(_) | Self::Io(_) => PeerRequestErrorKind::Unreachable,
-            Self::Timeout(..) => PeerRequestErrorKind::Timeout,
+            Self::ConnectTimeout(_) => PeerRequestErrorKind::Timeout,
+            Self::Timeout(..) => PeerRequestErrorKind::Stalled,
             Self::NoResponse => PeerRequestErrorKind::NoResponse,
             Self::Refused(_) => PeerRequestErrorKind::Refused,
             Self::Wire(WireError::Encryption(EncryptionProblem::Plaintext)) => {
@@ -156,8 +161,8 @@ impl StreamError {
     /// Returns the stable name under which this error is counted.
     pub(in crate::driver) fn counter_name(&self) -> &'static str {
         match self {
-            Self::Connect(_) | Self::Io(_) => "stream_io",
-            Self::Timeout(..) => "stream_timeout",
+            Self::Connect(_) | Self::Io(_) => decode_errors::ERROR_KIND_IO,
+            Self::ConnectTimeout(_) | Self::Timeout(..) => decode_errors::ERROR_KIND_TIMEOUT,
             Self::NoResponse => "stream_no_answer",
             Self::Wire(error) => decode_errors::error_kind(error),
             Self::Unexpected(_) => "stream_unexpected",

@@ -60,7 +60,12 @@ impl TcpConnectionContext {
                 });
             }
             Err(StreamError::Ourselves) => {}
-            Err(StreamError::Connect(_) | StreamError::Timeout(..) | StreamError::Io(_)) => {
+            Err(
+                StreamError::Connect(_)
+                | StreamError::ConnectTimeout(_)
+                | StreamError::Timeout(..)
+                | StreamError::Io(_),
+            ) => {
                 // Count the failure, but not as malformed input: the peer is probably just down.
                 self.stats.update(|stats| stats.streams_failed += 1);
             }
@@ -144,8 +149,8 @@ impl TcpConnectionContext {
         request: Bytes,
     ) -> Result<(Bytes, Option<u64>), StreamError> {
         let dialled = tokio::time::timeout(STATE_FETCH_CONNECT_TIMEOUT, self.dial(to)).await;
-        let stream = dialled
-            .map_err(|_| StreamError::Timeout(STATE_FETCH_CONNECT_TIMEOUT, "connecting"))??;
+        let stream =
+            dialled.map_err(|_| StreamError::ConnectTimeout(STATE_FETCH_CONNECT_TIMEOUT))??;
         let (mut remote, reserved) = self
             .push_pull_without_member_table(stream, request, self.security.envelope())
             .await?;
@@ -231,9 +236,10 @@ impl TcpConnectionContext {
     }
 
     async fn dial(&self, to: SocketAddr) -> Result<TcpStream, StreamError> {
-        let dialled = self
-            .with_timeout("connecting", sockets::dial(self.config.bind, to))
-            .await?;
+        let timeout = self.config.tcp_timeout;
+        let dialled = tokio::time::timeout(timeout, sockets::dial(self.config.bind, to))
+            .await
+            .map_err(|_| StreamError::ConnectTimeout(timeout))?;
         self.stats.update(|stats| stats.streams_out += 1);
         dialled.map_err(StreamError::Connect)
     }
