@@ -2,8 +2,8 @@
 //! It runs in a process of its own, on a host or as the only program of a container.
 //!
 //! One thread, HTTP/1.1 with keep-alive and pipelining. `/large` returns [`LARGE_BYTES`], `/head` the request's head, and
-//! `/after/MS` the server's name after that many milliseconds. `/fail` has status 500. `/` and all other paths return the name
-//! at once. Requests may have a body with a length, which is discarded.
+//! `/after/MS` the server's name after that many milliseconds. `/report/MS/TITLE` also prints the title when it begins.
+//! `/fail` has status 500. `/` and all other paths return the name at once. Requests may have a body with a length, which is discarded.
 //!
 //! A [`Sickness`](crate::Sickness) affects the requests for the name, except for `/health`.
 //!
@@ -11,7 +11,12 @@
 //! requests in progress have their responses. It closes idle connections without notice, as most servers do. Clients
 //! with kept connections must expect that.
 
-use std::{io, net::SocketAddr, process::ExitCode, time::Duration};
+use std::{
+    io::{self, Write as _},
+    net::SocketAddr,
+    process::ExitCode,
+    time::Duration,
+};
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -154,6 +159,11 @@ async fn serve_connection(
             Page::Failure => &Pages::failure(500),
             Page::Health => &pages.small,
             Page::Sickness(name) => &Pages::response(health.control(&name).as_bytes()),
+            Page::Report { after, title } => {
+                writeln!(io::stdout(), "{title}")?;
+                tokio::time::sleep(after).await;
+                &pages.small
+            }
             Page::Small { after } => match health.react(None, after).await {
                 Reaction::Answer => &pages.small,
                 Reaction::Fail { status } => &Pages::failure(status),
@@ -178,11 +188,25 @@ fn head_end(read: &[u8]) -> Option<usize> {
 #[derive(Debug, PartialEq, Eq)]
 enum Page {
     Small { after: Duration },
+    Report { after: Duration, title: String },
     Large,
     Failure,
     Head,
     Health,
     Sickness(String),
+}
+
+impl Page {
+    fn report(path: &[u8]) -> Option<Self> {
+        let (millis, title) = str::from_utf8(path)
+            .ok()?
+            .strip_prefix("/report/")?
+            .split_once('/')?;
+        Some(Self::Report {
+            after: Duration::from_millis(millis.parse().ok()?),
+            title: title.to_owned(),
+        })
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -207,6 +231,8 @@ impl Request {
             Page::Health
         } else if let Some(name) = path.strip_prefix(CONTROL_PATH.as_bytes()) {
             Page::Sickness(String::from_utf8_lossy(name).into_owned())
+        } else if let Some(report) = Page::report(path) {
+            report
         } else {
             let after = path
                 .strip_prefix(b"/after/")

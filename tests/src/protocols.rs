@@ -31,7 +31,7 @@ pub const FAREWELL: &str = "goodbye\n";
 const REPLY: Duration = Duration::from_secs(20);
 
 /// A protocol with long sessions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
     /// Lines over TCP. The server speaks first.
     Database,
@@ -185,8 +185,16 @@ impl Session {
     /// # Errors
     /// When either fails.
     pub fn open(host: &Host, protocol: Protocol, service_port: u16) -> Result<Self, String> {
-        let title = format!("{protocol:?} from {} to port {service_port}", host.name);
-        let transport = Transport::open(host, protocol, (PROXY_IP, service_port).into());
+        Self::open_at(host, protocol, (PROXY_IP, service_port).into())
+    }
+
+    /// The same to any address.
+    ///
+    /// # Errors
+    /// As [`Session::open`].
+    pub fn open_at(host: &Host, protocol: Protocol, to: SocketAddr) -> Result<Self, String> {
+        let title = format!("{protocol:?} from {} to {to}", host.name);
+        let transport = Transport::open(host, protocol, to);
         let transport = transport.map_err(|error| format!("opening {title}: {error}"))?;
         let mut session = Self {
             protocol,
