@@ -37,6 +37,7 @@ mod laptop;
 mod leftovers;
 mod legacy;
 mod load;
+mod name_server;
 mod process;
 mod profile;
 mod prometheus;
@@ -83,6 +84,7 @@ pub use legacy::{
     Judgement, LegacyExecutor, LegacyPeer, LegacyPort, LegacyReceiver, LegacyRecord, Timing,
 };
 pub use load::{under_load, under_load_of};
+pub use name_server::NameServer;
 pub use process::{Exit, Process};
 pub use profile::Profile;
 pub use prometheus::{Alert, Prometheus};

@@ -8,14 +8,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use blackbox::{Agent, AgentBuilder, Host, Lab, Process, Release, Responder, echo, sidecar};
+use blackbox::{Agent, AgentBuilder, Host, Lab, NameServer, Release, Responder, echo, sidecar};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::fixtures::{
     agent::stop,
     check::wait,
-    plane::{any, connect_echo, contains, respond, send_signal, spawn, target, wait_served},
+    plane::{any, connect_echo, contains, respond, target, wait_served},
     source::{local, record},
 };
 
@@ -26,50 +26,9 @@ const SERVICE_PORT: u16 = 10_032;
 const ECHO_PORT: u16 = 8301;
 const ECHO_SERVICE_PORT: u16 = 10_033;
 
-/// A name server on the first host, and the files by which a program there asks only that.
-struct NameServer<'lab> {
-    lab: &'lab Lab,
-    process: Process,
-}
-
-impl<'lab> NameServer<'lab> {
-    /// Starts it with `db.lab` at these hosts.
-    fn start(lab: &'lab Lab, hosts: &[usize]) -> Self {
-        let zone = write_zone(lab, hosts);
-        let command = format!(
-            "dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ --addn-hosts={}",
-            zone.display()
-        );
-        let process = spawn(lab, 0, &format!("dnsmasq-{}", hosts[0]), &command);
-        Self { lab, process }
-    }
-
-    fn point_to(&self, hosts: &[usize]) {
-        write_zone(self.lab, hosts);
-        send_signal(self.process.pid().try_into().unwrap(), Signal::HUP);
-    }
-}
-
-fn write_zone(lab: &Lab, hosts: &[usize]) -> PathBuf {
-    let lines = hosts
-        .iter()
-        .map(|host| format!("{} db.lab\n", lab.host(*host).ip));
-    lab.write("zone", &String::from_iter(lines))
-}
-
-/// Returns a script, named `title`, that runs `program` with the lab's name server, and with `own.lab` as Debian has a hostname.
+/// Returns a script, named `title`, that runs `program` with the name server on the first host.
 fn with_name_server(lab: &Lab, title: &str, program: &Path) -> PathBuf {
-    let settings = format!("nameserver {}\noptions timeout:2\n", lab.host(0).ip);
-    let script = format!(
-        "#!/bin/sh\nexec unshare --mount sh -c \
-         'mount --bind {} /etc/resolv.conf && mount --bind {} /etc/hosts && exec {} \"$@\"' sh \"$@\"\n",
-        lab.write(&format!("{title}-resolv.conf"), &settings)
-            .display(),
-        lab.write(&format!("{title}-hosts"), "127.0.1.1 own.lab\n")
-            .display(),
-        program.display()
-    );
-    lab.script(title, &script)
+    NameServer::client_script(lab, 0, title, program)
 }
 
 /// The same with the first release that resolves names.
@@ -123,7 +82,7 @@ fn name_is_followed_and_keeps_its_address_while_dns_is_down() {
     let mut agent = announcer(&lab, &[entry]).start();
     wait_problem(&agent, "cannot resolve db.lab; its ports have no route");
 
-    let dns = NameServer::start(&lab, &[1]);
+    let dns = NameServer::start(&lab, 0, &[1]);
     wait_served(lab.host(0), SERVICE_PORT, "primary");
     let before = record(&agent, "db");
     assert_eq!(before["Ports"][0]["IP"], json!(lab.host(1).ip));
@@ -138,7 +97,7 @@ fn name_is_followed_and_keeps_its_address_while_dns_is_down() {
     wait_problem(&agent, "cannot resolve db.lab; keeping its last address");
     wait_served(lab.host(0), SERVICE_PORT, "primary");
 
-    let _dns = NameServer::start(&lab, &[2]);
+    let _dns = NameServer::start(&lab, 0, &[2]);
     wait_served(lab.host(0), SERVICE_PORT, "standby");
     assert_eq!(record(&agent, "db")["ID"], before["ID"]);
     wait("the problem ends", || {

@@ -43,7 +43,7 @@ fn wait_disconnected(connection: &TcpStream) {
 fn failover_and_failback_close_pooled_connections_on_all_hosts() {
     let lab = Lab::new(&["announcer", "other", "primary", "standby"]);
     let _servers = [2, 3].map(|host| server(&lab, host));
-    let dns = NameServer::start(&lab, &[2]);
+    let dns = NameServer::start(&lab, 0, &[2]);
     let agent = announcer(&lab, &[closing_database()]).start();
     let _other = AgentBuilder::new(&lab, 1).start();
     let clients = [lab.host(0), lab.host(1)];
@@ -82,7 +82,7 @@ fn open_request_may_finish_at_the_former_address_but_not_stay() {
     let lab = Lab::new(&["announcer", "primary", "standby"]);
     let _servers = [1, 2].map(|host| respond(lab.host(host), PORT, &lab.host(host).name));
     let primary = lab.host(1).listen(any(ECHO_PORT));
-    let dns = NameServer::start(&lab, &[1]);
+    let dns = NameServer::start(&lab, 0, &[1]);
     let _agent = announcer(&lab, &[with(closing_database(), "ProxyMode", "http")]).start();
     wait_served(lab.host(0), SERVICE_PORT, "primary");
     let [(mut finishing, mut responding), (mut endless, _silent)] = [(); 2].map(|()| {
@@ -112,7 +112,7 @@ fn open_request_may_finish_at_the_former_address_but_not_stay() {
 fn rotate(period: Duration, changes: usize) {
     let lab = Lab::new(&["announcer", "first", "second", "third"]);
     let _servers = [1, 2, 3].map(|host| server(&lab, host));
-    let dns = NameServer::start(&lab, &[1]);
+    let dns = NameServer::start(&lab, 0, &[1]);
     let agent = announcer(&lab, &[closing_database()]).start();
     let (client, mut changed_at) = (lab.host(0), Instant::now() - period);
     let mut change = |number: usize| {
@@ -150,7 +150,7 @@ fn another_listed_address_serves_when_the_one_in_use_dies_or_fails_its_check() {
     let lab = Lab::new(&["announcer", "first", "second", "third"]);
     let mut servers =
         [1, 2, 3].map(|host| Some(respond(lab.host(host), PORT, &lab.host(host).name)));
-    let dns = NameServer::start(&lab, &[1]);
+    let dns = NameServer::start(&lab, 0, &[1]);
     let agent = announcer(&lab, &[database("db.lab")]).start();
     wait_served(lab.host(0), SERVICE_PORT, "first");
 
@@ -168,7 +168,7 @@ fn all_data_planes_and_go_sidecar_follow_a_failover() {
     let lab = Lab::new(&names);
     let [legacy, primary, standby] = [5, 6, 7];
     let _servers = [primary, standby].map(|host| server(&lab, host));
-    let dns = NameServer::start(&lab, &[primary]);
+    let dns = NameServer::start(&lab, 0, &[primary]);
     let agent = announcer(&lab, &[database("db.lab")]).start();
     let others = Plane::ALL.into_iter().enumerate().skip(1);
     let proxies = Vec::from_iter(others.map(|(host, plane)| plane.on(&lab, host)));
@@ -194,7 +194,7 @@ fn all_data_planes_and_go_sidecar_follow_a_failover() {
 fn upgrade_loses_no_request_and_no_connection() {
     let lab = Lab::new(&["announcer", "primary", "standby"]);
     let _servers = [1, 2].map(|host| server(&lab, host));
-    let dns = NameServer::start(&lab, &[1]);
+    let dns = NameServer::start(&lab, 0, &[1]);
     let mut agent = announcer(&lab, &[closing_database()])
         .program(&released(&lab))
         .start();
