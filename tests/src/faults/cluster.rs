@@ -21,6 +21,7 @@ use super::{
     journal::{Journal, clock},
     judge::{Condition, Running, judge_routes},
     layout::{HOSTS, LAPTOP, Plane, REPLICAS, SERVICES, host_of, is_backup},
+    managed::ManagedDatabase,
     node::Node,
     now,
     site::Site,
@@ -33,6 +34,8 @@ pub(super) struct Cluster<'lab> {
     pub(super) lab: &'lab Lab,
     pub(super) site: Mutex<Site<'lab>>,
     pub(super) store: Mutex<Store<'lab>>,
+    pub(super) managed: Mutex<ManagedDatabase>,
+    pub(super) glitch: Mutex<()>,
     /// Containers of each service, by replica.
     pub(super) services: Vec<Mutex<Vec<Container<'lab>>>>,
     /// Lock of planned restarts of agents: the manual changes one host at a time.
@@ -84,6 +87,8 @@ impl<'lab> Cluster<'lab> {
             lab,
             site: Mutex::new(Site::new(lab, &engines)),
             store: Mutex::new(Store::start(lab)),
+            managed: Mutex::new(ManagedDatabase::start(lab)),
+            glitch: Mutex::default(),
             services: SERVICES.map(|_| Mutex::default()).into(),
             rollout: Mutex::default(),
             keys: Mutex::default(),

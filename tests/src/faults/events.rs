@@ -34,8 +34,10 @@ impl Cluster<'_> {
     pub(super) fn execute(&self, event: &Event) {
         match event.kind {
             Kind::Change(change) => self.change(change, event),
+            Kind::Glitch(glitch) => self.glitch(glitch, event),
             Kind::Fault(fault) => self.fault(fault, event),
             Kind::Sick(sickness) => self.sicken(sickness, event),
+            Kind::DnsFailover => self.fail_over_by_dns(event),
             Kind::Shutdown => self.shut_down_and_boot(event),
         }
     }

@@ -131,6 +131,8 @@ pub(super) enum Condition {
     Faults,
     /// The same for a single short outage. Sticky sessions and the clients of a primary may only be delayed.
     ShortOutage,
+    /// A glitch drops packets. Nothing repeats a lost datagram.
+    PacketLoss,
     /// The primary is drained or stopped. At its return, the connections to the backup are closed.
     PrimaryAway,
     /// A replaced proxy of this host may have connections, which `OnUnhealthy=close` ends "when any instance leaves the routes".
@@ -279,6 +281,9 @@ pub(super) fn judge(request: &Request, spans: &[Span]) -> Verdict {
             || meets(Condition::OldProxy(flow.host))
             || is_any_interrupted);
     let is_ingress_down = flow.place == Place::Ingress && meets(Condition::IngressDown(flow.host));
+    let is_lost_datagram = matches!(request.outcome, Outcome::TimedOut)
+        && flow.protocol == Protocol::Udp
+        && meets(Condition::PacketLoss);
     let mut conditions = spans.iter().map(|span| &span.condition);
     if conditions.any(|condition| condition.is_sickness_that_failed(request)) {
         Verdict::FailedBySickInstance
@@ -289,6 +294,7 @@ pub(super) fn judge(request: &Request, spans: &[Span]) -> Verdict {
         || has_met_reload
         || is_closed_by_label
         || is_ingress_down
+        || is_lost_datagram
     {
         Verdict::FailedAsDocumented
     } else if has_to_wait && !matches!(request.outcome, Outcome::TimedOut) {
@@ -435,6 +441,20 @@ mod tests {
             verdict(&failed(Udp), Interrupted(2), 0, 20),
             FailedWithoutFault
         );
+    }
+
+    #[test]
+    fn packet_loss_excuses_only_unanswered_datagrams() {
+        let in_loss = |request| verdict(&request, PacketLoss, 0, 20);
+        assert_eq!(in_loss(request(Udp, Outcome::TimedOut)), FailedAsDocumented);
+        for other in [
+            failed(Udp),
+            request(Tcp, Outcome::TimedOut),
+            closed(Tcp),
+            failed(Http),
+        ] {
+            assert_eq!(in_loss(other), FailedWithoutFault);
+        }
     }
 
     #[test]

@@ -4,7 +4,8 @@
 //! HTTP, TCP and UDP, at published and unpublished ports. Two of them are in projects, and are also called through stand-ins.
 //! One has sticky sessions, and one has backups and `OnUnhealthy=close`. A sixth service, the store, has data and takes numbered
 //! writes. A laptop deploys a seventh, the site, with `sidecar up`, and visits its ingress on two hosts. Rounds of sick
-//! instances, of planned changes, of a shutdown, of a single short outage, of faults and of a lost service take turns.
+//! instances, of glitches, of planned changes, of a DNS failover, of a shutdown, of a single short outage, of faults and of a lost
+//! service take turns.
 //!
 //! | invariant | checked by |
 //! |---|---|
@@ -13,6 +14,8 @@
 //! | without a fault or in a short outage, sessions stay, no backup serves beside its primary, and their clients get no error | `judge` |
 //! | an instance that passes its check and misbehaves fails only the calls that reach it | `judge` |
 //! | the built-in proxy at least halves those calls, compared with round robin, and returns to the recovered instance | `sick` |
+//! | lost packets, an outage of 1 s and a paused server fail only datagrams, and repeat no request | `judge`, `glitches` |
+//! | after a DNS failover, all hosts connect to the new address, and close the connections to the old one and no others | `managed` |
 //! | `up` deploys a healthy version and rolls back a broken one; no answer of a broken or replaced version, ever | `site`, `judge` |
 //! | a shutdown ends only the host's ingress and the connections to its instances, and all return at the boot | `shutdown`, `judge` |
 //! | no write to an outdated copy from a host that knows of a newer one | `writes` |
@@ -24,10 +27,12 @@ mod client;
 mod cluster;
 mod docker;
 mod events;
+mod glitches;
 mod journal;
 mod judge;
 mod layout;
 mod leaks;
+mod managed;
 mod node;
 mod outages;
 mod release;

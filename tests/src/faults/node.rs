@@ -11,11 +11,14 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
     PATIENCE,
-    layout::{DATAGRAM_PORT, Plane, SERVICE_PORTS, SERVICES, STREAM_PORT, stood_in_on},
+    layout::{
+        DATAGRAM_PORT, LAPTOP, Plane, SERVICE_PORTS, SERVICES, STEADY_HOST, STREAM_PORT,
+        stood_in_on,
+    },
     leaks::{Program, Role},
 };
 use crate::{
-    Agent, AgentBuilder, Bootstrap, Engine, Envoy, Haproxy, Lab, Process, eventually,
+    Agent, AgentBuilder, Bootstrap, Engine, Envoy, Haproxy, Lab, NameServer, Process, eventually,
     host::ENTER_GROUP,
 };
 
@@ -99,7 +102,7 @@ impl<'lab> Node<'lab> {
 
     fn builder(&self) -> AgentBuilder<'lab> {
         let socket = Engine::socket_on(self.lab, self.lab.host(self.host));
-        let agent = AgentBuilder::new(self.lab, self.host)
+        let mut agent = AgentBuilder::new(self.lab, self.host)
             .without("SIDECAR_SEEDS")
             .without("SIDECAR_CLUSTER_NAME")
             .env("SIDECAR_JOIN", &self.token)
@@ -107,6 +110,14 @@ impl<'lab> Node<'lab> {
             .env("SIDECAR_DISCOVERY", "docker")
             .env("DOCKER_URL", &format!("unix://{}", socket.display()))
             .env("SIDECAR_PROXY_THREADS", &self.threads.to_string());
+        if self.host == STEADY_HOST {
+            // It announces the managed database.
+            let program =
+                NameServer::client_script(self.lab, LAPTOP, "steady-agent", &crate::sidecar());
+            agent = agent
+                .program(&program)
+                .env("SIDECAR_DISCOVERY", "docker,static");
+        }
         match self.plane {
             Plane::Builtin => agent,
             Plane::Kernel => agent

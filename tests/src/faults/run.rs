@@ -145,7 +145,11 @@ impl<'run, 'lab> Run<'run, 'lab> {
         let theme = round.theme;
         cluster.step(format!("round of {theme:?}"));
         match theme {
-            Theme::SickInstances | Theme::PlannedChanges | Theme::Shutdown => {}
+            Theme::SickInstances
+            | Theme::Glitches
+            | Theme::PlannedChanges
+            | Theme::DnsFailover
+            | Theme::Shutdown => {}
             Theme::ShortOutage => cluster.begin(Condition::ShortOutage),
             Theme::Faults => cluster.begin(Condition::Faults),
         }

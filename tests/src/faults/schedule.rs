@@ -1,7 +1,7 @@
 //! The events that a seed selects. Pure: a seed always gives the same events, while the state that they meet also
 //! depends on timing.
 //!
-//! A new event is a variant of [`Change`] or [`Fault`], and its arm in [`events`](super::events).
+//! A new event is a variant of [`Change`], [`Glitch`] or [`Fault`], and its arm in [`events`](super::events).
 
 use std::time::Duration;
 
@@ -73,6 +73,18 @@ kinds! {
 }
 
 kinds! {
+    /// A disturbance that plain TCP survives. It may only delay requests, and lose datagrams.
+    Glitch {
+        /// A host loses 2% of its packets.
+        LoseFewPackets,
+        /// A host loses all packets for 1 s.
+        InterruptLink,
+        /// A server stands still for 2 s, while its kernel answers.
+        StallServer,
+    }
+}
+
+kinds! {
     /// A fault. Requests may fail until the cluster has recovered.
     Fault {
         KillContainer,
@@ -112,11 +124,14 @@ kinds! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Change(Change),
+    Glitch(Glitch),
     Fault(Fault),
     /// An instance passes its check and misbehaves, and then recovers.
     Sick(Sickness),
     /// An orderly shutdown of a host, and its next boot.
     Shutdown,
+    /// The name of a managed database moves to its standby, and back.
+    DnsFailover,
 }
 
 impl Kind {
@@ -147,9 +162,10 @@ impl Kind {
     pub(super) fn name(self) -> String {
         match self {
             Self::Change(change) => format!("{change:?}"),
+            Self::Glitch(glitch) => format!("{glitch:?}"),
             Self::Fault(fault) => format!("{fault:?}"),
             Self::Sick(sickness) => format!("{sickness:?}"),
-            Self::Shutdown => "Shutdown".to_owned(),
+            Self::Shutdown | Self::DnsFailover => format!("{self:?}"),
         }
     }
 }
@@ -181,7 +197,9 @@ pub(super) struct Round {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Theme {
     SickInstances,
+    Glitches,
     PlannedChanges,
+    DnsFailover,
     Shutdown,
     ShortOutage,
     Faults,
@@ -197,6 +215,8 @@ pub(super) struct Schedule {
     inserted_random: Random,
     /// The same for sick instances.
     sick_random: Random,
+    /// The same for glitches and DNS failovers.
+    glitch_random: Random,
 }
 
 impl Schedule {
@@ -208,12 +228,13 @@ impl Schedule {
             random,
             inserted_random: Random(!seed),
             sick_random: Random(seed ^ (1 << 63)),
+            glitch_random: Random(seed ^ (1 << 62)),
         }
     }
 
-    /// A round with every sickness, one with every planned change, one with a shutdown, one for each short outage, and one with
-    /// every fault. So the shortest run has all kinds, and its sicknesses meet all data planes.
-    pub(super) fn next_rounds(&mut self) -> [Round; 6] {
+    /// A round with every sickness, one with every glitch, one with every planned change, one with a DNS failover, one with a
+    /// shutdown, one for each short outage, and one with every fault. So the shortest run has all kinds, and its sicknesses meet all data planes.
+    pub(super) fn next_rounds(&mut self) -> [Round; 8] {
         let changes = Change::ALL.iter().copied().map(Kind::Change);
         let (inserted, mut changes): (Vec<_>, Vec<_>) =
             changes.partition(|kind| kind.is_inserted());
@@ -229,7 +250,9 @@ impl Schedule {
         faults.events.insert(place, among_faults);
         [
             sick,
+            self.glitches(),
             planned,
+            self.dns_failover(),
             self.shutdown(),
             self.outage(Fault::PauseHost),
             self.outage(Fault::CutOneWay),
@@ -258,6 +281,25 @@ impl Schedule {
         Round {
             theme: Theme::SickInstances,
             events: events.collect(),
+        }
+    }
+
+    fn glitches(&mut self) -> Round {
+        let events = Glitch::ALL
+            .iter()
+            .map(|glitch| Self::event(&mut self.glitch_random, Kind::Glitch(*glitch)));
+        let mut events = Vec::from_iter(events);
+        self.glitch_random.shuffle(&mut events);
+        Round {
+            theme: Theme::Glitches,
+            events,
+        }
+    }
+
+    fn dns_failover(&mut self) -> Round {
+        Round {
+            theme: Theme::DnsFailover,
+            events: vec![Self::event(&mut self.glitch_random, Kind::DnsFailover)],
         }
     }
 
@@ -314,7 +356,11 @@ impl Schedule {
             replica: random.below(REPLICAS),
             plane: Plane::ALL[random.below(Plane::ALL.len())],
             hold: random.millis(match kind {
-                Kind::Change(_) | Kind::Sick(_) | Kind::Shutdown => CHANGE_MS_MAX,
+                Kind::Change(_)
+                | Kind::Glitch(_)
+                | Kind::Sick(_)
+                | Kind::Shutdown
+                | Kind::DnsFailover => CHANGE_MS_MAX,
                 Kind::Fault(_) => FAULT_MS_MAX,
             }),
         }
@@ -361,7 +407,7 @@ mod tests {
     fn seed_alone_decides_the_events() {
         assert_eq!(rounds(1), rounds(1));
         assert_ne!(rounds(1), rounds(2));
-        assert_ne!(rounds(1)[0], rounds(1)[6]);
+        assert_ne!(rounds(1)[0], rounds(1)[8]);
     }
 
     #[test]
@@ -370,12 +416,16 @@ mod tests {
             let mut schedule = Schedule::new(seed);
             let planes = schedule.planes;
             assert!(Plane::ALL.iter().all(|plane| planes.contains(plane)));
-            let [sick, planned, shutdown, .., faults] = schedule.next_rounds();
+            let [sick, glitches, planned, failover, shutdown, .., faults] = schedule.next_rounds();
             assert_eq!(planned.events.len(), Change::ALL.len());
             let has = |round: &Round, kind| round.events.iter().any(|event| event.kind == kind);
             assert!(has(&shutdown, Kind::Shutdown), "{seed}");
             for sickness in HTTP_SICKNESSES.into_iter().chain([Sickness::Closes]) {
                 assert!(has(&sick, Kind::Sick(sickness)), "{seed}: {sickness:?}");
+            }
+            assert!(has(&failover, Kind::DnsFailover), "{seed}");
+            for &glitch in Glitch::ALL {
+                assert!(has(&glitches, Kind::Glitch(glitch)), "{seed}: {glitch:?}");
             }
             for &change in Change::ALL {
                 assert!(has(&planned, Kind::Change(change)), "{seed}: {change:?}");

@@ -1,9 +1,10 @@
 //! The program of the services' containers. It answers HTTP requests, lines and datagrams with its name.
-//! A [`Sickness`](crate::Sickness) affects requests and lines.
+//! A [`Sickness`](crate::Sickness) affects requests and lines. It also computes slow reports, and lists them.
 
 use std::{
     io::{self, BufRead as _, BufReader, Write as _},
     net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket},
+    sync::Mutex,
     thread,
     time::Duration,
 };
@@ -13,11 +14,19 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-use super::layout::{DATAGRAM_PORT, STREAM_PORT};
+use super::{
+    cluster::lock,
+    layout::{DATAGRAM_PORT, STREAM_PORT},
+};
 use crate::sickness::{CONTROL_PATH, Health, Reaction};
 
 /// Precedes the number of a call: at the beginning of a request in TCP and UDP, and as the query in HTTP.
 pub(super) const QUESTION: &str = "?";
+/// Precedes the number of a call that takes [`REPORT_TAKES`].
+pub(super) const REPORT_PATH: &str = "/report?";
+pub(super) const REPORT_TAKES: Duration = Duration::from_secs(4);
+/// Returns the numbers of the reports that have begun since its last request, as JSON.
+pub(super) const BEGUN_REPORTS_PATH: &str = "/begun";
 /// Time for which it serves after SIGTERM, so that a stopping engine takes a while. As the first process of a container,
 /// it ignores the other signals.
 const LINGER: Duration = Duration::from_millis(1_500);
@@ -62,6 +71,7 @@ pub(super) fn serve(name: &str) -> io::Result<()> {
 }
 
 fn answer(mut stream: &TcpStream, name: &str, health: &Health, timers: &Handle) -> io::Result<()> {
+    static BEGUN_REPORTS: Mutex<Vec<u128>> = Mutex::new(Vec::new());
     let react = |number: &str| timers.block_on(health.react(number.parse().ok(), Duration::ZERO));
     let response = |status: u16, body: &str| {
         let length = body.len();
@@ -86,6 +96,15 @@ fn answer(mut stream: &TcpStream, name: &str, health: &Health, timers: &Handle) 
             continue;
         } else if let Some(sickness) = path.strip_prefix(CONTROL_PATH) {
             response(200, &health.control(sickness))
+        } else if let Some(number) = path.strip_prefix(REPORT_PATH) {
+            lock(&BEGUN_REPORTS).extend(number.parse::<u128>());
+            thread::sleep(REPORT_TAKES);
+            response(200, name)
+        } else if path == BEGUN_REPORTS_PATH {
+            response(
+                200,
+                &format!("{:?}", std::mem::take(&mut *lock(&BEGUN_REPORTS))),
+            )
         } else {
             match react(path.rsplit(QUESTION).next().unwrap_or_default()) {
                 Reaction::Answer => response(200, name),
