@@ -1,5 +1,7 @@
 //! Checks that fail on all instances of a service at once.
 
+use std::time::{Duration, Instant};
+
 use blackbox::{
     Agent, AgentBuilder, Answer, Lab, Responder, Route,
     Status::{self, Alive, Unhealthy},
@@ -98,6 +100,26 @@ fn instances_whose_checks_all_time_out_keep_their_requests_until_a_check_says_no
         .expect_route(WEB, &Route::Answer("private".to_owned()))
         .unwrap();
     wait_closed(lab.host(0), WEB);
+}
+
+#[test]
+fn primary_that_is_cut_off_from_its_standby_loses_its_grace_period() {
+    let lab = Lab::new(&["primary", "standby"]);
+    let servers = Responder::on_each(&lab, 8000);
+    servers[1].set("/health", Answer::status(503));
+    let agents = [0, 1].map(|host| AgentBuilder::new(&lab, host).services(&[web()]).start());
+    await_statuses(&agents, &[("primary", Alive), ("standby", Unhealthy)]);
+
+    servers[0].set_raw("/health", "");
+    let last_pass = Instant::now();
+    await_statuses(&agents, &[("primary", Unhealthy), ("standby", Unhealthy)]);
+    balances(lab.host(0), WEB, &["primary"]).unwrap();
+    lab.cable(1, false);
+    wait("the primary gets no requests", || {
+        let response = lab.host(0).get(proxied(WEB), "/").map_err(describe)?;
+        ensure(response.status == 503, response)
+    });
+    assert!(last_pass.elapsed() < Duration::from_secs(15));
 }
 
 #[test]

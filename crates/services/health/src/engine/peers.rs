@@ -4,7 +4,8 @@
 //! penalty: damping would keep all but one away after that cause has gone, and overload the last.
 //!
 //! An instance that another one has replaced loses its [grace period](crate::timeout_grace). It may
-//! be a former primary, whose writes would be lost.
+//! be a former primary, whose writes would be lost. So does one that is cut off from a possible
+//! standby, since it would not learn of a promotion.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -46,10 +47,10 @@ impl<P> HealthChecker<P> {
                 monitored.state.clear_flap_penalty();
             }
             let was_late = monitored.is_late();
-            if changes
-                .iter()
-                .any(|change| is_takeover(change, &monitored.service, was_late))
-            {
+            if changes.iter().any(|change| {
+                is_takeover(change, &monitored.service, was_late)
+                    || is_standby_cut_off(change, &self.catalog)
+            }) {
                 monitored.grace.end();
                 updates.extend(was_late.then(|| monitored.to_local_instance_update()));
             }
@@ -85,4 +86,16 @@ fn is_takeover(change: &InstanceDiff<'_>, own: &Service, is_own_late: bool) -> b
             // A new instance beside a healthy one only adds capacity.
             _ => is_own_late,
         }
+}
+
+/// Whether the change is the loss of a host whose instance was failing its check, as a standby does.
+fn is_standby_cut_off(change: &InstanceDiff<'_>, catalog: &Snapshot) -> bool {
+    change
+        .before
+        .zip(change.after)
+        .is_some_and(|(before, after)| {
+            before.status == Status::Unhealthy
+                && !before.is_late()
+                && catalog.is_tombstoned_by_host_death(after)
+        })
 }
