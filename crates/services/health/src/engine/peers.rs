@@ -72,20 +72,23 @@ fn have_all_instances_failed(catalog: &Snapshot, name: &str) -> bool {
     unhealthy > 1
 }
 
-/// Whether another instance may have replaced `own` by this change of its status.
+/// Whether this change of another instance's status shows that it may have replaced `own`.
 fn is_takeover(change: &InstanceDiff<'_>, own: &Service, is_own_late: bool) -> bool {
-    let is_other_alive = change.after.is_some_and(|after| {
-        after.is_alive() && (&after.hostname, &after.id) != (&own.hostname, &own.id)
-    });
-    is_other_alive
-        && match change.before {
-            // It has served all along.
-            Some(before) if before.is_late() => false,
-            // A standby may be promoted before the first check of the primary has timed out.
-            Some(before) if before.status == Status::Unhealthy => true,
-            // A new instance beside a healthy one only adds capacity.
-            _ => is_own_late,
-        }
+    let is_other = |after: &&Arc<Service>| (&after.hostname, &after.id) != (&own.hostname, &own.id);
+    let Some(after) = change.after.filter(is_other) else {
+        return false;
+    };
+    match change.before {
+        // It has had the traffic of `own`, and shows no sign of a common peak.
+        Some(before) if before.is_alive() => is_own_late && !after.is_late(),
+        _ if !after.is_alive() => false,
+        // It has served all along.
+        Some(before) if before.is_late() => false,
+        // A standby may be promoted before the first check of the primary has timed out.
+        Some(before) if before.status == Status::Unhealthy => true,
+        // A new instance beside a healthy one only adds capacity.
+        _ => is_own_late,
+    }
 }
 
 /// Whether the change is the loss of a host whose instance was failing its check, as a standby does.

@@ -122,6 +122,22 @@ async fn takeover_ends_the_grace_period() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn hung_instance_does_not_return_when_its_healthy_peer_stops() {
+    let mut late = record("b", Unhealthy);
+    late.tags.mark_as_late();
+    for (peer, update) in [(record("b", Unhealthy), Some(UNHEALTHY)), (late, None)] {
+        let mut engine = Engine::new();
+        engine.alive("a").await;
+        engine.publish(record("b", Alive)).await;
+        engine.call().await.time_out();
+        assert_eq!(engine.update().await, LATE);
+        engine.publish(peer).await;
+        let actual = engine.updates_rx.try_recv().ok().map(print);
+        assert_eq!(actual.as_deref(), update);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_a_promoted_standby_takes_over_before_the_first_timeout() {
     for (id, before, update) in [
         ("b", Unhealthy, UNHEALTHY),
