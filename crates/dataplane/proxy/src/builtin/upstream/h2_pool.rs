@@ -109,7 +109,7 @@ struct H2PoolState {
     connections: Vec<H2Connection>,
     /// Why the endpoint is assumed not to support HTTP/2, and until when.
     http1_only: Option<(NoHttp2, Instant)>,
-    /// Whether the endpoint's last response to a handshake was in HTTP/2.
+    /// Whether the endpoint has spoken HTTP/2, and has not shown since that it no longer does.
     has_spoken_http2: bool,
 }
 
@@ -184,7 +184,7 @@ impl H2Pool {
         };
         let mut state = lock(&self.state);
         state.http1_only = Some((reason, Instant::now() + delay));
-        state.has_spoken_http2 &= reason != NoHttp2::OtherProtocol;
+        state.has_spoken_http2 &= reason == NoHttp2::Closed;
     }
 
     /// Adds a connection that was opened for `client`, and reserves a stream on it.

@@ -18,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use h2::client::SendRequest;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{
     super::MESSAGE_HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, DATA_FRAME_MEMORY_OVERHEAD_BYTES_MAX,
@@ -44,6 +44,8 @@ use crate::{
 
 /// Time limit for an endpoint to send its SETTINGS frame, which shows that it supports HTTP/2.
 const SETTINGS_FRAME_TIMEOUT: Duration = Duration::from_secs(1);
+/// A request that concerns no resource (RFC 9110, 9.3.7).
+const HTTP1_PROBE: &[u8] = b"OPTIONS * HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
 /// Type code of the SETTINGS frame, which is the first frame that an HTTP/2 server sends (RFC 9113,
 /// 6.5).
 const SETTINGS_FRAME_TYPE: u8 = 4;
@@ -87,15 +89,21 @@ pub(super) async fn get_or_open_connection(
     let dialled = attempt.dial().await;
     let stream = dialled.map_err(|error| AttemptError::from_dial_error(&error))?;
     let mut handshake = pin!(handshake(stream, upstream.clone()));
-    let opened = match timeout(SETTINGS_FRAME_TIMEOUT, &mut handshake).await {
-        Ok(opened) => opened,
-        Err(_) if !needs_http2 && !pool.has_spoken_http2() => Err(NoHttp2::Silent),
-        Err(_) if may_move => {
+    let opened = tokio::select! {
+        biased;
+        opened = &mut handshake => Some(opened),
+        is_http1 = Box::pin(does_silence_mean_http1(attempt, needs_http2)) => {
+            is_http1.then_some(Err(NoHttp2::Silent))
+        }
+    };
+    let opened = match opened {
+        Some(opened) => opened,
+        None if may_move => {
             let now = *last_pause.insert(Instant::now());
             (attempt.port.pool).record(&attempt.selected, Outcome::Unreachable, now);
             return Err(AttemptError::Unsent);
         }
-        Err(_) => tokio::select! {
+        None => tokio::select! {
             opened = handshake => opened,
             error = given_up => return Err(error),
         },
@@ -103,6 +111,31 @@ pub(super) async fn get_or_open_connection(
     let opened = opened.inspect_err(|reason| pool.fall_back_to_http1(*reason));
     let add = |(sender, shared)| pool.add_and_reserve_stream(sender, shared, client, upstream);
     Ok(opened.ok().map(add))
+}
+
+/// Runs beside a handshake. Returns whether an endpoint that is still silent then ignores the
+/// handshake, as opposed to being paused.
+async fn does_silence_mean_http1(attempt: &Attempt<'_>, needs_http2: bool) -> bool {
+    sleep(SETTINGS_FRAME_TIMEOUT).await;
+    if needs_http2 || !attempt.upstream().h2_pool.has_spoken_http2() {
+        return !needs_http2;
+    }
+    // Another program may have taken the port. If so it is running, and responds to HTTP/1.1.
+    let asking = async {
+        let stream = attempt.dial().await?;
+        stream.socket().write(HTTP1_PROBE).await?;
+        let mut first = [0];
+        stream.socket().read(&mut first).await.map(|_| first)
+    };
+    let responds = matches!(
+        timeout(SETTINGS_FRAME_TIMEOUT, asking).await,
+        Ok(Ok([b'H']))
+    );
+    if responds {
+        // A server of both protocols may just have resumed, and is about to finish the handshake.
+        sleep(SETTINGS_FRAME_TIMEOUT).await;
+    }
+    responds
 }
 
 /// Starts HTTP/2 on a connection. Waits for as long as the endpoint is silent.

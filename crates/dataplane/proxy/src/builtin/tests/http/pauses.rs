@@ -52,6 +52,23 @@ async fn unknown_silent_endpoint_gets_http1_except_for_grpc() {
 }
 
 #[tokio::test]
+async fn http1_server_that_replaces_an_http2_server_may_ignore_the_handshake() {
+    let (rig, mut peer) = Rig::scripted(quick()).await;
+    let status = start_request(&rig, "text/plain").await;
+    respond_in_http2(peer.connection().await).await;
+    assert_eq!(succeed("a response", status).await, 200);
+
+    let status = start_request(&rig, "text/plain").await;
+    let _ignored = peer.connection().await;
+    for request_line in ["OPTIONS * ", "GET / "] {
+        let mut endpoint = peer.connection().await;
+        assert_contains(&read_head(&mut endpoint).await, request_line);
+        send(&mut endpoint, OK).await;
+    }
+    assert_eq!(succeed("a response", status).await, 200);
+}
+
+#[tokio::test]
 async fn grpc_calls_leave_a_paused_endpoint() {
     let (_paused, address) = listen().await;
     let rig = Rig::http(quick(), &[address, http2_endpoint().await]).await;
