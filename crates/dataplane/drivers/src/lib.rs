@@ -6,9 +6,11 @@
 
 pub mod closed_ports;
 pub mod envoy;
+mod frames;
 pub mod haproxy;
 pub mod kernel;
 pub mod kinds;
+mod remote_calls;
 pub mod takeover;
 #[cfg(target_os = "linux")]
 pub mod worker;

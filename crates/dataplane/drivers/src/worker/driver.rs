@@ -23,11 +23,14 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 
+use crate::{
+    frames::{read, write},
+    remote_calls::{CallSampleSender, RemoteCallCounters},
+};
+
 use super::{
-    OWN_EXECUTABLE, TOKIO_THREADS_ENV_VAR, WorkerSettings, build_id,
-    calls::{CallSampleSender, WorkerCallCounters, with_hung_worker_remedy},
-    gossip_port,
-    messages::{FromWorker, RoutesDiff, ToWorker, WorkerHello, read, write},
+    OWN_EXECUTABLE, TOKIO_THREADS_ENV_VAR, WorkerSettings, build_id, gossip_port,
+    messages::{FromWorker, RoutesDiff, ToWorker, WorkerHello},
     socket::{self, SocketError},
 };
 use proxy::{
@@ -270,7 +273,9 @@ impl WorkerPlane {
                 self.has_connected = true;
                 let (from, to) = stream.into_split();
                 let (status_tx, status_rx) = watch::channel(Arc::default());
-                let (counters, requests_rx, replies) = WorkerCallCounters::new();
+                let hang = Problem::failed(BuiltinPlane::NAME, "the proxy process hangs");
+                let (counters, requests_rx, replies) =
+                    RemoteCallCounters::new("the proxy process", with_hung_worker_remedy(hang));
                 self.counters = Some(Arc::new(counters));
                 let receiver = sys::task::spawn(receive_worker_messages(
                     from,
@@ -533,4 +538,11 @@ async fn receive_worker_messages(
             Err(error) => return error,
         }
     }
+}
+
+/// Adds the remedy for a worker that does not respond.
+fn with_hung_worker_remedy(problem: Problem) -> Problem {
+    problem
+        .with_remedy("kill the proxy process so that the agent starts a new one (open connections are closed)")
+        .with_command("sudo pkill -KILL -f '^sidecar proxy-worker'")
 }

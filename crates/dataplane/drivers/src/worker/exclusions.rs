@@ -27,10 +27,9 @@ use tokio::{io::AsyncReadExt as _, net::UnixStream, sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::{
-    messages::{read, write},
-    socket,
-};
+use crate::frames::{read, write};
+
+use super::socket;
 use proxy::builtin::TunnelAcceptor;
 
 /// Interval between attempts to open, or connect to, the socket over which replaced workers learn

@@ -26,7 +26,8 @@ use std::{
 
 use serde::Deserialize;
 
-use super::messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame};
+use super::messages::{FromWorker, HandoverState, ToWorker};
+use crate::frames::{decode_frame_length, encode_frame};
 use net::linux::unix_socket::{DESCRIPTORS_PER_MESSAGE_MAX, receive_descriptors, send_descriptors};
 use proxy::builtin::ListeningSockets;
 use routes::{Endpoint, Route, Routes};

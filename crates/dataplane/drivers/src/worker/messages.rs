@@ -1,4 +1,4 @@
-//! Protocol between agent and worker: length-prefixed JSON frames over a Unix socket.
+//! Protocol between agent and worker: [frames](crate::frames) over a Unix socket.
 //!
 //! An agent drives only a worker of its own build. It stops or replaces a worker of any other
 //! version, older or newer, so these messages must stay readable in both directions:
@@ -11,13 +11,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     net::IpAddr,
     sync::Arc,
 };
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use serde::{Deserialize, Serialize};
 
 use proxy::{
     builtin::{BuiltinProxyStatus, PortStatus},
@@ -27,10 +25,6 @@ use routes::{
     PortKey, PortMap, PortProxyPlacement, ProjectRoutesByService, Route, Routes, ScrapeTargets,
     TunnelProxyConfig,
 };
-
-/// Maximum length of a frame, in bytes. It is enough for routes for all 65,535 ports with a dozen
-/// endpoints each.
-pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Messages from the agent.
 #[derive(Debug, Serialize, Deserialize)]
@@ -361,78 +355,15 @@ impl<T> PortMapDiff<T> {
     }
 }
 
-/// Encodes a frame.
-///
-/// # Errors
-/// If the frame would be too long.
-pub(super) fn encode_frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; 4];
-    serde_json::to_writer(&mut bytes, message)?;
-    let length = bytes.len() - 4;
-    if length > FRAME_BYTES_MAX {
-        return Err(frame_too_long_error(length));
-    }
-    let length = u32::try_from(length).map_err(io::Error::other)?;
-    bytes[..4].copy_from_slice(&length.to_be_bytes());
-    Ok(bytes)
-}
-
-/// Decodes the length of the frame that follows.
-///
-/// # Errors
-/// If the frame is too long.
-pub(super) fn decode_frame_length(head: [u8; 4]) -> io::Result<usize> {
-    let length = usize::try_from(u32::from_be_bytes(head)).unwrap_or(usize::MAX);
-    if length > FRAME_BYTES_MAX {
-        return Err(frame_too_long_error(length));
-    }
-    Ok(length)
-}
-
-fn frame_too_long_error(length: usize) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!("a frame of {length} bytes; at most {FRAME_BYTES_MAX} are allowed"),
-    )
-}
-
-/// Sends one message.
-///
-/// # Errors
-/// If the connection is closed.
-pub(super) async fn write(
-    stream: &mut (impl AsyncWrite + Unpin),
-    message: &impl Serialize,
-) -> io::Result<()> {
-    stream.write_all(&encode_frame(message)?).await
-}
-
-/// Receives one message and reads no byte beyond it. Not cancel safe.
-///
-/// # Errors
-/// If the connection is closed, or the message is invalid.
-pub(super) async fn read<M: DeserializeOwned>(
-    stream: &mut (impl AsyncRead + Unpin),
-) -> io::Result<M> {
-    let mut head = [0; 4];
-    stream.read_exact(&mut head).await?;
-    let length = decode_frame_length(head)?;
-    let mut bytes = Vec::new();
-    // The buffer grows with the received data, not with the announced length.
-    let mut body = stream.take(length as u64);
-    if body.read_to_end(&mut bytes).await? < length {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    Ok(serde_json::from_slice(&bytes)?)
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
 
     use proptest::prelude::*;
+    use serde::de::DeserializeOwned;
 
     use super::*;
+    use crate::frames::{decode_frame_length, encode_frame};
     use routes::Endpoint;
 
     fn routes() -> impl Strategy<Value = Routes> {
@@ -512,15 +443,5 @@ mod tests {
             prop_assert!(direct.all(|route| route.instances().all(|endpoint| endpoint.tunnel.is_none())));
             prop_assert_eq!(state.into_routes(), routes);
         }
-    }
-
-    #[tokio::test]
-    async fn truncated_and_oversized_frames_are_errors() {
-        let mut short: &[u8] = &[0, 0, 1, 0, b'{'];
-        let error = read::<ToWorker>(&mut short).await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
-        let mut long: &[u8] = &[255, 255, 255, 255];
-        let error = read::<ToWorker>(&mut long).await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     }
 }

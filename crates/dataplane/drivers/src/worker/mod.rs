@@ -23,7 +23,6 @@
 //! If the process cannot be started, the agent carries the connections itself, so a restart closes
 //! them.
 
-mod calls;
 mod driver;
 mod exclusions;
 mod gossip_port;

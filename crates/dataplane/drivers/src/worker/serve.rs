@@ -28,12 +28,14 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{Level, info, warn};
 
+use crate::frames::{read, write};
+
 use super::{
     TOKIO_THREADS_ENV_VAR, WorkerSettings,
     driver::worker_hello,
     exclusions, gossip_port, handover,
     logs::LogQueue,
-    messages::{FromWorker, HandoverState, ProxyStatusDiff, ToWorker, WorkerHello, read, write},
+    messages::{FromWorker, HandoverState, ProxyStatusDiff, ToWorker, WorkerHello},
     socket,
 };
 use crate::kernel;

@@ -1,7 +1,7 @@
-//! Reads the built-in proxy's call counts from the worker process. The worker sends them only on
+//! Reads call counts from another process: the proxy's worker, or a companion. It sends them only on
 //! request, so they are current when they arrive.
 //!
-//! This is the only request that the worker must reply to, so it also detects a hung worker.
+//! This is the only request that the process must reply to, so it also detects a hang.
 
 use std::{
     sync::{Arc, Mutex},
@@ -11,9 +11,8 @@ use std::{
 use futures_util::future::BoxFuture;
 use problem::{Problem, ProblemReporter};
 use proxy::{
-    builtin::BuiltinPlane,
     calls::{CallCounterReadContext, CallCountsSample, Histogram},
-    plane::{DataPlane as _, PlaneCounters},
+    plane::PlaneCounters,
 };
 use sys::lock;
 use tokio::{sync::mpsc, time::timeout};
@@ -23,46 +22,46 @@ const CALL_COUNTS_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// next reading.
 const QUEUED_LATE_REPLIES_MAX: usize = 8;
 
-/// Reads the call counters of a worker process over its control connection.
+/// Reads the call counters of a process over its control connection.
 #[derive(Debug)]
-pub(super) struct WorkerCallCounters {
-    /// Asks the worker for its call counts. The value says whether any container uses the host's
+pub(crate) struct RemoteCallCounters {
+    /// Asks the process for its call counts. The value says whether any container uses the host's
     /// network: see [`CallCounterReadContext::has_host_network`].
     requests_tx: mpsc::Sender<bool>,
     replies_rx: tokio::sync::Mutex<mpsc::Receiver<CallCountsSample>>,
+    process: &'static str,
+    hang_problem: Problem,
     hang: Arc<Mutex<ProblemReporter>>,
 }
 
-/// Delivers a worker's replies to [`WorkerCallCounters`].
+/// Delivers the process's replies to [`RemoteCallCounters`].
 #[derive(Debug)]
-pub(super) struct CallSampleSender {
+pub(crate) struct CallSampleSender {
     replies_tx: mpsc::Sender<CallCountsSample>,
     hang: Arc<Mutex<ProblemReporter>>,
 }
 
 impl CallSampleSender {
-    pub(super) fn send_call_counts_sample(&self, sample: CallCountsSample) {
+    pub(crate) fn send_call_counts_sample(&self, sample: CallCountsSample) {
         lock(&self.hang).replace_problems([]);
         let _ = self.replies_tx.try_send(sample);
     }
 }
 
-/// Adds the remedy for a worker that does not respond.
-pub(super) fn with_hung_worker_remedy(problem: Problem) -> Problem {
-    problem
-        .with_remedy("kill the proxy process so that the agent starts a new one (open connections are closed)")
-        .with_command("sudo pkill -KILL -f '^sidecar proxy-worker'")
-}
-
-impl WorkerCallCounters {
-    /// Returns the counters, and the channel ends with which the worker connection receives
-    /// requests and delivers replies.
-    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, CallSampleSender) {
+impl RemoteCallCounters {
+    /// Returns the counters, and the channel ends with which the control connection receives
+    /// requests and delivers replies. `hang_problem` is reported while `process` does not reply.
+    pub(crate) fn new(
+        process: &'static str,
+        hang_problem: Problem,
+    ) -> (Self, mpsc::Receiver<bool>, CallSampleSender) {
         let (requests_tx, requests_rx) = mpsc::channel(1);
         let (replies_tx, replies_rx) = mpsc::channel(QUEUED_LATE_REPLIES_MAX);
         let counters = Self {
             requests_tx,
             replies_rx: replies_rx.into(),
+            process,
+            hang_problem,
             hang: Arc::default(),
         };
         let hang = counters.hang.clone();
@@ -70,7 +69,7 @@ impl WorkerCallCounters {
     }
 }
 
-impl PlaneCounters for WorkerCallCounters {
+impl PlaneCounters for RemoteCallCounters {
     fn take_call_counts<'a>(
         &'a self,
         reading: CallCounterReadContext<'a>,
@@ -86,16 +85,15 @@ impl PlaneCounters for WorkerCallCounters {
             let _ = self.requests_tx.try_send(reading.has_host_network);
             let reply = timeout(CALL_COUNTS_REPLY_TIMEOUT, replies_rx.recv()).await;
             let hang = reply.is_err().then(|| {
-                let problem = Problem::failed(BuiltinPlane::NAME, "the proxy process hangs");
-                with_hung_worker_remedy(problem.with_cause(format!(
+                self.hang_problem.clone().with_cause(format!(
                     "it has not answered within {CALL_COUNTS_REPLY_TIMEOUT:?}"
-                )))
+                ))
             });
             lock(&self.hang).replace_problems(hang);
             match reply {
                 Ok(Some(reply)) => sample.add(reply),
                 _ if sample.calls.is_empty() => {
-                    return Err("the proxy process does not respond".into());
+                    return Err(format!("{} does not respond", self.process));
                 }
                 _ => {}
             }
@@ -105,7 +103,7 @@ impl PlaneCounters for WorkerCallCounters {
 }
 
 /// Clears the counts of open and waiting calls in a reply that arrived late. They describe only the
-/// moment at which the worker sent the reply.
+/// moment at which the process sent the reply.
 fn without_open_and_waiting_counts(mut sample: CallCountsSample) -> CallCountsSample {
     for calls in &mut sample.calls {
         (calls.open, calls.waiting) = (0, Histogram::default());
@@ -124,7 +122,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn late_reply_adds_its_calls_but_not_its_open_connections() {
-        let (counters, mut requests_rx, replies) = WorkerCallCounters::new();
+        let (counters, mut requests_rx, replies) =
+            RemoteCallCounters::new("it", Problem::default());
         let reading = CallCounterReadContext {
             routes: &routes::Routes::default(),
             has_host_network: true,
