@@ -38,7 +38,16 @@ impl Agent {
         let shutdown = self.shutdown.clone();
         sys::task::spawn_tracked(&self.tasks, recorder.run(own.clone(), directory, shutdown));
         let (handler_history, checks_rx) = (own.clone(), self.statuses.checks_tx.subscribe());
-        let handler = move |query| Some(collect::respond(&handler_history, &checks_rx, query));
+        let sources_rx = self.statuses.sources_tx.subscribe();
+        let handler = move |query| {
+            let containers = || sources_rx.borrow().container_names();
+            Some(collect::respond(
+                &handler_history,
+                &checks_rx,
+                containers,
+                query,
+            ))
+        };
         gossip.responder.add_handler(handler);
         ClusterHistoryReader {
             own,

@@ -1,6 +1,8 @@
 //! Queries to other agents: for their history, and for the details of a failed health check.
+//!
+//! Agents up to 0.8.0 ignore the flags `containers` and `redacted`, and send the plain response.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use catalog::{Service, Snapshot, Timestamp};
 use cluster_state::peer_query::{self, QueryTopic};
@@ -10,7 +12,11 @@ use memberlist::{Handle, Member, PeerRequestError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::{Event, History, merge::HostHistory, recorder::check_failure_text};
+use crate::{
+    Event, History,
+    merge::HostHistory,
+    recorder::{failed_check, format_check_result},
+};
 
 /// Maximum number of events in a response.
 pub const EVENTS_PER_RESPONSE_MAX: usize = 1000;
@@ -19,6 +25,9 @@ const QUERIED_HOSTS_MAX: usize = 256;
 /// Timeout for a peer's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Names of containers, by the ID of their instance.
+pub type ContainerNames = BTreeMap<String, String>;
+
 /// A request for an agent's recorded events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryQuery {
@@ -26,6 +35,9 @@ pub struct HistoryQuery {
     pub service: Option<String>,
     /// Only events since this time, in seconds since 1970.
     pub since: u64,
+    /// Whether to send the names of the host's containers too, which the catalog lacks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub containers: bool,
 }
 
 impl HistoryQuery {
@@ -35,14 +47,20 @@ impl HistoryQuery {
     }
 }
 
-/// A query to another agent. Its response uses the same JSON key.
+/// A query to another agent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerHistoryQuery {
     /// A request for an agent's recorded events.
     History(HistoryQuery),
     /// Request for the details of the last failed check of an instance on the queried host.
-    Failure { host: String, id: String },
+    Failure {
+        host: String,
+        id: String,
+        /// Whether to send only the short result, which holds no secret.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        redacted: bool,
+    },
 }
 
 impl peer_query::PeerQuery for PeerHistoryQuery {
@@ -56,20 +74,34 @@ impl peer_query::PeerQuery for PeerHistoryQuery {
 #[serde(rename_all = "snake_case")]
 pub enum PeerHistoryResponse {
     History(Vec<Arc<Event>>),
+    HistoryAndContainers(Vec<Arc<Event>>, ContainerNames),
     Failure(Option<String>),
+    Verdict(Option<String>),
 }
 
 /// Responds to another agent's query.
 pub fn respond(
     history: &History,
     checks_rx: &watch::Receiver<CheckStatuses>,
+    containers: impl FnOnce() -> ContainerNames,
     query: PeerHistoryQuery,
 ) -> PeerHistoryResponse {
     match query {
+        PeerHistoryQuery::History(query) if query.containers => {
+            PeerHistoryResponse::HistoryAndContainers(query.matching_events(history), containers())
+        }
         PeerHistoryQuery::History(query) => {
             PeerHistoryResponse::History(query.matching_events(history))
         }
-        PeerHistoryQuery::Failure { host, id } => {
+        PeerHistoryQuery::Failure {
+            id, redacted: true, ..
+        } => {
+            let checks = checks_rx.borrow();
+            PeerHistoryResponse::Verdict(
+                failed_check(&checks, &id).map(|last| last.verdict.clone()),
+            )
+        }
+        PeerHistoryQuery::Failure { host, id, .. } => {
             PeerHistoryResponse::Failure(last_local_check_failure(history, checks_rx, &host, &id))
         }
     }
@@ -84,7 +116,7 @@ fn last_local_check_failure(
     host: &str,
     id: &str,
 ) -> Option<String> {
-    let latest = check_failure_text(&checks_rx.borrow(), id);
+    let latest = failed_check(&checks_rx.borrow(), id).map(format_check_result);
     latest.or_else(|| history.last_check_failure(host, id))
 }
 
@@ -95,6 +127,8 @@ pub struct CollectedHistories {
     pub reports: Vec<HostHistory>,
     /// Names of the members that did not respond, sorted.
     pub unanswered: Vec<String>,
+    /// The containers of the other members, if the query asks for them.
+    pub containers: ContainerNames,
 }
 
 /// Reader of the histories of all agents.
@@ -120,6 +154,7 @@ impl ClusterHistoryReader {
         let mut collected = CollectedHistories {
             reports: vec![own],
             unanswered: left_out.into_iter().map(|member| member.name).collect(),
+            containers: ContainerNames::new(),
         };
         let request = PeerHistoryQuery::History(query.clone());
         for (Member { name: from, .. }, response) in
@@ -129,6 +164,10 @@ impl ClusterHistoryReader {
                 Ok(PeerHistoryResponse::History(events)) => {
                     collected.reports.push(HostHistory { from, events });
                 }
+                Ok(PeerHistoryResponse::HistoryAndContainers(events, containers)) => {
+                    collected.reports.push(HostHistory { from, events });
+                    collected.containers.extend(containers);
+                }
                 _ => collected.unanswered.push(from),
             }
         }
@@ -137,26 +176,29 @@ impl ClusterHistoryReader {
     }
 
     /// Fetches the details of an instance's last failed check from its host. `checks_rx` has this
-    /// host's checks.
+    /// host's checks. With `redacted`, returns only the short result, which holds no secret.
     pub async fn fetch_last_check_failure(
         &self,
         checks_rx: &watch::Receiver<CheckStatuses>,
         snapshot: &Snapshot,
         service: &Service,
+        redacted: bool,
     ) -> Option<String> {
-        let (host, id) = (&service.hostname, &service.id);
-        if **host == *snapshot.hostname {
-            return last_local_check_failure(&self.own, checks_rx, host, id);
-        }
-        let member = self.gossip.as_ref()?.member(host)?;
-        let (host, id) = (host.clone(), id.clone());
-        let query = PeerHistoryQuery::Failure { host, id };
-        match self
-            .query_agents(snapshot, vec![member], &query)
-            .await
-            .pop()?
-        {
-            (_, Ok(PeerHistoryResponse::Failure(evidence))) => evidence,
+        let query = PeerHistoryQuery::Failure {
+            host: service.hostname.clone(),
+            id: service.id.clone(),
+            redacted,
+        };
+        let response = if *service.hostname == *snapshot.hostname {
+            respond(&self.own, checks_rx, ContainerNames::new, query)
+        } else {
+            let member = self.gossip.as_ref()?.member(&service.hostname)?;
+            let mut responses = self.query_agents(snapshot, vec![member], &query).await;
+            responses.pop()?.1.ok()?
+        };
+        match response {
+            PeerHistoryResponse::Verdict(verdict) => verdict,
+            PeerHistoryResponse::Failure(evidence) if !redacted => evidence,
             _ => None,
         }
     }
@@ -187,7 +229,7 @@ mod tests {
 
     fn checks(healthy: bool) -> CheckStatuses {
         let last = CheckResultReport {
-            verdict: String::new(),
+            verdict: "status 503".into(),
             healthy,
             at: at(9).to_string(),
             ended: Instant::now(),
@@ -215,6 +257,17 @@ mod tests {
         }
     }
 
+    fn response_to(query: &str, history: &History, checks: CheckStatuses) -> String {
+        let containers = || [("1".to_owned(), "web-1".to_owned())].into();
+        let query = serde_json::from_str(query).unwrap();
+        sys::json::encode_to_string(&respond(
+            history,
+            &watch::channel(checks).1,
+            containers,
+            query,
+        ))
+    }
+
     #[test]
     fn agents_answer_with_the_latest_failed_check() {
         let failed = event("b", "1", 5, Status::Unhealthy);
@@ -224,17 +277,41 @@ mod tests {
             (false, "status 503: wrong password for orders-db"),
             (true, "connection refused"),
         ] {
-            let checks_rx = watch::channel(checks(healthy)).1;
-            let response = respond(&history, &checks_rx, serde_json::from_str(query).unwrap());
+            let response = response_to(query, &history, checks(healthy));
+            assert_eq!(response, format!(r#"{{"failure":"{evidence}"}}"#));
+        }
+    }
+
+    #[test]
+    fn redacted_failure_has_no_output() {
+        let failed = event("b", "1", 5, Status::Unhealthy);
+        let history = History::from_events([with_reason(failed, "wrong password")], at(9));
+        let query = r#"{"failure":{"host":"b","id":"1","redacted":true}}"#;
+        for (healthy, expected) in [
+            (false, r#"{"verdict":"status 503"}"#),
+            (true, r#"{"verdict":null}"#),
+        ] {
+            assert_eq!(response_to(query, &history, checks(healthy)), expected);
+        }
+    }
+
+    #[test]
+    fn containers_are_sent_only_on_request() {
+        for (query, expected) in [
+            (
+                r#"{"history":{"service":null,"since":9}}"#,
+                r#"{"history":[]}"#,
+            ),
+            (
+                r#"{"history":{"service":null,"since":9,"containers":true}}"#,
+                r#"{"history_and_containers":[[],{"1":"web-1"}]}"#,
+            ),
+        ] {
             assert_eq!(
-                sys::json::encode_to_string(&response),
-                format!(r#"{{"failure":"{evidence}"}}"#)
+                response_to(query, &History::default(), checks(true)),
+                expected
             );
         }
-        let query = r#"{"history":{"service":null,"since":9}}"#;
-        let checks_rx = watch::channel(CheckStatuses::default()).1;
-        let response = respond(&history, &checks_rx, serde_json::from_str(query).unwrap());
-        assert_eq!(sys::json::encode_to_string(&response), r#"{"history":[]}"#);
     }
 
     #[test]

@@ -44,6 +44,11 @@ pub enum EventKind {
         /// Details of the failed health check; known only to the instance's host.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
+        /// The failed check's short result, which holds no secret. The API gives it as `reason` to
+        /// clients without a token.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        #[schemars(skip)]
+        verdict: Option<String>,
         /// Ports that have moved to another address.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         address_changes: Vec<AddressChange>,
@@ -125,6 +130,7 @@ impl Event {
                 previous,
                 status: service.status,
                 reason: reason.map(|reason| truncate_check_failure_text(&reason)),
+                verdict: None,
                 address_changes,
             },
             delay_us: Some(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)),

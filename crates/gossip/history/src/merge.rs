@@ -115,17 +115,20 @@ impl ClusterEvent {
         self.event.at = self.event.at.min(event.at);
         if let EventKind::Instance {
             reason,
+            verdict,
             address_changes,
             ..
         } = &mut self.event.incident
             && let EventKind::Instance {
                 reason: other_reason,
+                verdict: other_verdict,
                 address_changes: other_changes,
                 ..
             } = &event.incident
         {
             if other_reason.is_some() {
                 reason.clone_from(other_reason);
+                verdict.clone_from(other_verdict);
             }
             // Agents before 0.8.0 do not record address changes.
             if address_changes.is_empty() {

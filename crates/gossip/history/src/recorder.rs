@@ -16,7 +16,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use crate::{Event, History, HostState, file};
+use crate::{Event, EventKind, History, HostState, file};
 
 /// Delay before the history file is written, so that one write covers several events.
 const FILE_WRITE_DEBOUNCE: Duration = Duration::from_secs(1);
@@ -34,14 +34,17 @@ pub struct HistoryRecorder {
     pub checks_rx: watch::Receiver<CheckStatuses>,
 }
 
-/// Returns the details of a local instance's last check, if that check failed.
-pub(super) fn check_failure_text(checks: &CheckStatuses, id: &str) -> Option<String> {
-    let last = checks.by_instance.get(id)?.last.as_ref()?;
-    (!last.healthy).then(|| format_check_result(last))
+/// Returns the result of a local instance's last check, if that check failed.
+pub(super) fn failed_check<'a>(
+    checks: &'a CheckStatuses,
+    id: &str,
+) -> Option<&'a CheckResultReport> {
+    let last = checks.by_instance.get(id)?.last.as_ref();
+    last.filter(|last| !last.healthy)
 }
 
 /// Formats a failed check as one line: its summary, followed by its output.
-fn format_check_result(evidence: &CheckResultReport) -> String {
+pub(super) fn format_check_result(evidence: &CheckResultReport) -> String {
     let output = evidence.output.lines().map(str::trim);
     let output: Vec<&str> = output.filter(|line| !line.is_empty()).collect();
     match output.join(" ") {
@@ -128,14 +131,18 @@ impl HistoryRecorder {
         // if its service has other instances. An instance that was simply removed has no check
         // result, and so gets no reason.
         let has_failed = is_own && matches!(service.status, Status::Unhealthy | Status::Tombstone);
-        let reason = has_failed.then(|| check_failure_text(&self.checks_rx.borrow(), &service.id));
+        let checks = self.checks_rx.borrow();
+        let failure = failed_check(&checks, &service.id).filter(|_| has_failed);
         let mut event = Event::for_instance(
             service,
             change.previous,
-            reason.flatten(),
+            failure.map(format_check_result),
             change.address_changes.clone(),
             now(),
         );
+        if let EventKind::Instance { verdict, .. } = &mut event.incident {
+            *verdict = failure.map(|failure| failure.verdict.clone());
+        }
         if change.derived {
             // The change was derived from a host's death or return, so the record's timestamp does
             // not tell when it happened. Use the current time.

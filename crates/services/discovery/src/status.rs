@@ -101,6 +101,14 @@ impl DiscoveryStatus {
         self.names.get(name).or_else(|| Some(&former?.1))
     }
 
+    /// Returns the names of the announced containers and of the latest former ones, by ID.
+    pub fn container_names(&self) -> BTreeMap<String, String> {
+        // The latest name of a renamed container comes last, and wins.
+        let former = self.former_names.iter().rev().map(|(name, id)| (name, id));
+        let all = former.chain(&self.names);
+        all.map(|(name, id)| (id.clone(), name.clone())).collect()
+    }
+
     /// Returns how many of a source's containers, pods or files have diagnostics.
     pub fn count_subjects_with_diagnostics(&self, name: SourceName) -> usize {
         let subjects = self.diagnostics.keys();
@@ -158,7 +166,7 @@ impl StatusReporter {
         }
         self.sources_tx.send_if_modified(|sources| {
             for (name, id) in std::mem::replace(&mut sources.names, names) {
-                if !sources.names.contains_key(&name) {
+                if sources.names.get(&name) != Some(&id) {
                     sources.former_names.push_front((name, id));
                 }
             }

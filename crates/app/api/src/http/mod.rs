@@ -237,25 +237,12 @@ impl Api {
         service: &Service,
         audience: ClientTrustLevel,
     ) -> Option<String> {
-        if audience == ClientTrustLevel::Operator {
-            let checks_rx = &self.local.checks_rx;
-            return self
-                .history
-                .fetch_last_check_failure(checks_rx, snapshot, service)
-                .await;
-        }
-        // This client may not see secrets. So return the failure only if the health check runs on
-        // this host, where it can be redacted. Another host sends its failure as a single string,
-        // which cannot be redacted because any part of it may hold a secret.
-        let is_own = *service.hostname == *snapshot.hostname;
-        let check = self
-            .local
-            .health_check_of(&service.id, audience)
-            .filter(|_| is_own);
-        let last = check
-            .and_then(|check| check.last)
-            .filter(|last| !last.healthy);
-        Some(last.map_or_else(|| REDACTED_PLACEHOLDER.to_owned(), |last| last.summary))
+        let is_redacted = audience == ClientTrustLevel::Anonymous;
+        let failure = self
+            .history
+            .fetch_last_check_failure(&self.local.checks_rx, snapshot, service, is_redacted)
+            .await;
+        failure.or_else(|| is_redacted.then(|| REDACTED_PLACEHOLDER.to_owned()))
     }
 
     /// Returns the error that keeps a data plane from applying new routes. If several data planes

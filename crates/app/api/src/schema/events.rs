@@ -1,5 +1,7 @@
 //! API types for changes, the other server-sent events, and the history.
 
+use std::collections::BTreeMap;
+
 use catalog::{Status, Timestamp};
 use history::merge::ClusterEvent;
 use proxy::traffic::PortTraffic;
@@ -122,4 +124,8 @@ pub struct ClusterEventHistory {
     /// service's data. They are not in `events`, because clients before 0.6.0 reject that kind.
     #[serde(default)]
     pub homes: Vec<ClusterEvent>,
+    /// Names of the running and recently removed containers of `hosts`, by the ID of their instance.
+    /// Only with `containers=true`, and missing if there are none. Agents up to 0.8.0 report none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub containers: BTreeMap<String, String>,
 }

@@ -22,7 +22,7 @@ use crate::{
 
 /// Handles a request for the history of the cluster or of a service.
 pub(super) async fn handle_event_history(api: &Api, head: &Parts) -> HandlerResult {
-    let query = QueryParameters::parse(head, &["service", "since"])?;
+    let query = QueryParameters::parse(head, &["service", "since", "containers"])?;
     let within = query.parse_duration_parameter(
         "since",
         EVENT_RETENTION,
@@ -35,6 +35,7 @@ pub(super) async fn handle_event_history(api: &Api, head: &Parts) -> HandlerResu
     let history_query = HistoryQuery {
         service: service.map(str::to_owned),
         since,
+        containers: query.parse_bool("containers")?,
     };
     let snapshot = api.views_rx.borrow().catalog.clone();
     let mut collected = api.history.collect(&snapshot, &history_query).await;
@@ -49,16 +50,23 @@ pub(super) async fn handle_event_history(api: &Api, head: &Parts) -> HandlerResu
     let mut hosts = Vec::from_iter(collected.reports.iter().map(|report| report.from.clone()));
     hosts.sort_unstable();
     let mut events = merge_host_histories(&collected.reports, service, EVENTS_PER_RESPONSE_MAX);
-    if api.access.audience_of(head) == ClientTrustLevel::Anonymous {
-        for merged in &mut events {
-            if let EventKind::Instance {
-                reason: Some(evidence),
-                ..
-            } = &mut merged.event.incident
-            {
-                REDACTED_PLACEHOLDER.clone_into(evidence);
+    let audience = api.access.audience_of(head);
+    for merged in &mut events {
+        if let EventKind::Instance {
+            reason: Some(evidence),
+            verdict,
+            ..
+        } = &mut merged.event.incident
+        {
+            let verdict = verdict.take();
+            if audience == ClientTrustLevel::Anonymous {
+                *evidence = verdict.unwrap_or_else(|| REDACTED_PLACEHOLDER.to_owned());
             }
         }
+    }
+    if history_query.containers {
+        let own = api.local.sources_rx.borrow().container_names();
+        collected.containers.extend(own);
     }
     Ok(uncached_json(encode(&ClusterEventHistory {
         since,
@@ -66,5 +74,6 @@ pub(super) async fn handle_event_history(api: &Api, head: &Parts) -> HandlerResu
         unanswered: collected.unanswered,
         events,
         homes: homes::home_change_events(api, service, since),
+        containers: collected.containers,
     })))
 }

@@ -238,6 +238,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .summary("Events of the last 24 hours on all hosts: deploys, failed checks, drains, members that joined or were lost")
             .text("query", "service", "Return only the events of this service, and of its hosts.")
             .text("query", "since", "Maximum age of the events, as a Go duration such as 2h.")
+            .parameter("query", "containers", "Also return the names of the containers.", json!({"type": "boolean", "default": false}))
             .json(200, "The events", types.subschema_for::<ClusterEventHistory>())
             .or(&["BadQuery"]),
         Operation::new("GET /api/v2/traffic", "traffic", &["news"])
