@@ -142,7 +142,9 @@ fn kubectl_get_command(objects: &str, instance: &Instance) -> Option<String> {
 
 fn health_check_steps(instance: &Instance, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let Some(check) = context.health_check_of(instance) else {
+        // The record's step reports a failed check.
         if instance.is_tombstone()
+            || instance.is_unhealthy()
             || context.is_announced_locally(instance)
             || context.host_by_name(&instance.hostname).is_none()
         {

@@ -252,7 +252,6 @@ fn port_owned_by_another_service_is_explained() {
 fn instances_on_other_hosts_are_explained() {
     expect![[r#"
         orders-db dddd1111 at db-01: not routed on web-01
-          ✓ check    its health check runs on db-01 → sidecar explain dddd1111 --addr 10.0.0.2:7777
           ✗ record   its status is Unhealthy, updated 60 s ago: its check at db-01 fails → sidecar explain dddd1111 --addr 10.0.0.2:7777
           ✓ host     db-01 at 10.0.0.2 is alive
           ✓ ports    service port 10432 routes to 10.0.0.1:8300"#]]
