@@ -18,14 +18,17 @@ export class Causes {
   // A sentence for a service, or "". Each call may cost a question to another host, so it is for visible services alone.
   of(service) {
     const unhealthy = service.list().filter(it => it.status === "Unhealthy");
-    const evidence = () => `${unhealthy.length > 1 ? ", the first" : ""} ${this.failure(unhealthy[0])}`;
+    const evidence = () => [`${unhealthy.length > 1 ? ", the first" : ""} on ${unhealthy[0].hostname}`, this.failure(unhealthy[0])].filter(Boolean).join(": ");
     return (service.verdict.causes ?? []).map(({ code, text }) => code === "unhealthy" && unhealthy.length ? text + evidence() : text).join("; ");
   }
 
+  // The result of the failed check of an unhealthy instance, or "" while it is unknown.
   failure({ key, hostname, id, updated }) {
     let known = this.failures.get(key);
     if (!known || known.updated !== updated) {
-      if (this.failures.size >= KEPT_MAX) this.failures.delete(this.failures.keys().next().value);
+      // Dropping a fresh result would have it requested again at once.
+      if (this.failures.size >= KEPT_MAX) for (const [other, { due }] of this.failures) if (due < performance.now()) this.failures.delete(other);
+      if (!known && this.failures.size >= KEPT_MAX) return "";
       this.failures.set(key, known = { updated, text: known?.text, due: 0 });
     }
     if (known.due < performance.now()) {
@@ -37,6 +40,6 @@ export class Causes {
         this.changed();
       });
     }
-    return `on ${hostname}${known.text ? `: ${known.text}` : ""}`;
+    return known.text ?? "";
   }
 }

@@ -1,22 +1,55 @@
-// The section Changes: the latest changes, and the time each took to arrive from its host.
+// The section Changes: the latest changes of instances and hosts, with their reasons and the time each took to arrive.
 
 import { Keyed, STATUSES, clock, lasting, make, place, plural, statusWord, write, agentNow, attribute } from "./dom.js";
 import { changesPlot } from "./charts.js";
+import { exactly } from "./filter.js";
+import { eventWords } from "./history.js";
+import { DOWN, REASONS, reasonOf } from "./store.js";
 
 const ROWS = 200;
 const RANGES = [["10m", "10 min", 600_000], ["1h", "1 h", 3_600_000], ["6h", "6 h", 21_600_000], ["24h", "24 h", 86_400_000]];
 // Interval at which the plot moves.
 const STEP_MS = 5000;
 
-const COLUMNS = [["", "Time"], ["of-change", "Status"], ["of-service", "Service"], ["of-host", "Host"], ["of-id", "ID"],
-  ["of-version", "Version"], ["of-late", "Delay"]];
+const COLUMNS = [["", "Time"], ["of-change", "Status"], ["of-service", "Service"], ["of-host", "Host"], ["of-id", "Instance"],
+  ["of-version", "Version"], ["of-reason", "Reason"], ["of-late", "Delay"]];
 
 // The column headings of a list of changes.
 export function changeHeads() {
   return make("div", { class: "timeline-heads", "aria-hidden": "true" }, ...COLUMNS.map(([name, text]) => make("span", { class: name, text })));
 }
 
-export function changeRow(change, app) {
+// Draws the latest `limit` of these changes into a list, and has the history loaded that explains them.
+export function drawChanges(rows, list, changes, limit, app) {
+  const { store, feed } = app;
+  const shown = changes.slice(-limit);
+  feed.wantHistory(shown.length < limit ? 0 : shown[0].time);
+  rows.draw(list, shown.reverse(), it => it.id, it => it.event ? eventRow(it, app) : changeRow(it, app), (row, it) => {
+    if (it.event) return;
+    write(row.querySelector(".of-id"), it.instance.container || it.instance.id);
+    write(row.querySelector(".of-reason"), store.recordedReason(it) || usualReason(it));
+  });
+}
+
+// The reason that follows from the statuses alone.
+function usualReason({ previous, status }) {
+  if (status !== "Alive") return previous === status ? "" : REASONS[status] ?? "";
+  return { Unhealthy: "its health check passes", Draining: "the drain ended", [DOWN]: "its host is back" }[previous] ?? "";
+}
+
+function eventRow({ time, event }, app) {
+  const href = app.link({ tab: "hosts", q: exactly("host", event.host) });
+  const reason = event.state === "dead" ? "it stopped responding" : reasonOf(event);
+  return make("li", {},
+    make("time", { datetime: event.at, title: event.at, text: clock(time) }),
+    make("span", { class: "of-change" }, eventWords(event)),
+    make("span", { class: "of-service", text: event.service }),
+    make("a", { class: "of-host", href, text: event.host }),
+    make("span", { class: "of-id" }), make("span", { class: "of-version" }),
+    make("span", { class: "of-reason", text: reason }));
+}
+
+function changeRow(change, app) {
   const { instance } = change;
   const late = change.latency_ms;
   const arrived = change.derived || late === null || late === undefined
@@ -31,8 +64,9 @@ export function changeRow(change, app) {
     make("span", { class: "of-change" }, ...before, statusWord(instance.status)),
     make("a", { class: "of-service", href, title: instance.name, text: instance.name }),
     make("span", { class: "of-host", text: instance.hostname }),
-    make("span", { class: "mono of-id", title: instance.id, text: instance.id }),
+    make("span", { class: "mono of-id", title: instance.id }),
     make("span", { class: "of-version", title: instance.image, text: instance.version }),
+    make("span", { class: "of-reason" }),
     make("span", { class: "of-late" }, arrived));
 }
 
@@ -77,7 +111,7 @@ export class ChangesView {
     if (this.drawn === stamp) return;
     this.drawn = stamp;
     for (const button of this.ranges.children) attribute(button, "aria-pressed", String(button.dataset.range === name));
-    this.rows.draw(this.list, found.slice(-this.limit).reverse(), it => it.id, it => changeRow(it, this.app), () => {});
+    drawChanges(this.rows, this.list, found, this.limit, this.app);
     this.list.hidden = !found.length;
     this.heads.hidden = !found.length;
     this.more.hidden = found.length <= this.limit;

@@ -49,10 +49,10 @@ export function changesPlot(label) {
       const sums = Array.from({ length: columns }, () => ({}));
       let top = 1, shown = 0;
       for (let i = changes.length - 1; i >= 0; i--) {
-        const { time, instance } = changes[i];
+        const { time, status } = changes[i];
         if (time < start) break;
         const sum = sums[Math.min(columns - 1, Math.floor((time - start) / slot))];
-        sum[instance.status] = (sum[instance.status] || 0) + 1;
+        sum[status] = (sum[status] || 0) + 1;
         sum.all = (sum.all || 0) + 1;
         top = Math.max(top, sum.all);
         shown++;

@@ -39,7 +39,7 @@ async function command(app, instance, verb, time) {
       credentials.token = "";
       confirm(app, instance, verb, { commands: "need_token", time, refusal: REFUSAL });
     } else {
-      toast(false, `Cannot ${verb} ${instance.name} ${instance.id}: ${words}`);
+      toast(false, `Cannot ${verb} ${instance.name} ${app.store.label(instance.id)}: ${words}`);
     }
   } finally {
     app.busy.delete(instance.key);
@@ -54,7 +54,7 @@ function hostNames(list, total) {
 }
 
 function outcome(app, instance, { status, until, applied, host_drained }) {
-  const words = [`${instance.name} ${instance.id} is ${shownStatus(status) || "Draining"}${until ? ` until ${new Date(until).toLocaleTimeString()}` : ""}`];
+  const words = [`${instance.name} ${app.store.label(instance.id)} is ${shownStatus(status) || "Draining"}${until ? ` until ${new Date(until).toLocaleTimeString()}` : ""}`];
   if (host_drained) words.push("the whole host is drained until “sidecar undrain --host”");
   if (applied) {
     const total = [...app.store.hosts.values()].filter(host => host.state === "alive").length;
@@ -81,7 +81,7 @@ async function begin(app, instance, verb) {
     if (verb === "undrain" && commands === "allowed") await command(app, instance, verb, "");
     else confirm(app, instance, verb, { commands, time: "", refusal: "" });
   } catch (error) {
-    toast(false, `Cannot ${verb} ${instance.name} ${instance.id}: ${error.message}`);
+    toast(false, `Cannot ${verb} ${instance.name} ${app.store.label(instance.id)}: ${error.message}`);
   }
 }
 
@@ -95,7 +95,7 @@ function confirm(app, instance, verb, { commands, time, refusal }) {
   const times = make("select", { id: "drain-time", change: showLine }, ...TIMES.map(([value, text]) => make("option", { value, text, selected: value === time })));
   const [secret, secretRow] = tokenField();
   const host = app.store.ownHost();
-  const rows = [make("h2", { id: "ask-title", text: `${title} ${instance.name}?` }), make("p", {}, make("span", { class: "mono", text: instance.id }), ` on ${instance.hostname}`)];
+  const rows = [make("h2", { id: "ask-title", text: `${title} ${instance.name}?` }), make("p", {}, make("span", { class: "mono", text: app.store.withNames(instance.id) }), ` on ${instance.hostname}`)];
   if (verb === "drain") rows.push(consequence(app, instance), make("p", {}, make("label", { for: "drain-time", text: "Duration " }), times));
   if (commands === "need_token") {
     rows.push(secretRow);

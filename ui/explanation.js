@@ -17,6 +17,10 @@ export class Explanation {
   timer = 0;
   busy = false;
 
+  constructor(store) {
+    this.store = store;
+  }
+
   // Shows the steps for a subject, and loads them again when `stamp` changes. `title` selects one part.
   draw(subject, stamp, title = "") {
     if (this.wanted?.subject === subject && this.wanted.stamp === stamp) return;
@@ -66,7 +70,7 @@ export class Explanation {
   show(parts) {
     const create = () => Object.assign(make("div", {}, make("p", { class: "verdict" }), make("ol")), { steps: new Keyed() });
     this.parts.draw(this.element, parts, part => part.title, create, (node, { title, verdict, routed, steps }) => {
-      write(node.firstChild, `${title}: ${verdict}`);
+      write(node.firstChild, `${this.store.withNames(title)}: ${verdict}`);
       node.firstChild.classList.toggle("why", !routed);
       node.steps.draw(node.lastChild, steps, step => `${steps.indexOf(step)}|${step.step}|${step.state}|${step.fix}`, stepOf,
         (row, { what, cause }) => write(row.lastChild.firstChild, cause ? `${what}: ${cause}` : what));

@@ -1,7 +1,7 @@
 // Connection to the agent: loads each document once, then follows the event stream. While the agent cannot be
 // reached, the last known data stays and the page reconnects.
 
-import { setClock } from "./dom.js";
+import { agentNow, setClock } from "./dom.js";
 
 const EVENTS = "/api/v2/events?topics=changes,hosts,agent,traffic";
 const ANSWER_WITHIN_MS = 10_000;
@@ -11,6 +11,14 @@ const LOOK_MS = 2000;
 const RETRY_MS = [250, 500, 1000, 2000, 3000];
 // A hidden page closes its connection after this time: browsers open at most six to each agent.
 const UNSEEN_MS = 5000;
+
+// Containers are renamed without an event.
+const NAMES_MS = 30_000;
+const HISTORY_MS_MAX = 86_400_000;
+// Each request for the history is a query to all hosts.
+const HISTORY_PAUSE_MS_PER_HOST = 100;
+// Agents observe the death of a host up to this time apart. A history that lacks the first one has another time for it.
+const HISTORY_OVERLAP_MS = 60_000;
 
 // The API token that the user has typed. It is never stored, so it ends with the page.
 export const credentials = { token: "" };
@@ -61,8 +69,8 @@ class Refresh {
   last = 0;
   pause = 300;
 
-  constructor(fetch) {
-    this.fetch = fetch;
+  constructor(fetch, shortestPause = () => 0) {
+    Object.assign(this, { fetch, shortestPause });
   }
 
   soon() {
@@ -79,7 +87,7 @@ class Refresh {
     await this.fetch();
     this.last = performance.now();
     // Spend at most a tenth of the time on loading a large document.
-    this.pause = Math.min(10_000, Math.max(300, 10 * (this.last - start)));
+    this.pause = Math.min(10_000, Math.max(300, this.shortestPause(), 10 * (this.last - start)));
     this.busy = false;
     if (this.again) this.soon();
   }
@@ -102,6 +110,9 @@ export class Feed {
   heard = 0;
   loading = 0;
   greeted = false;
+  // Times from which the history is wanted, and from which it is still to be loaded.
+  historyFrom = Infinity;
+  historyDue = Infinity;
 
   // `locked` is called when the agent demands a token, or another one.
   constructor(store, traffic, changed, locked) {
@@ -120,8 +131,8 @@ export class Feed {
     });
     this.routes = refetch("/api/v2/routes", it => store.setRoutes(it));
     this.local = refetch("/api/v2/local", it => store.setLocal(it));
+    // These three change without an event.
     this.services = refetch("/api/v2/services", it => store.setConditions(it));
-    // These two change without an event.
     this.homes = refetch("/api/v2/homes", it => store.setHomes(it));
     this.admissions = refetch("/api/v2/admissions", it => store.setAdmissions(it));
     // It costs a question to each member, so only the overview asks for it.
@@ -130,6 +141,35 @@ export class Feed {
     }));
     // Errors are ignored: an agent may have no proxy.
     this.proxy = refetch("/api/v2/proxy", it => store.setProxy(it), () => {});
+    this.history = new Refresh(() => this.loadHistory(), () => HISTORY_PAUSE_MS_PER_HOST * store.hosts.size);
+  }
+
+  // Loads the history back to this time, unless the page has it already.
+  wantHistory(time) {
+    if (time >= this.historyFrom) return;
+    this.historyFrom = time;
+    this.outdateHistory(time);
+  }
+
+  outdateHistory(time) {
+    this.historyDue = Math.min(this.historyDue, time);
+    this.history.soon();
+  }
+
+  async loadHistory() {
+    if (this.phase !== "live" || document.hidden) return;
+    const now = agentNow();
+    // Changes of instances go back no further than the agent's start.
+    const since = Math.max(Math.min(this.historyDue, now - HISTORY_OVERLAP_MS), Date.parse(this.store.overview.started));
+    const seconds = Math.ceil(Math.min(now - since + HISTORY_OVERLAP_MS, HISTORY_MS_MAX) / 1000);
+    this.historyDue = now;
+    try {
+      this.store.setHistory(await ask(`/api/v2/history?containers=true&since=${seconds}s`), since);
+      this.changed();
+    } catch {
+      // The page works without names and reasons until the next attempt.
+      this.historyDue = Math.min(this.historyDue, since);
+    }
   }
 
   start() {
@@ -208,7 +248,7 @@ export class Feed {
   takeHosts(hosts) {
     this.store.setHosts(hosts.hosts || hosts);
     if (!this.early && this.store.lacksInstances()) this.load();
-    for (const part of [this.routes, this.services, this.admissions]) part.soon();
+    for (const part of [this.routes, this.services, this.admissions, this.history]) part.soon();
   }
 
   hello(hello) {
@@ -227,7 +267,7 @@ export class Feed {
   }
 
   refreshSmall() {
-    for (const part of [this.local, this.routes, this.services, this.proxy]) part.soon();
+    for (const part of [this.local, this.routes, this.services, this.proxy, this.history]) part.soon();
   }
 
   live() {
@@ -265,6 +305,8 @@ export class Feed {
       for (const change of early) this.store.apply(change);
       this.live();
       this.proxy.soon();
+      // Another token shows other reasons.
+      this.outdateHistory(this.historyFrom);
       // Changes during the load may have outdated these documents.
       for (const part of [this.routes, this.services]) part.soon();
     } catch (error) {
@@ -277,7 +319,8 @@ export class Feed {
     const before = this.store.overview;
     if (!before) return;
     this.store.setOverview({ ...before, ...agent });
-    for (const part of [this.homes, this.admissions]) part.soon();
+    for (const part of [this.services, this.homes, this.admissions]) part.soon();
+    if (performance.now() > this.history.last + NAMES_MS) this.history.soon();
     // Another document has the details of sources and listeners.
     const words = it => JSON.stringify([it.trouble, it.problems, it.sources]);
     if (words(before) !== words(agent)) for (const part of [this.local, this.proxy]) part.soon();
@@ -290,6 +333,7 @@ export class Feed {
     }
     this.store.apply(change);
     for (const part of [this.routes, this.services]) part.soon();
+    this.outdateHistory(change.derived ? Infinity : Date.parse(change.instance.updated));
     if (this.store.owns(change.instance)) this.local.soon();
   }
 

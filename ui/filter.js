@@ -3,7 +3,7 @@
 // A row must match all words. `field:word` searches in one field, `field=word` compares the whole field, and `-word`
 // excludes matches.
 
-import { DOWN, GONE, compare, instanceKey } from "./store.js";
+import { GONE, REASONS, compare, instanceKey } from "./store.js";
 import { destination, namedPort, portKey } from "./traffic.js";
 
 const FIELD = /^(name|host|id|status|version|port)([:=])(.*)$/;
@@ -60,13 +60,19 @@ export function hostSearch(host) {
   return { fields, text: [fields.host, host.address, ...status, host.kind].join("\n").toLowerCase() };
 }
 
-export function routeSearch(item) {
+// The search texts of a row that is about hosts, and perhaps a service.
+export function textSearch(text, hosts, name = "", status = []) {
+  const fields = { host: hosts.join("\n").toLowerCase(), name: name.toLowerCase(), id: "", version: "", port: new Set(), status };
+  return { fields, text: [text, fields.host, name, ...status].join("\n").toLowerCase() };
+}
+
+export function routeSearch(item, store) {
   const all = [...item.endpoints, ...item.excluded];
   const statuses = new Set(item.excluded.map(it => it.status.toLowerCase()));
   if (item.endpoints.length) statuses.add("alive");
   const fields = {
     name: item.service.toLowerCase(), host: all.map(it => it.hostname).join("\n").toLowerCase(),
-    id: all.map(it => it.id).join("\n").toLowerCase(), version: "", status: [...statuses],
+    id: all.flatMap(it => [it.id, store.label(it.id)]).join("\n").toLowerCase(), version: "", status: [...statuses],
     port: new Set([String(parseInt(item.port)), ...item.endpoints.map(it => it.address.slice(it.address.lastIndexOf(":") + 1))]),
   };
   const words = [fields.name, fields.host, fields.id, item.mode, ...fields.status, ...fields.port,
@@ -96,14 +102,8 @@ export function lineFilter(store, text) {
 function nodeSearch(store, kind, name) {
   if (kind !== "service") return [hostSearch(store.hosts.get(name) || { name, state: "" })];
   const present = store.services.get(name)?.list().filter(instance => instance.status !== GONE);
-  const text = name.toLowerCase();
-  return present?.length ? present : [{ text, fields: { name: text, host: "", id: "", version: "", port: new Set(), status: [] } }];
+  return present?.length ? present : [textSearch("", [], name)];
 }
-
-const REASONS = {
-  Alive: "its route is being updated", Unhealthy: "its health check fails", Unknown: "not checked yet", Draining: "draining", [DOWN]: "its host is dead",
-  [GONE]: "it was stopped or removed",
-};
 
 // Lists of a route with instances that get no new clients, each with their status and the reason.
 const RESTING = [["standby", "Standby", "it is a backup, and another instance is healthy"], ["draining", "Draining", "draining; it keeps its sessions"]];
@@ -256,7 +256,7 @@ export class Selection {
         const project = item.isNamed ? store.services.get(item.service)?.summary().project ?? item.service.split("/")[0] : "";
         const head = JSON.stringify([item.service, item.mode, item.endpoints.length, item.excluded.map(it => it.status),
           item.isOwner && store.planePorts.get(item.port)?.trouble]);
-        Object.assign(item, routeSearch(item), { key, label: item.service, head, project });
+        Object.assign(item, routeSearch(item, store), { key, label: item.service, head, project });
       }
       return items;
     });
@@ -264,7 +264,7 @@ export class Selection {
 
   // Adds an instance without a route to the rows of its service ports. `routed` has those that are listed already.
   addUnrouted(it, row, routed) {
-    const explanation = REASONS[it.status];
+    const explanation = it.status === "Alive" ? "its route is being updated" : REASONS[it.status];
     if (!explanation) return;
     const ports = (it.ports || []).filter(port => port.service_port && port.type === "tcp").map(port => [port.service_port, it.mode]);
     // An alive instance that a named route leaves out is in reserve, or has an exclusion for all its named ports.
@@ -278,12 +278,15 @@ export class Selection {
     }
   }
 
+  // Changes of instances and the other events, oldest first.
   changes() {
     const { store } = this;
     const { q } = this.state();
     return this.memo("changes", `${store.revision.changes}|${q}`, () => {
       const terms = parse(q);
-      return terms.length ? store.changes.filter(change => matches(change.instance, terms)) : store.changes;
+      const search = ({ event, status = "" }) => textSearch(event.kind, [event.host], event.service, [status.toLowerCase(), event.state ?? event.kind]);
+      const all = [...store.changes, ...store.events].sort((a, b) => a.time - b.time);
+      return terms.length ? all.filter(it => matches(it.instance ?? search(it), terms)) : all;
     });
   }
 }

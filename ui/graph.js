@@ -130,7 +130,7 @@ export class Graph {
     const figures = isService ? calls.services.get(name) : null;
     const health = isService ? store.services.get(name)?.summary() : null;
     const isDown = isService && this.app.isDown(name);
-    const sign = isDown || figures?.failing ? "unhealthy" : health?.alive < health?.present ? "suspect" : "";
+    const sign = isDown || figures?.failing ? "unhealthy" : isService && store.services.get(name)?.condition === "degraded" ? "suspect" : "";
     const facts = !isService ? KINDS[kind] || kind : isDown ? "down" : figures?.failing ? "calls fail"
       : figures?.total ? rate(figures.per_second, figures.unit) : figures?.open ? `${whole(figures.open)} open` : "service";
     const words = [isService ? facts : DESCRIPTIONS[kind]];

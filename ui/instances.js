@@ -3,10 +3,13 @@
 import { Keyed, icon, lasting, link, make, moment, place, plural, setMoment, statusWord, when, whole, write } from "./dom.js";
 import { Explanation } from "./explanation.js";
 import { ask } from "./feed.js";
+import { REASONS } from "./store.js";
 
 // More rows are added on demand.
 const ROWS = 200;
-const COLUMNS = ["Status", "Host", "ID", "Version", "Ports", "Age", "Changed", "Check", "Action"];
+// The result of each failed check costs a query to its host. Further rows have it in their details.
+const FAILURES_MAX = 20;
+const COLUMNS = ["Status", "Host", "Instance", "Version", "Ports", "Age", "Changed", "Check", "Action"];
 
 export class InstanceTable {
   rows = new Keyed();
@@ -30,6 +33,7 @@ export class InstanceTable {
     const shown = list.slice(0, this.limit);
     const { at } = this.app.state;
     const items = [];
+    this.failing = new Set(shown.filter(it => it.status === "Unhealthy").slice(0, FAILURES_MAX));
     for (const it of shown) {
       items.push({ key: it.key, it });
       if (it.key === at) items.push({ key: `detail ${it.key}`, it, detail: true });
@@ -43,13 +47,13 @@ export class InstanceTable {
 
   row(it) {
     const cell = (kind, label, ...children) => make("td", { class: kind, role: "cell", "data-label": label }, ...children);
-    const id = make("button", { type: "button", class: "id", text: it.id, title: it.id, "aria-expanded": "false" });
+    const id = make("button", { type: "button", class: "id", title: it.id, "aria-expanded": "false" });
     id.addEventListener("click", () => {
       const { state } = this.app;
       this.app.go({ at: state.at === it.key ? "" : it.key });
     });
     const parts = {
-      status: cell("of-status"), host: cell("of-host", "Host"), id: cell("of-id", "ID", id), version: cell("of-version", "Version"),
+      status: cell("of-status"), host: cell("of-host", "Host"), id: cell("of-id", null, id, make("span", { class: "mono faint" })), version: cell("of-version", "Version"),
       ports: cell("of-ports", "Ports"), created: cell("of-age", "Age", moment("")), updated: cell("of-age", "Changed", moment("")),
       check: cell("of-check", "Check"), commands: cell("of-commands"),
     };
@@ -68,7 +72,8 @@ export class InstanceTable {
     const own = store.owns(it);
     const check = own ? store.local.checks[it.id] : null;
     const excluded = store.excludedOf.get(it.key) || [];
-    const evidence = check ? `${check.args}|${check.last?.at}|${check.damped?.until}|${check.status}` : "";
+    const failure = !check && this.failing.has(it) ? app.causes.failure(it) : "";
+    const evidence = check ? `${check.args}|${check.last?.at}|${check.damped?.until}|${check.status}` : failure;
     const stamp = `${own}|${evidence}|${excluded.map(x => x.service_port + x.explanation).join()}|${app.hostPage(it.hostname)}|${app.busy.has(it.key)}`;
     if (row.shown === it && row.stamp === stamp) return;
     row.shown = it;
@@ -78,13 +83,15 @@ export class InstanceTable {
     row.status = it.status;
     row.classList.toggle("gone", it.status === "Gone");
     write(parts.host, it.hostname);
+    write(row.opener, it.container || it.id);
+    write(parts.id.lastChild, it.container && it.id);
     write(parts.version, it.version || "–");
     parts.version.title = it.image;
     parts.ports.replaceChildren(...portsOf(it), ...labelsOf(it), ...excluded.map(x =>
       make("span", { class: "why" }, icon("suspect"), `not routed${x.service_port ? ` on port ${x.service_port}` : ""}: ${x.explanation}`)));
     setMoment(parts.created.firstChild, it.created);
     setMoment(parts.updated.firstChild, it.updated);
-    parts.check.replaceChildren(...this.evidence(it, own, check));
+    parts.check.replaceChildren(...this.evidence(it, own, check, failure));
     // Keep an unchanged button: the user may be about to press it.
     const verbs = `${own}|${it.status === "Gone"}|${it.status === "Draining"}|${app.busy.has(it.key)}`;
     if (row.verbs !== verbs) parts.commands.replaceChildren(...this.commands(it, own));
@@ -92,7 +99,7 @@ export class InstanceTable {
   }
 
   // A summary of the last check result.
-  evidence(it, own, check) {
+  evidence(it, own, check, failure) {
     if (own && check) {
       const last = check.last;
       if (check.damped) return [make("span", { class: "why" }, icon("suspect"), `held back: ${check.damped.rule}`)];
@@ -100,6 +107,7 @@ export class InstanceTable {
       return [make("span", { class: last.healthy ? "faint" : "why", title: `${check.args}\n${last.output}` },
         last.healthy ? "" : icon("unhealthy"), `${check.kind}: ${last.summary}`)];
     }
+    if (it.status === "Unhealthy") return [make("span", { class: "why", title: failure }, icon("unhealthy"), failure || REASONS.Unhealthy)];
     if (own) return [make("span", { class: "faint", text: "no check" })];
     const page = this.app.hostPage(it.hostname, it.key);
     return [page ? make("a", { href: page, rel: "noreferrer" }, `see ${it.hostname} `, icon("out"))
@@ -111,7 +119,7 @@ export class InstanceTable {
     const busy = this.app.busy.has(it.key);
     const draining = it.status === "Draining";
     return [make("button", {
-      type: "button", disabled: busy, class: "command", "aria-label": `${draining ? "Undrain" : "Drain"} ${it.name} ${it.id}`,
+      type: "button", disabled: busy, class: "command", "aria-label": `${draining ? "Undrain" : "Drain"} ${it.name} ${it.container || it.id}`,
       click: () => draining ? this.app.undrain(it) : this.app.drain(it),
     }, busy ? "…" : draining ? "Undrain" : "Drain")];
   }
@@ -139,11 +147,11 @@ function portsOf(it) {
 // Details of one instance, fetched when it is opened and after each of its changes.
 class Detail {
   asked = null;
-  explanation = new Explanation();
-  steps = make("div", { class: "wide" }, make("h4", { text: "Steps" }), this.explanation.element);
 
   constructor(app) {
     this.app = app;
+    this.explanation = new Explanation(app.store);
+    this.steps = make("div", { class: "wide" }, make("h4", { text: "Steps" }), this.explanation.element);
     this.box = make("div", { class: "detail", role: "group", "aria-label": "Details" });
     this.element = make("tr", { class: "detail-row", role: "row" }, make("td", { colspan: String(COLUMNS.length), role: "cell" }, this.box));
     this.element.detail = this;
@@ -151,7 +159,7 @@ class Detail {
 
   draw(it) {
     const { store } = this.app;
-    const stamp = `${it.key}|${it.updated}|${it.status}|${store.revision.routes}|${store.owns(it) ? store.revision.local : store.local.concealed}`;
+    const stamp = `${it.key}|${it.container}|${it.updated}|${it.status}|${store.revision.routes}|${store.owns(it) ? store.revision.local : store.local.concealed}`;
     if (this.asked === stamp) return;
     this.asked = stamp;
     this.explanation.draw(it.id, `${it.status}|${store.revision.routes}|${store.local.concealed}`, `${it.name} ${it.id} at ${it.hostname}`);
@@ -164,14 +172,14 @@ class Detail {
   show(it, document, trouble) {
     const { store } = this.app;
     const check = document?.check || (store.owns(it) ? store.local.checks[it.id] : null);
-    const facts = [["Image", it.image], ["Mode", it.mode], ["Weight", it.weight ?? "–"],
+    const facts = [...it.container ? [["Container", it.container]] : [], ["ID", it.id], ["Image", it.image], ["Mode", it.mode], ["Weight", it.weight ?? "–"],
       ["Created", when(it.created)], ["Updated", when(it.updated)],
       ["Ports", (it.ports || []).map(p => `${p.type} ${p.ip || ""}:${p.port}${p.service_port ? ` for service port ${p.service_port}` : ""}${p.private ? " (private)" : ""}`).join(", ") || "none"]];
     const parts = [make("div", {}, make("h4", { text: "Instance" }), list(facts))];
     if (check) parts.push(make("div", {}, make("h4", { text: "Check" }), ...checkOf(check)));
     else {
       const page = this.app.hostPage(it.hostname, it.key);
-      const failure = document?.failure ? make("p", { class: "why" }, icon("unhealthy"), document.failure) : null;
+      const failure = it.status === "Unhealthy" ? make("p", { class: "why" }, icon("unhealthy"), document?.failure || REASONS.Unhealthy) : null;
       parts.push(make("div", {}, make("h4", { text: "Check" }), failure, make("p", {}, "Only the instance's host has all results. ",
         page ? make("a", { href: page, rel: "noreferrer" }, `Open the page of ${it.hostname} `, icon("out")) : null)));
     }

@@ -104,8 +104,7 @@ class App {
 
   // Whether a service is down. Only the traffic tells that of a stopped service whose callers fail.
   isDown(name) {
-    const service = this.store.services.get(name);
-    return Boolean(service?.isDown() || !service?.summary().present && this.calls.services.get(name)?.down);
+    return Boolean(this.store.services.get(name)?.isDown() || this.calls.services.get(name)?.down);
   }
 
   allCalls() {

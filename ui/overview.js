@@ -1,12 +1,12 @@
-// The section Overview: totals, problems, and the latest changes.
+// The section Overview: problems, totals, and the latest changes.
 
 import { Keyed, PRESENT, agentNow, bar, icon, make, moment, place, plural, when, whole, write } from "./dom.js";
 import { changesPlot, sparkline } from "./charts.js";
-import { changeHeads, changeRow } from "./changes.js";
+import { changeHeads, drawChanges } from "./changes.js";
 import { Coverage, errorText, rate, writeErrors } from "./figures.js";
 import { hostState } from "./hosts.js";
-import { exactly, hostSearch, matches, parse, routeSearch } from "./filter.js";
-import { instanceKey } from "./store.js";
+import { exactly, hostSearch, matches, parse, routeSearch, textSearch } from "./filter.js";
+import { compare, instanceKey } from "./store.js";
 
 const SOURCE_STATES = { listing: "loading", following: "up to date" };
 const KINDS = { up: "healthy", degraded: "degraded" };
@@ -18,6 +18,7 @@ const PLOT_MS = 600_000;
 export class OverviewView {
   rows = new Keyed();
   problemsDue = 0;
+  limit = LINES;
 
   constructor(root, app) {
     this.app = app;
@@ -34,18 +35,21 @@ export class OverviewView {
     this.coverage = new Coverage(app);
     this.spark = sparkline(240, 36);
     this.plot = changesPlot("Changes in the last 10 minutes");
+    this.more = make("button", { type: "button", class: "more", hidden: true, click: () => {
+      this.limit += 4 * LINES;
+      this.draw();
+    } });
     const { parts } = this;
     root.append(
+      card("Needs attention", "", parts.verdict, parts.attention, this.more),
       make("div", { class: "cards" },
-        card("Cluster", "of-cluster", parts.verdict, parts.cluster),
+        card("Cluster", "of-cluster", parts.cluster),
         card("Services", "", parts.services, parts.servicesBy),
         card("Instances", "", parts.instances, parts.instancesBar, parts.instancesBy),
         card("Hosts", "", parts.hosts, parts.hostsBy, parts.silent),
         card("Traffic of the cluster", "", parts.traffic, this.spark.element, parts.trafficBy)),
       this.coverage.element,
-      make("div", { class: "halves" },
-        card("Needs attention", "", parts.attention),
-        card("This host", "", parts.sources)),
+      parts.sourcesCard = card("Discovery and listeners of this host", "", parts.sources),
       card("Latest changes", "", this.plot.element, parts.changesSum, parts.changesHeads = changeHeads(), parts.changes));
   }
 
@@ -60,8 +64,11 @@ export class OverviewView {
     this.askMembers();
     const { all, found: attention } = this.attention(terms);
     this.verdict(all);
-    this.lines(this.parts.attention, attention, terms.length ? "No problems match the filter." : store.cluster ? "All instances are alive, and all hosts respond." : "Asking the other hosts …");
-    this.lines(this.parts.sources, this.ownHost(), "No problems on this host.");
+    this.lines(this.parts.attention, attention.slice(0, this.limit), all.length && !attention.length ? "No problems match the filter." : "");
+    this.more.hidden = attention.length <= this.limit;
+    write(this.more, `${whole(attention.length - this.limit)} more`);
+    this.lines(this.parts.sources, this.sources(), "");
+    this.parts.sourcesCard.hidden = !this.parts.sources.firstChild;
     this.changes(terms);
     app.tell(terms.length ? `${plural(attention.length, "problem")} found` : "");
   }
@@ -71,19 +78,22 @@ export class OverviewView {
     if (feed.phase !== "live" || performance.now() < this.problemsDue) return;
     this.problemsDue = performance.now() + PROBLEMS_MS;
     feed.problems.soon();
+    // The cause of a problem changes without an event.
+    feed.local.soon();
   }
 
   // The state of the whole cluster, whatever the filter is.
   verdict(attention) {
     const { store, feed } = this.app;
-    const problems = [...attention.filter(it => !it.isNote), ...store.local.problems.map(problemLine)];
+    const problems = attention.filter(it => !it.isNote);
     const down = problems.filter(it => it.isDown).length;
     const isUrgent = problems.some(it => it.sign === "unhealthy" || it.sign === "down");
     const [sign, words] = feed.phase !== "live" ? ["unknown", "State unknown"]
       : down ? ["unhealthy", `${plural(down, "service")} down`]
       : !store.overview.ready ? ["unknown", `Waiting for ${(store.overview.awaited || []).join(", ")}`]
       : problems.length ? [isUrgent ? "unhealthy" : "suspect", plural(problems.length, "problem")]
-      : store.cluster ? ["alive", "No problems found"] : ["unknown", "Asking the other hosts …"];
+      : !store.cluster ? ["unknown", "Asking the other hosts …"]
+      : attention.some(it => it.key === "figures") ? ["unknown", "No problems found, but figures are missing"] : ["alive", "No problems found"];
     if (this.verdictStamp === sign + words) return;
     this.verdictStamp = sign + words;
     place(this.parts.verdict, [make("span", { class: `status ${sign}` }, icon(sign), words)]);
@@ -108,7 +118,7 @@ export class OverviewView {
 
   numbers() {
     const { store, calls } = this.app;
-    const failing = [...calls.services.keys()].filter(name => calls.isFailing(name));
+    const failing = [...calls.services.values()].filter(it => it.failing || it.down).map(it => [it.name, it.down]);
     const stamp = `${store.revision.instances}|${store.revision.hosts}|${failing}`;
     if (this.numbersStamp === stamp) return;
     this.numbersStamp = stamp;
@@ -151,13 +161,13 @@ export class OverviewView {
   // All lines that need attention, and those that the filter finds.
   attention(terms) {
     const { store, calls, causes } = this.app;
-    const stamp = `${store.revision.instances}|${store.revision.hosts}|${store.revision.routes}|${calls.revision}|${store.revision.cluster}|${causes.revision}|${this.app.state.q}`;
+    const stamp = `${store.revision.instances}|${store.revision.hosts}|${store.revision.routes}|${calls.revision}|${store.revision.cluster}|${store.revision.local}|${causes.revision}|${this.app.state.q}|${this.limit}`;
     if (this.attentionStamp === stamp) return this.attentionLines;
     this.attentionStamp = stamp;
     const all = this.faults([]);
     const found = terms.length ? this.faults(terms) : all;
     // A cause may cost a request, so only the visible lines get theirs.
-    for (const line of found.slice(0, LINES).filter(line => !line.words)) {
+    for (const line of found.slice(0, this.limit).filter(line => !line.words)) {
       const state = line.state && [line.state, causes.of(store.services.get(line.text))].filter(Boolean).join(": ");
       line.words = [state, line.isFailing && failedCalls(calls.services.get(line.text), calls.period())].filter(Boolean).join("; ");
     }
@@ -166,7 +176,7 @@ export class OverviewView {
 
   faults(terms) {
     const { store, calls } = this.app;
-    const lines = terms.length ? [] : this.ofMembers();
+    const lines = this.problems(terms);
     for (const host of store.hosts.values()) {
       if (host.state !== "suspect" && host.state !== "dead") continue;
       if (terms.length && !matches(hostSearch(host), terms)) continue;
@@ -176,14 +186,16 @@ export class OverviewView {
       const facts = service.summary();
       const isFailing = calls.isFailing(service.name);
       const isDown = this.app.isDown(service.name);
-      const lacksInstances = service.condition === "degraded" || facts.lacking > 0 && facts.ports.length > 0;
+      const isDegraded = service.condition === "degraded";
+      // A drained or unchecked instance of a service that is up is no problem, but may have been forgotten.
+      const hasNote = service.condition === "up" && service.verdict.causes?.length > 0 && facts.ports.length > 0;
       const isBeingReplaced = store.cluster?.replacing?.includes(service.name);
-      if (!isFailing && (isBeingReplaced || !isDown && !lacksInstances)) continue;
+      if (!isFailing && (isBeingReplaced || !isDown && !isDegraded && !hasNote)) continue;
       if (terms.length && !service.list().some(it => matches(it, terms))) continue;
       const href = this.app.link({ tab: "services", q: exactly("name", service.name), gone: !facts.present, open: new Set([service.name]) });
-      const state = isDown ? "service is down" : lacksInstances ? `${facts.alive} of ${facts.present} alive` : "";
+      const state = isDown ? "service is down" : isDegraded ? "service is degraded" : hasNote ? `${facts.alive} of ${facts.present} alive` : "";
       const isUrgent = isFailing || isDown;
-      lines.push({ key: `service ${service.name}`, sign: isUrgent ? "unhealthy" : "suspect", text: service.name, href, state, isFailing, isDown, isNote: !isUrgent && service.condition !== "degraded", weight: isUrgent ? 2 : 3 });
+      lines.push({ key: `service ${service.name}`, sign: isUrgent ? "unhealthy" : isDegraded ? "suspect" : "unknown", text: service.name, href, state, isFailing, isDown, isNote: !isUrgent && !isDegraded, weight: isUrgent ? 2 : isDegraded ? 3 : 5 });
     }
     for (const figures of calls.services.values()) {
       if (terms.length || !figures.down || store.services.has(figures.name)) continue;
@@ -192,37 +204,47 @@ export class OverviewView {
     // Dead hosts have their lines already.
     const uncounted = calls.report?.hosts.filter(host => (host.missing || host.trouble) && store.hosts.get(host.name)?.state === "alive") || [];
     const gap = calls.trouble || uncounted.length && `no figures from ${uncounted.length > 3 ? plural(uncounted.length, "host") : uncounted.map(host => host.name).join(", ")}`;
-    if (gap && !terms.length) lines.push({ key: "figures", sign: "unknown", text: "traffic", words: `failing calls may be unseen: ${gap}`, weight: 5 });
+    if (gap && !terms.length) lines.push({ key: "figures", sign: "unknown", text: "traffic", words: `failing calls may be unseen: ${gap}`, isNote: true, weight: 5 });
     const left = new Map();
-    for (const it of store.excluded) {
-      if (terms.length && !matches(routeSearch({ service: it.service, port: it.service_port, mode: "", endpoints: [], excluded: [{ ...it, status: "Alive" }] }), terms)) continue;
+    // The line of a service that is down has the cause.
+    for (const it of store.excluded.filter(it => !this.app.isDown(it.service))) {
+      if (terms.length && !matches(routeSearch({ service: it.service, port: it.service_port, mode: "", endpoints: [], excluded: [{ ...it, status: "Alive" }] }, store), terms)) continue;
       const key = `${it.service_port} ${it.service}`;
       left.set(key, { ...it, number: (left.get(key)?.number || 0) + 1 });
     }
     for (const [key, it] of left) {
-      lines.push({ key: `left ${key}`, sign: "suspect", text: it.service_port ? `${it.service} :${it.service_port}` : it.service, href: this.app.link({ tab: "routes", q: exactly("name", it.service), open: new Set([String(it.service_port), `${it.service_port} ${it.service}`]) }), words: `${plural(it.number, "instance")} not routed: ${it.explanation}`, weight: 4 });
+      lines.push({ key: `left ${key}`, sign: "unknown", text: it.service_port ? `${it.service} :${it.service_port}` : it.service, href: this.app.link({ tab: "routes", q: exactly("name", it.service), open: new Set([String(it.service_port), `${it.service_port} ${it.service}`]) }), words: `${plural(it.number, "instance")} not routed: ${it.explanation}`, isNote: true, weight: 5 });
     }
-    return lines.sort((a, b) => a.weight - b.weight || (a.text < b.text ? -1 : 1));
+    return lines.sort((a, b) => a.weight - b.weight || compare(a.text, b.text));
   }
 
-  // Problems of the other members. That an instance is unhealthy is in the line of its service.
-  ofMembers() {
-    const { cluster, instances } = this.app.store;
-    if (!cluster) return [];
-    const isListed = ({ hosts, problem }) => !problem.cause && instances.get(instanceKey(hosts[0], problem.subject))?.status === "Unhealthy";
-    const isBeingReplaced = ({ hosts, problem }) => cluster.replacing?.includes(instances.get(instanceKey(hosts[0], problem.subject))?.name);
-    const lines = cluster.problems.filter(it => !isListed(it) && !isBeingReplaced(it)).map(({ hosts, problem }) => ({
-      ...problemLine(problem),
+  // Problems of this host and of the other members, and the agent's notes.
+  problems(terms) {
+    const { store } = this.app;
+    const { problems = [], notes = [], replacing = [] } = store.cluster ?? {};
+    const own = store.local.problems.map(problem => ({ hosts: [store.ownHost()], problem, isOwn: true }));
+    // As in `sidecar status`: the line of the service says that a check fails, and a deploy stops instances on purpose.
+    const checked = ({ hosts, problem }) => problem.part === "check" && problem.severity !== "failed" && store.instances.get(instanceKey(hosts[0], problem.subject));
+    const all = [...own, ...problems].map(it => ({ ...it, instance: checked(it) || {} }));
+    const isRedundant = ({ problem, instance }) => replacing.includes(instance.name) || instance.status === "Unhealthy" && !problem.cause;
+    const lines = all.filter(it => !isRedundant(it)).map(({ hosts, problem, instance, isOwn }) => ({
+      hosts,
+      isNote: instance.status === "Unhealthy" && ["down", "degraded"].includes(store.services.get(instance.name).condition),
+      sign: problem.severity === "failed" ? "unhealthy" : "suspect",
       text: hosts.length > 3 ? `${hosts[0]} and ${whole(hosts.length - 1)} more` : hosts.join(", ") || problem.part,
-      weight: problem.severity === "failed" ? 2.5 : 4.5,
+      words: [store.withNames(problem.what), problem.cause].filter(Boolean).join(": ") + (problem.remedy ? ` → ${problem.remedy}` : ""),
+      command: problem.command,
+      // Failures of hosts come before the outages that they may cause.
+      weight: problem.severity === "failed" ? (isOwn ? -1 : 1.5) : isOwn ? 4 : 4.5,
     }));
-    return [...lines, ...cluster.notes.map(words => ({ sign: "unknown", text: "note", words, isNote: true, weight: 6 }))];
+    lines.push(...notes.map(words => ({ hosts: [], sign: "unknown", text: "note", words, isNote: true, weight: 6 })));
+    return lines.filter(it => matches(textSearch(it.words, it.hosts), terms));
   }
 
-  // Problems of this host, and its sources and listeners that have none.
-  ownHost() {
-    const { sources, listeners, problems } = this.app.store.local;
-    const lines = problems.map(problemLine);
+  // The sources and listeners of this host. Those with an error are problems.
+  sources() {
+    const { sources, listeners } = this.app.store.local;
+    const lines = [];
     const add = (sign, text, words) => lines.push({ sign, text, words });
     for (const [name, source] of Object.entries(sources)) {
       const instances = plural(source.instances, "instance");
@@ -232,19 +254,16 @@ export class OverviewView {
     for (const [name, listener] of Object.entries(listeners)) {
       if (!listener.trouble) add("alive", `listener ${name}`, `${plural(listener.delivered, "event")} delivered to ${listener.url}`);
     }
-    const weight = { unhealthy: 0, suspect: 1, alive: 2 };
-    return lines.sort((a, b) => weight[a.sign] - weight[b.sign]);
+    return lines;
   }
 
   lines(root, lines, otherwise) {
     const stamp = JSON.stringify([lines, otherwise]);
     if (root.stamp === stamp) return;
     root.stamp = stamp;
-    const shown = lines.slice(0, LINES).map(it => make("li", {}, icon(it.sign, it.sign),
+    const shown = lines.map(it => make("li", {}, icon(it.sign, it.sign),
       it.href ? make("a", { href: it.href, text: it.text }) : make("b", { text: it.text }), make("span", { class: "words" }, it.words, ...(it.command ? [" ", make("code", { class: "remedy", text: it.command })] : []))));
-    if (lines.length > LINES) shown.push(make("li", { class: "faint", text: `and ${whole(lines.length - LINES)} more` }));
-    if (!lines.some(it => it.sign !== "alive")) shown.unshift(make("li", { class: "well" }, icon("alive", "alive"), otherwise));
-    place(root, shown);
+    place(root, otherwise ? [make("li", { class: "faint", text: otherwise })] : shown);
   }
 
   changes(terms) {
@@ -256,17 +275,8 @@ export class OverviewView {
     const shown = this.plot.draw(found, agentNow(), PLOT_MS);
     write(this.parts.changesSum, found.length ? `${plural(shown, "change")} in the last 10 min` : terms.length ? "No change matches." : "No changes since this agent started.");
     this.parts.changesHeads.hidden = !found.length;
-    this.rows.draw(this.parts.changes, found.slice(-CHANGES).reverse(), it => it.id, it => changeRow(it, this.app), () => {});
+    drawChanges(this.rows, this.parts.changes, found, CHANGES, this.app);
   }
-}
-
-function problemLine(problem) {
-  return {
-    sign: problem.severity === "failed" ? "unhealthy" : "suspect",
-    text: problem.part,
-    words: [problem.what, problem.cause].filter(Boolean).join(": ") + (problem.remedy ? ` → ${problem.remedy}` : ""),
-    command: problem.command,
-  };
 }
 
 // The sum of the figures of all services. The share of errors is that of the services whose errors are seen.

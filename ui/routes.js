@@ -7,7 +7,7 @@ import { FoldList } from "./foldlist.js";
 import { shortName } from "./store.js";
 import { destination } from "./traffic.js";
 
-const COLUMNS = ["Address", "Host", "ID", "Weight", "Rate", "Latency", "In flight", "Failed", "Last 2 minutes"];
+const COLUMNS = ["Address", "Host", "Instance", "Weight", "Rate", "Latency", "In flight", "Failed", "Last 2 minutes"];
 const HEADS = [["", "Service"], ["of-port", "Port"], ["of-mode", "Mode"], ["of-endpoints", "Endpoints"], ["of-left", "Left out"],
   ["of-rate", "Rate"], ["of-latency", "Latency"], ["of-flight", "In flight"], ["of-spark", "Last 2 minutes"]];
 
@@ -96,6 +96,7 @@ export class RoutesView {
       make("tr", { role: "row" }, ...COLUMNS.map(text => make("th", { scope: "col", role: "columnheader", text })))), fold.inner.body));
     const { endpoints } = item;
     fold.inner.rows.draw(fold.inner.body, endpoints, it => `${destination(it)} ${it.hostname}/${it.id}`, it => this.row(it), (row, it) => {
+      write(row.parts.id, this.app.store.label(it.id));
       write(row.parts.weight, String(it.weight));
       this.figures(row, item.key);
     });
@@ -105,11 +106,11 @@ export class RoutesView {
     if (item.excluded.length) {
       const rows = item.excluded.slice(0, 200).map(it => make("tr", { role: "row" },
         make("td", { role: "cell", "data-label": "Service", text: it.service }), make("td", { role: "cell", "data-label": "Host", text: it.hostname }),
-        make("td", { role: "cell", class: "mono", "data-label": "ID", text: it.id }),
+        make("td", { role: "cell", class: "mono", "data-label": "Instance", title: it.id, text: this.app.store.label(it.id) }),
         make("td", { role: "cell", "data-label": "Reason" }, make("span", { class: "why" }, icon("suspect"), it.explanation))));
       parts.push(make("h4", { text: "Left out" }), make("div", { class: "table" }, make("table", { class: "excluded", role: "table" },
         make("thead", { role: "rowgroup" }, make("tr", { role: "row" },
-          ...["Service", "Host", "ID", "Reason"].map(text => make("th", { scope: "col", role: "columnheader", text })))),
+          ...["Service", "Host", "Instance", "Reason"].map(text => make("th", { scope: "col", role: "columnheader", text })))),
         make("tbody", { role: "rowgroup" }, ...rows))));
     }
     place(fold.body, parts);
@@ -118,11 +119,12 @@ export class RoutesView {
   row(it) {
     const cell = (kind, label, text) => make("td", { class: kind, role: "cell", "data-label": label, text });
     const parts = {
-      address: cell("mono", "Address", destination(it)), host: cell("", "Host", it.hostname), id: cell("mono", "ID", it.id),
+      address: cell("mono", "Address", destination(it)), host: cell("", "Host", it.hostname), id: cell("mono", "Instance"),
       weight: cell("number", "Weight"), rate: cell("number", "Rate"), latency: cell("number", "Latency"),
       flight: cell("number", "In flight"), failed: cell("number", "Failed"), spark: cell("of-spark", "Last 2 minutes"),
     };
     const row = make("tr", { role: "row" }, ...Object.values(parts));
+    parts.id.title = it.id;
     row.spark = sparkline();
     parts.spark.append(row.spark.element);
     row.parts = parts;

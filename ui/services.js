@@ -30,6 +30,8 @@ const COLUMNS = [
   ["hosts-of", "Hosts", true, ({ facts }) => facts.hosts.size],
   ["changed", "Changed", true, ({ facts }) => Date.parse(facts.newest) || null],
 ];
+// The class of a service's number of alive instances, by its condition.
+const COLOURS = { up: "alive", degraded: "suspect" };
 const TEXTS = new Intl.Collator("en", { numeric: true });
 // Figures of a service with a service port that the traffic document leaves out.
 const NO_CALLS = { total: 0, per_second: 0, open: 0, curve: [], lines: [] };
@@ -40,7 +42,7 @@ export class ServicesView {
     this.chips = make("div", { class: "chips", role: "group", "aria-label": "Status" });
     this.coverage = new Coverage(app);
     this.note = make("div", { class: "note" });
-    this.explanation = new Explanation();
+    this.explanation = new Explanation(app.store);
     this.summary = make("p", { class: "faint" });
     // Services that the user closed after the filter opened them.
     this.shut = new Set();
@@ -73,7 +75,7 @@ export class ServicesView {
     const items = found.rows.map(({ service, list }) => {
       const own = list.some(it => store.owns(it));
       const key = `${service.revision}|${list.length}|${found.withGone}|${store.modeOf(service)}|${store.homes.get(service.name)?.host}`;
-      const inside = `${key}|${state.q}|${state.at}|${store.revision.routes}|${store.revision.hosts}|${own ? `${store.revision.local}|${this.app.busy.size}` : ""}`;
+      const inside = `${key}|${state.q}|${state.at}|${store.revision.routes}|${store.revision.hosts}|${this.app.causes.revision}|${own ? `${store.revision.local}|${this.app.busy.size}` : ""}`;
       return { key: service.name, label: service.name, service, list, head: key, inside };
     });
     this.coverage.draw();
@@ -104,7 +106,7 @@ export class ServicesView {
     const [column, , , valueOf] = COLUMNS.find(([name]) => name === state.sort.slice(Number(isDescending))) || [];
     const value = ({ service }) => valueOf({ name: service.name, facts: service.summary(), mode: store.modeOf(service), figures: this.figuresOf(service) });
     // By default, services with failing calls follow those that are down.
-    const urgency = ({ service }) => service.isDown() ? 0 : calls.isFailing(service.name) ? 1 : 2;
+    const urgency = ({ service }) => this.app.isDown(service.name) ? 0 : calls.isFailing(service.name) ? 1 : 2;
     const wanted = column ? sortedBy(items, value, isDescending) : byProject(sortedBy(items, urgency, isDescending));
     // Rows keep their places while the user points at the list or has the focus in it, until the user asks for others.
     this.seconds = calls.report?.window_seconds ?? this.seconds;
@@ -173,16 +175,18 @@ export class ServicesView {
       fold.parts.curve.append(fold.spark.element);
       fold.cells.append(...Object.values(fold.parts));
       fold.parts.failing = make("span", { class: "status unhealthy calls-fail", hidden: true }, icon("unhealthy"), "calls fail");
+      fold.parts.alive = make("b");
+      fold.parts.cause = make("p", { class: "cause", role: "cell" });
+      fold.cells.after(fold.parts.cause);
       fold.parts.time = moment("");
       fold.parts.changed.append(fold.parts.time, " ago");
     }
     const { parts } = fold;
-    const all = facts.alive === facts.present && !service.isDown();
+    write(parts.alive, `${facts.alive}/${facts.present}`);
     const home = store.homes.get(service.name)?.host;
     const part = list.length < facts.present ? make("span", { class: "part", text: `${list.length} shown` }) : null;
     parts.health.replaceChildren(
-      bar(facts.by), make("b", { class: all ? "" : facts.alive ? "some" : "none", text: `${facts.alive}/${facts.present}` }),
-      " alive", ...counts({ ...facts.by, Alive: 0 }, this.app.selection.services().withGone), parts.failing, part || "",
+      bar(facts.by), parts.alive, " alive", ...counts({ ...facts.by, Alive: 0 }, this.app.selection.services().withGone), parts.failing, part || "",
       home ? make("span", { class: "tag home", title: `Its data is on ${home}`, text: `home: ${home}` }) : "");
     const versions = [...facts.versions.keys()];
     write(parts.versions, versions.length > 1 ? plural(versions.length, "version") : versions[0] || "–");
@@ -200,14 +204,22 @@ export class ServicesView {
     const { parts } = fold;
     const figures = this.figuresOf(service);
     const own = this.app.callsTo.get(service.name);
-    const stamp = `${calls.revision}|${own?.revision}|${service.revision}|${fold.open && `${causes.revision}|${this.app.mapLink("")}`}`;
+    const stamp = `${calls.revision}|${own?.revision}|${service.revision}|${causes.revision}|${fold.open && this.app.mapLink("")}`;
     if (fold.beat === stamp) return;
     fold.beat = stamp;
     const limits = figures ? latencyLimits(figures) : "";
     write(parts.rate, !figures ? "–" : !figures.total && figures.open ? `${whole(figures.open)} open` : rate(figures.per_second, figures.unit));
     writeErrors(parts.errors, figures || {});
-    parts.failing.hidden = !figures?.failing || service.isDown();
-    fold.element.classList.toggle("failing", service.isDown() || Boolean(figures?.failing));
+    const isDown = this.app.isDown(service.name);
+    const condition = isDown ? "down" : service.condition ?? "";
+    const isFailing = isDown || Boolean(figures?.failing);
+    parts.failing.hidden = !figures?.failing || isDown;
+    fold.element.classList.toggle("failing", isFailing);
+    attribute(parts.alive, "class", isFailing ? "unhealthy" : COLOURS[condition] ?? "");
+    const state = isDown || condition === "degraded" ? `The service is ${condition}` : "";
+    const cause = state || fold.open && service.summary().present ? causes.of(service) : "";
+    write(parts.cause, [state || cause && "Not all instances get calls", cause].filter(Boolean).join(": "));
+    attribute(parts.cause, "class", `cause ${isDown ? "unhealthy" : "why"}`);
     for (const [cell, ms] of [[parts.p50, figures?.p50_ms], [parts.p99, figures?.p99_ms]]) {
       write(cell, `${limits && Number.isFinite(ms) ? "~" : ""}${lasting(ms)}`);
       attribute(cell, "title", limits);
@@ -218,35 +230,31 @@ export class ServicesView {
     attribute(parts.curve, "title", curve.length ? `At most ${rate(Math.max(...curve), figures.unit)} in the last 10 min` : "");
     fold.element.classList.toggle("called", figures?.total > 0);
     if (!fold.open) return;
-    const isDown = this.app.isDown(service.name);
-    const cause = isDown || service.summary().present ? causes.of(service) : "";
-    write(fold.inner.cause, cause && `${isDown ? "The service is down" : "Not all instances are alive"}: ${cause}`);
     fold.inner.breakdown.element.hidden = !own;
     if (own) fold.inner.breakdown.draw(service.name, own);
     const { note, link, table } = fold.inner.callers;
     const lines = figures?.lines || [];
     const none = figures ? calls.noCalls() : calls.isCounting() ? "Calls are counted at service ports, and this service has none." : "No traffic figures.";
-    write(note, lines.length ? limits : service.isDown() ? "No calls are counted. Clients may be waiting for it." : none);
+    write(note, lines.length ? limits : isDown ? "No calls are counted. Clients may be waiting for it." : none);
     link.hidden = !calls.lines.some(line => line.to.name === service.name || line.from.key === nodeKey("service", service.name));
     attribute(link, "href", this.app.mapLink(nodeKey("service", service.name)));
     table.draw(lines);
   }
 
   inside(fold, { service, list }) {
-    fold.inner.cause ||= make("p", { class: "why cause" });
     fold.inner.notes ||= make("div", { class: "notes" });
     drawNotes(fold.inner.notes, this.app.store.homes.get(service.name), this.app.store.httpOption(service.name));
     fold.inner.callers ||= callers(this.app);
     fold.inner.breakdown ||= new Breakdown(this.app);
     fold.inner.table ||= new InstanceTable(this.app);
-    fold.inner.history ||= new ServiceHistory(service.name);
-    const explanation = fold.inner.explanation ||= new Explanation();
+    fold.inner.history ||= new ServiceHistory(service.name, this.app.store);
+    const explanation = fold.inner.explanation ||= new Explanation(this.app.store);
     const explain = () => fold.inner.steps.open ? explanation.draw(service.name, fold.inner.revision) : explanation.clear();
     fold.inner.steps ||= make("details", { class: "reasons", toggle: explain },
       make("summary", { text: "Why it is routed or not" }), explanation.element);
     fold.inner.revision = `${service.revision}|${this.app.store.revision.routes}`;
     // The figures come last: the number of their rows changes without a user action.
-    place(fold.body, [fold.inner.table.element, fold.inner.cause, fold.inner.notes, fold.inner.steps, fold.inner.history.element, fold.inner.breakdown.element, fold.inner.callers.element]);
+    place(fold.body, [fold.inner.table.element, fold.inner.notes, fold.inner.steps, fold.inner.history.element, fold.inner.breakdown.element, fold.inner.callers.element]);
     explain();
     fold.inner.table.draw(list);
     fold.inner.history.draw(service.revision);

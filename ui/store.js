@@ -3,17 +3,31 @@
 // Statuses of the instances that were stopped or removed, and of those of a dead host. The API has one word for both.
 export const GONE = "Gone";
 export const DOWN = "Down";
+// The status under which the event of a host is drawn.
+const HOST_STATUSES = { alive: "Alive", dead: DOWN, left: GONE };
 // The agent keeps the same number.
 const CHANGES_MAX = 4096;
 
 // The page's word for a status of the API.
 export const shownStatus = status => status === "Tombstone" ? GONE : status;
 
+// Why an instance with this status gets no calls.
+export const REASONS = {
+  Unhealthy: "its health check fails", Unknown: "not checked yet", Draining: "draining", [DOWN]: "its host is dead", [GONE]: "it was stopped or removed",
+};
+
 // The name of a service within its project.
 export const shortName = (name, project) => project && name.startsWith(`${project}/`) ? name.slice(project.length + 1) : name;
 
 export function instanceKey(host, id) {
   return `${host}/${id}`;
+}
+
+const reasonKey = (host, id, time) => `${instanceKey(host, id)} ${Date.parse(time)}`;
+
+// The reason of an event of the history, or "".
+export function reasonOf({ address_changes = [], reason, by }) {
+  return [...address_changes.map(({ from, to }) => `address ${from} → ${to}`), reason, by && `by ${by}`].filter(Boolean).join("; ");
 }
 
 // The texts that the filter searches, made once for each state of an instance.
@@ -24,7 +38,7 @@ function searchable(instance) {
     if (port.service_port) ports.add(String(port.service_port));
   }
   const fields = {
-    name: instance.name.toLowerCase(), host: instance.hostname.toLowerCase(), id: instance.id.toLowerCase(),
+    name: instance.name.toLowerCase(), host: instance.hostname.toLowerCase(), id: `${instance.id}\n${instance.container}`.toLowerCase(),
     status: [instance.status.toLowerCase()], version: `${instance.version}\n${instance.image}`.toLowerCase(), port: ports,
   };
   const words = [fields.name, fields.host, fields.id, ...fields.status, fields.version, ...ports];
@@ -33,9 +47,9 @@ function searchable(instance) {
   return { fields, text: words.join("\n") };
 }
 
-// A copy with another status and its search texts.
-function indexed(instance, status) {
-  const copy = { ...instance, status, key: instanceKey(instance.hostname, instance.id) };
+// A copy with another status, the name of its container, and its search texts.
+function indexed(instance, status, containers) {
+  const copy = { ...instance, status, container: containers.get(instance.id) ?? "", key: instanceKey(instance.hostname, instance.id) };
   return Object.assign(copy, searchable(copy));
 }
 
@@ -82,13 +96,12 @@ class Service {
   summary() {
     if (this.facts) return this.facts;
     const by = {}, versions = new Map(), ports = new Set(), hosts = new Set(), modes = new Set();
-    let newest = "", project = "", lacking = 0;
+    let newest = "", project = "";
     for (const it of this.instances.values()) {
       by[it.status] = (by[it.status] || 0) + 1;
       if (it.updated > newest) newest = it.updated;
       project ||= it.project?.name ?? "";
       if (it.status === GONE) continue;
-      if (it.status !== "Alive" && !this.verdict.second_copies?.includes(it.hostname)) lacking++;
       versions.set(it.version, (versions.get(it.version) || 0) + 1);
       hosts.add(it.hostname);
       modes.add(it.mode);
@@ -96,7 +109,7 @@ class Service {
     }
     const present = this.instances.size - (by[GONE] || 0);
     this.facts = {
-      by, present, lacking, alive: by.Alive || 0, versions, hosts, modes: [...modes], newest, project,
+      by, present, alive: by.Alive || 0, versions, hosts, modes: [...modes], newest, project,
       ports: [...ports].sort((a, b) => a - b),
     };
     return this.facts;
@@ -138,8 +151,12 @@ export class Store {
   // Status of each instance after its latest change.
   latest = new Map();
   changesComplete = true;
+  // From the history: names of containers by ID, reasons of changes, and the events that concern no instance.
+  containers = new Map();
+  reasons = new Map();
+  events = [];
   // One number for each part; views compare it to redraw only changed parts.
-  revision = { overview: 0, local: 0, cluster: 0, hosts: 0, instances: 0, routes: 0, changes: 0, admissions: 0 };
+  revision = { overview: 0, local: 0, cluster: 0, hosts: 0, instances: 0, routes: 0, changes: 0, admissions: 0, containers: 0 };
   names = null;
 
   setOverview(document) {
@@ -203,7 +220,7 @@ export class Store {
   }
 
   setConditions(document) {
-    this.verdicts = new Map(document.services.map(({ name, condition, second_copies, causes }) => [name, { condition, second_copies, causes }]));
+    this.verdicts = new Map(document.services.map(({ name, condition, causes }) => [name, { condition, causes }]));
     for (const service of this.services.values()) {
       const verdict = this.verdicts.get(service.name) ?? {};
       if (JSON.stringify(service.verdict) === JSON.stringify(verdict)) continue;
@@ -256,7 +273,8 @@ export class Store {
     change.previous = shownStatus(change.previous);
     if (change.previous === GONE && this.latest.get(key) === DOWN) change.previous = DOWN;
     this.latest.set(key, status);
-    change.instance = indexed(change.instance, status);
+    change.instance = indexed(change.instance, status, this.containers);
+    change.status = status;
     change.time = Date.parse(change.at);
     this.changes.push(change);
     if (this.changes.length > CHANGES_MAX) {
@@ -264,6 +282,47 @@ export class Store {
       this.changesComplete = false;
     }
     this.revision.changes++;
+  }
+
+  // Takes a history, which replaces the events from the time `since`.
+  setHistory({ events, homes = [], containers = {} }, since) {
+    const others = [];
+    for (const event of [...events, ...homes]) {
+      const time = Date.parse(event.at), reason = reasonOf(event);
+      if (event.kind !== "instance") others.push({ id: `${event.at} ${event.host} ${event.kind} ${event.service}`, time, event, status: HOST_STATUSES[event.state] });
+      else if (reason) this.reasons.set(reasonKey(event.host, event.id, event.at), reason);
+    }
+    for (const key of this.reasons.keys()) if (this.reasons.size > CHANGES_MAX) this.reasons.delete(key);
+    this.events = [...this.events.filter(it => it.time < since), ...others.filter(it => it.time >= since)].slice(-CHANGES_MAX);
+    this.revision.changes++;
+    this.setContainers(containers);
+  }
+
+  setContainers(containers) {
+    const changed = new Set(Object.keys(containers).filter(id => this.containers.get(id) !== containers[id]));
+    if (!changed.size) return;
+    // A dead host no longer reports the names of its instances.
+    const kept = [...this.instances.values()].filter(it => it.container).map(it => [it.id, it.container]);
+    this.containers = new Map([...kept, ...Object.entries(containers)]);
+    for (const it of this.instances.values()) if (changed.has(it.id)) this.put(it);
+    for (const it of this.changes) if (changed.has(it.instance.id)) it.instance = indexed(it.instance, it.status, this.containers);
+    this.revision.instances++;
+    this.revision.containers++;
+  }
+
+  // The name of an instance's container, or else its ID.
+  label(id) {
+    return this.containers.get(id) ?? id;
+  }
+
+  // A text of the agent, with the name of each container before its ID.
+  withNames(text) {
+    return text.replace(/\b[0-9a-f]{12}\b/g, id => text.includes(this.label(id)) ? id : `${this.label(id)} (${id})`);
+  }
+
+  // The reason that the instance's host has recorded for a change, or "".
+  recordedReason({ derived, instance }) {
+    return !derived && this.reasons.get(reasonKey(instance.hostname, instance.id, instance.updated)) || "";
   }
 
   // Applies a change from the event stream.
@@ -275,7 +334,7 @@ export class Store {
   }
 
   put(raw) {
-    const instance = indexed(raw, this.statusOf(raw));
+    const instance = indexed(raw, this.statusOf(raw), this.containers);
     const before = this.instances.get(instance.key);
     if (before && before.name !== instance.name) this.take(before);
     let service = this.services.get(instance.name);
