@@ -1,8 +1,8 @@
-//! The page against the agent's table of conditions.
+//! The page shows the agent's verdict: the conditions and causes of services, and the problems.
 
 use serde_json::json;
 
-use super::Site;
+use super::{Site, appearance::assert_readable};
 
 /// Reconnects the page to a scripted cluster with the rows of the table. Only the condition tells the kinds apart.
 const SCRIPTED: &str = r#"
@@ -52,4 +52,66 @@ pub(super) fn services_are_down_as_the_table_says(site: &Site) {
         "all('#services .failing').map(row => row.dataset.key)",
         having("down"),
     );
+}
+
+/// Replaces the conditions of two services, and this host's problems. All instances stay alive.
+const VERDICT: &str = r#"
+    const send = window.fetch;
+    const verdicts = {
+        'only-alpha': { condition: 'down', causes: [{ code: 'of-a-later-version', text: 'another service has its port' }] },
+        'only-beta': { condition: 'degraded', causes: [{ code: 'another', text: 'it responds late' }] },
+    };
+    const problem = { part: 'proxy', severity: 'failed', what: 'the companion is gone', remedy: 'start it', command: 'docker start haproxy' };
+    const edits = {
+        services: ({ services }) => services.forEach(service => Object.assign(service, window.isWell ? {} : verdicts[service.name])),
+        local: document => document.problems = [problem],
+    };
+    window.fetch = async (path, options) => {
+        const response = await send(path, options), edit = edits[path.slice('/api/v2/'.length)];
+        if (!edit) return response;
+        const document = await response.json();
+        edit(document);
+        return Response.json(document);
+    };
+"#;
+
+pub(super) fn page_shows_the_verdict_whatever_the_instances_are(site: &Site) {
+    // The page of the previous scenario still has its script.
+    site.browser.reload();
+    site.open_cluster("#overview");
+    site.browser.run(VERDICT, &[]);
+    site.until_eq(
+        "attention().map(line => line.trim().replace(/\\s+/g, ' '))",
+        [
+            "alpha the companion is gone → start it docker start haproxy",
+            "only-alpha service is down: another service has its port",
+            "only-beta service is degraded: it responds late",
+        ],
+    );
+    site.until_eq("text('.verdict')", "1 service down");
+
+    // A phone shows the problems without scrolling.
+    site.browser.resize(360, 740);
+    site.assert_fits_window();
+    let is_first = "one('[aria-label=\"Needs attention\"]').getBoundingClientRect().bottom
+        <= Math.min(innerHeight, ...all('.cards .card').map(card => card.getBoundingClientRect().top))";
+    assert_eq!(site.eval(is_first), true);
+
+    site.eval("location.hash = '#services'");
+    let rows = "all('#services .fold').map(row => [row.dataset.key, row.querySelector('.health b')?.className,
+        row.querySelector('.health b')?.textContent, row.querySelector('.cause')?.innerText].join('|'))";
+    site.until_eq(
+        rows,
+        [
+            "only-alpha|unhealthy|1/1|The service is down: another service has its port",
+            "only-beta|suspect|1/1|The service is degraded: it responds late",
+            "only-gamma|alive|1/1|",
+            "shared|alive|3/3|",
+        ],
+    );
+    assert_readable(site, || {});
+
+    // A problem of this host alone is a failure, too.
+    site.eval("(window.isWell = true, location.hash = '#overview')");
+    site.until_eq("text('.verdict .unhealthy')", "1 problem");
 }

@@ -1,7 +1,10 @@
 //! The web UI in a real browser, on a host of a real cluster. A browser is expensive, so related scenarios share one.
 
 mod appearance;
+mod changes;
+mod checks;
 mod conditions;
+mod containers;
 mod explanation;
 mod interaction;
 mod outages;
@@ -24,12 +27,14 @@ const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 /// Timeout for a change to appear. Most take less than a second; the machine may be busy.
 const RENDERED: Duration = Duration::from_secs(60);
 
-/// Functions for all expressions: the first element for a selector, all of them, and their text.
+/// Functions for all expressions: the first element for a selector, all of them, their text, and the lines that need
+/// attention.
 const PRELUDE: &str = "
     const one = selector => document.querySelector(selector);
     const all = selector => [...document.querySelectorAll(selector)];
     const text = selector => one(selector)?.textContent ?? '';
     const visibleText = selector => one(selector)?.innerText ?? '';
+    const attention = () => all('[aria-label=\"Needs attention\"] li').map(line => line.innerText);
     const visibleTexts = selector => all(selector).map(element => element.innerText);
 ";
 
@@ -135,6 +140,7 @@ fn page_is_themed_readable_and_navigable() {
         interaction::url_keeps_section_and_filter,
         interaction::keyboard_reaches_filter_service_and_instance,
         conditions::services_are_down_as_the_table_says,
+        conditions::page_shows_the_verdict_whatever_the_instances_are,
     ] {
         site.browser.resize(1280, 900);
         site.browser.prefer_colours("light");

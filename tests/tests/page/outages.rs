@@ -228,11 +228,7 @@ impl Desk {
     fn look(&self, view: &str, service: &str) -> Vec<String> {
         let desk = self.site.lab.host(0);
         match view {
-            "page" => {
-                let lines =
-                    "all('[aria-label=\"Needs attention\"] li').map(line => line.innerText)";
-                serde_json::from_value(self.site.eval(lines)).expect("texts")
-            }
+            "page" => serde_json::from_value(self.site.eval("attention()")).expect("texts"),
             "alerts" => {
                 let alerts = self.prometheus.firing();
                 alerts.iter().map(|alert| format!("{alert:?}")).collect()

@@ -4,7 +4,7 @@ use blackbox::{AgentBuilder, Answer, GOSSIP_PORT, Key, PROXY_IP, Traffic};
 use serde_json::{Value, json};
 
 use super::{Site, appearance::assert_readable};
-use crate::fixtures::cluster::{checked_service, service};
+use crate::fixtures::cluster::{checked_service, run, service};
 
 /// Expression for the names in the list of services.
 const ORDER: &str = "all('#services .opener').map(name => name.textContent).join()";
@@ -100,7 +100,7 @@ fn service_with_a_failing_version_needs_attention() {
         agent.services(&[shop, service("archive", 9601)])
     });
     site.open("#overview?window=10s");
-    site.until("text('#overview .well').includes('All instances are alive')");
+    site.until_eq("text('.verdict')", "No problems found");
     let _client = Traffic::start(site.lab.host(1), (PROXY_IP, 9600).into(), 30);
     site.responders[2].set("/", Answer::status(500));
     site.until("/shop.*% of its calls failed in the last 10 s, at gamma/.test(text('[aria-label=\"Needs attention\"]'))");
@@ -110,12 +110,13 @@ fn service_with_a_failing_version_needs_attention() {
 
     enter(&site, "[aria-label='Needs attention'] a");
     let rows = "all('[data-key=shop] .breakdown tbody tr')
-        .map(row => [row.cells[0].textContent, row.cells[1].textContent.split(' ')[0], Boolean(row.querySelector('.unhealthy'))].join(' '))";
+        .map(row => [row.cells[0].textContent, row.cells[1].firstChild.textContent, Boolean(row.querySelector('.unhealthy'))].join(' '))";
     let expected = [
-        "1.0 all false",
+        " all true",
+        "1.0 its instances false",
         "1.0 alpha false",
         "1.0 beta false",
-        "1.1 all true",
+        "1.1 its instances true",
         "1.1 gamma true",
     ];
     site.until_eq(rows, expected);
@@ -134,6 +135,27 @@ fn service_with_a_failing_version_needs_attention() {
     site.browser.block(&["*/v2/traffic*"]);
     site.until("text('[aria-label=\"Needs attention\"]').includes('failing calls may be unseen')");
     site.until_eq("text('[aria-label=\"Traffic of the cluster\"] .big')", "–");
+}
+
+#[test]
+fn calls_that_reach_no_instance_are_in_the_breakdown() {
+    let site = Site::single(&[checked_service("shop", 9600)]);
+    site.open("#services?window=10m&open=shop");
+    let _client = Traffic::start(site.lab.host(0), (PROXY_IP, 9600).into(), 30);
+    let errors = "Object.fromEntries(all('.breakdown tbody tr')
+        .map(row => [row.cells[1].firstChild.textContent, row.cells[3].textContent]))";
+    site.until_eq(errors, json!({ "all": "0%", "alpha": "0%" }));
+
+    run(site.lab.host(0), "drain shop").prints(0, &[]);
+    site.until("parseFloat(text('[data-key=shop] .errors')) > 30");
+    site.until(&format!(
+        "Math.abs(parseFloat({errors}.all) - parseFloat(text('[data-key=shop] .errors'))) < 10"
+    ));
+    site.until(&format!(
+        "{errors}.alpha === '0%' && parseFloat({errors}['none, or unknown']) > 90"
+    ));
+    assert_readable(&site, || {});
+    site.assert_no_errors();
 }
 
 #[test]

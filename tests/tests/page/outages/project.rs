@@ -136,7 +136,7 @@ fn every_view_shows_each_of_six_outages_of_a_project() {
         "basket calls fail,mailer down,orders calls fail,payments down,search down,stock down",
     );
     site.open("#services?open=shop/mailer");
-    site.until("text('.cause').includes('exited with code 3')");
+    site.until("text('[data-key=\"shop/mailer\"] .cause').includes('exited with code 3')");
     let is_clipped =
         "all('#services .head .errors').some(cell => cell.scrollWidth > cell.clientWidth)";
     site.until("text('[data-key=\"shop/basket\"] .errors') !== '–'");
