@@ -24,6 +24,7 @@ use discovery::{
 };
 use health::CheckStatus;
 use net::resolver::Resolver;
+use problem::{Problem, Severity};
 use routes::Routes;
 use tokio::sync::watch;
 
@@ -39,8 +40,8 @@ pub struct StaticFilePreview {
     /// The routes that would exist if all health checks passed, ignoring the services of other
     /// hosts.
     pub(crate) routes: Routes,
-    /// Warnings about questionable settings of the services.
-    pub(crate) warnings: Vec<String>,
+    /// Likely mistakes in the settings of the services.
+    pub(crate) problems: Vec<Problem>,
 }
 
 /// Reads the static file `file` as an agent with this configuration would. The inner error means
@@ -60,7 +61,7 @@ pub async fn preview_static_file(
     };
     let StaticServices {
         instances,
-        warnings,
+        problems,
     } = match static_file::read_static_services(&source).await {
         Ok(instances) => instances,
         Err(error) => return Ok(Err(error)),
@@ -76,23 +77,26 @@ pub async fn preview_static_file(
         path: source.path.clone(),
         services: Vec::new(),
         routes: Routes::default(),
-        warnings: warnings.iter().map(ToString::to_string).collect(),
+        problems,
     };
     let free = first_unused_service_port(&instances);
     let mut names = DnsNames::new(Resolver::default(), &source, watch::Sender::default());
     names.track_names(&instances, DNS_LOOKUP_TIMEOUT).await;
-    preview
-        .warnings
-        .extend(names.problems().iter().map(ToString::to_string));
+    preview.problems.extend(names.problems());
     for mut instance in instances {
         names.write_resolved_addresses(&mut instance);
-        let warnings = &mut preview.warnings;
-        warnings.extend(missing_service_port_warning(&instance.service, free));
+        let problems = &mut preview.problems;
+        let has_lost_route = |problem: &Problem| {
+            problem.subject == instance.service.id && problem.severity == Severity::Failed
+        };
+        if !problems.iter().any(has_lost_route) {
+            problems.extend(missing_service_port_warning(&instance.service, free));
+        }
         let check = health::check_status_before_first_run(&health, &instance);
         let name = &instance.service.name;
         let notices = check.notices.iter();
         let notices = notices.map(|notice| format!("static service {name:?}: {notice}"));
-        preview.warnings.extend(notices);
+        problems.extend(notices.map(|notice| Problem::warning("static", notice)));
         let service = Service {
             status: Status::Alive,
             updated: now.wall,
@@ -115,7 +119,7 @@ fn first_unused_service_port(instances: &[Instance]) -> u16 {
 }
 
 /// Returns the warning for a service without a ServicePort; `free` is a port to suggest.
-fn missing_service_port_warning(service: &Service, free: u16) -> Option<String> {
+fn missing_service_port_warning(service: &Service, free: u16) -> Option<Problem> {
     let tcp = |port: &&Port| port.protocol() == Some(Protocol::Tcp);
     let mut ports = service.port_list().iter().filter(tcp);
     if ports.clone().any(|port| port.service_port != 0) {
@@ -129,10 +133,10 @@ fn missing_service_port_warning(service: &Service, free: u16) -> Option<String> 
              \"Port\": 8080, \"ServicePort\": {free} }}]"
         ),
     };
-    Some(format!(
-        "static service {name:?}: it has no ServicePort for TCP, so no traffic is routed to \
-         it; {remedy}"
-    ))
+    let what = format!(
+        "static service {name:?} has no ServicePort for TCP, so no traffic is routed to it"
+    );
+    Some(Problem::warning("static", what).with_remedy(remedy))
 }
 
 /// Returns the result as JSON: `valid`, and with it the announced services and routes, or the
@@ -159,7 +163,7 @@ pub fn outcome_to_json(
                 "file": preview.path.display().to_string(),
                 "services": services.collect::<Result<Vec<_>, serde_json::Error>>()?,
                 "routing": routes_response::to_api_routes(&preview.routes),
-                "remarks": preview.warnings,
+                "remarks": Vec::from_iter(preview.problems.iter().map(ToString::to_string)),
             })
         }
         Err(error) => {

@@ -34,6 +34,7 @@ mod service;
 mod silent;
 mod snapshot;
 mod state;
+mod static_id;
 mod sticky;
 mod tags;
 pub mod template_context;

@@ -13,6 +13,7 @@ mod dns_name;
 mod dns_names;
 mod failover;
 mod former_addresses;
+mod misspelt_keys;
 mod own_hostname;
 mod port_tests;
 mod schema;
@@ -69,10 +70,7 @@ pub struct StaticConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum StaticError {
     /// There is no such file.
-    #[error(
-        "static file {path:?} does not exist; create it, or set another \
-         path in STATIC_CONFIG_FILE"
-    )]
+    #[error("static file {path:?} does not exist")]
     Missing {
         /// Path of the static file.
         path: PathBuf,
@@ -123,16 +121,38 @@ pub enum StaticError {
 impl StaticError {
     /// Converts the error to a problem with a remedy. `path` is the static file.
     pub fn to_problem(&self, path: &Path) -> Problem {
-        let problem = Problem::failed("static", self.to_string());
-        if matches!(self, Self::Missing { .. }) {
-            return problem;
-        }
-        let problem = problem
-            .with_remedy("correct the file, which the agent reloads automatically; to test it");
-        problem.with_command(format!(
-            "sidecar static check {}",
-            shell_quote(&path.to_string_lossy())
-        ))
+        let problem = match self {
+            Self::Missing { .. } => {
+                return Problem::failed("static", self.to_string())
+                    .with_remedy("create it at this path, which STATIC_CONFIG_FILE sets");
+            }
+            Self::Invalid {
+                line,
+                column,
+                problem,
+                ..
+            } => {
+                let (key, cause) = match problem.split_once(": ") {
+                    Some((key, cause)) if key.starts_with('[') => {
+                        (format!(", in entry {key}"), cause)
+                    }
+                    _ => (String::new(), &**problem),
+                };
+                let what =
+                    format!("static file {path:?} is invalid at line {line}, column {column}{key}");
+                let found = ["invalid type: ", "invalid value: "].iter();
+                let found = found.filter_map(|start| cause.strip_prefix(start)).next();
+                let cause = found.map_or_else(|| cause.to_owned(), |kind| format!("found {kind}"));
+                Problem::failed("static", what).with_cause(cause)
+            }
+            _ => Problem::failed("static", self.to_string()),
+        };
+        problem
+            .with_remedy("correct the file, which the agent reloads automatically; to test it")
+            .with_command(format!(
+                "sidecar static check {}",
+                shell_quote(&path.to_string_lossy())
+            ))
     }
 
     /// The source state to report for this error.
@@ -150,8 +170,8 @@ impl StaticError {
 pub struct StaticServices {
     /// The file's instances, with distinct IDs.
     pub instances: Vec<Instance>,
-    /// Warnings about the file's content.
-    pub warnings: Vec<String>,
+    /// Likely mistakes in the file. Those of misspelt keys have the instance's ID as their subject.
+    pub problems: Vec<Problem>,
 }
 
 /// Parses the text of a static file. Every record gets `now` as its creation time.
@@ -184,29 +204,41 @@ pub fn parse(
             }
         })?;
     let mut content = StaticServices::default();
+    let file = config.path.display();
+    let warning = |what: String| {
+        Problem::warning("static", what)
+            .with_subject(&file)
+            .with_remedy(format!("correct {file}"))
+    };
     let Some(ListWithIndexedErrors(targets)) = targets else {
         // Accept `null` with a warning, because Go encodes an empty list that way.
         let path = &config.path;
-        content.warnings.push(format!(
+        content.problems.push(warning(format!(
             "static file {path:?} is null instead of a list, so it has no services"
-        ));
+        )));
         return Ok(content);
     };
     let mut ids = BTreeSet::new();
     for target in targets {
-        let written = target.service.name.clone();
-        let instance = entry_to_instance(target, config, now);
+        let written = &target.service.name;
+        let instance = entry_to_instance(&target, config, now);
         let name = instance.service.name.clone();
-        if name != written {
-            content.warnings.push(format!(
+        if name != *written {
+            content.problems.push(warning(format!(
                 "static service {written:?} has spaces around its name, which are ignored"
-            ));
+            )));
         }
         if ids.insert(instance.service.id.clone()) {
-            content.warnings.extend(service_warnings(&instance.service));
+            let service = &instance.service;
+            let keys = target.misspelt_keys().into_iter();
+            let keys = keys.map(|key| misspelt_key_problem(service, key, &config.path));
+            let values = service_warnings(service).into_iter().map(warning);
+            content.problems.extend(keys.chain(values));
             content.instances.push(instance);
         } else {
-            content.warnings.push(format!("static service {name:?} is listed again with the same ports; the first entry is used"));
+            content.problems.push(warning(format!(
+                "static service {name:?} is listed again with the same ports; the first entry is used"
+            )));
         }
     }
     let services = content.instances.iter().map(|instance| &instance.service);
@@ -217,6 +249,21 @@ pub fn parse(
         return Err(StaticError::TooManyPorts { path, ports });
     }
     Ok(content)
+}
+
+/// Reports a misspelt key of an entry. It is a failure only if the entry loses a route by it.
+fn misspelt_key_problem(service: &Service, (written, meant): (&str, &str), path: &Path) -> Problem {
+    let name = &service.name;
+    let what = format!("static service {name:?} has the unknown key {written:?}");
+    let problem = match meant {
+        "Ports" | "ServicePort" => {
+            Problem::failed("static", what).with_cause("the key is ignored, so a port has no route")
+        }
+        _ => Problem::warning("static", what).with_cause("the key is ignored"),
+    };
+    problem
+        .with_subject(&service.id)
+        .with_remedy(format!("rename it to {meant:?} in {}", path.display()))
 }
 
 /// Whether the character at this position, as `serde_json` counts it, is invisible.
@@ -241,12 +288,12 @@ fn is_yaml(text: &str) -> bool {
     })
 }
 
-fn entry_to_instance(target: StaticFileEntry, config: &StaticConfig, now: Timestamp) -> Instance {
+fn entry_to_instance(target: &StaticFileEntry, config: &StaticConfig, now: Timestamp) -> Instance {
     let mut service = target
         .service
         .to_record(&config.hostname, config.advertise_ip, now);
-    service.id = stable_record_id(&service);
-    let word = |text: String| {
+    service.id = service.static_id();
+    let word = |text: &str| {
         let text = text.trim_matches(is_invisible);
         (!text.is_empty()).then(|| text.to_owned())
     };
@@ -254,54 +301,22 @@ fn entry_to_instance(target: StaticFileEntry, config: &StaticConfig, now: Timest
     let port = Some(target.listen_port.0).filter(|port| *port != 0);
     let listener = port.map(|port| webhook_url(&config.advertise_ip.to_string(), port));
     let check = CheckSpec {
-        kind: word(target.check.kind),
-        args: word(target.check.args),
-        headers: CheckHeaders(target.check.headers.0),
-        interval: word(target.check.interval.0),
-        timeout: word(target.check.timeout.0),
-        rise: word(target.check.rise.0),
-        fall: word(target.check.fall.0),
+        kind: word(&target.check.kind),
+        args: word(&target.check.args),
+        headers: CheckHeaders(target.check.headers.0.clone()),
+        interval: word(&target.check.interval.0),
+        timeout: word(&target.check.timeout.0),
+        rise: word(&target.check.rise.0),
+        fall: word(&target.check.fall.0),
     };
     let mut instance = Instance::new(service, check);
     instance.listener = listener;
-    instance.guidance.remedy = format!(
-        "correct the service's Check field in {}",
-        config.path.display()
-    );
+    let file = config.path.display();
+    instance.guidance.remedy = match (&instance.check.kind, &instance.check.args) {
+        (None, None) => format!(r#"add "Check": {{"Type": "Tcp"}} to its entry in {file}"#),
+        _ => format!(r#"correct "Check" in its entry in {file}"#),
+    };
     instance
-}
-
-/// Whether a record comes from a static file, whether this agent or a previous one announced it.
-///
-/// Returns false for a static record whose DNS name was replaced by an address. Use
-/// [`Instance::names_kept_across_replacement`] to match such a record to its entry in the file.
-pub fn is_static_record(record: &Service) -> bool {
-    record.id == stable_record_id(record)
-}
-
-/// Computes a record's ID, which stays the same across restarts and when other entries change.
-///
-/// The ID has 12 hex digits: a 64-bit FNV-1a hash, folded to 48 bits, over host, name, image, ports
-/// and eight zero bytes. Each text is terminated by a byte that no text contains. Other hosts see
-/// the ID, so changing the algorithm renames every static service of a cluster.
-fn stable_record_id(service: &Service) -> String {
-    let mut bytes = Vec::new();
-    let mut add = |part: &[u8]| bytes.extend_from_slice(part);
-    for text in [&service.hostname, &service.name, &service.image] {
-        add(text.as_bytes());
-        add(&[0xff]);
-    }
-    for port in service.port_list() {
-        add(port.kind.as_bytes());
-        add(&[0xff]);
-        add(&port.port.to_be_bytes());
-        add(&port.service_port.to_be_bytes());
-        add(port.ip.as_bytes());
-        add(&[0xff]);
-    }
-    add(&[0; 8]);
-    let hash = sys::fnv1a(bytes);
-    format!("{:012x}", (hash >> 48) ^ (hash & 0xffff_ffff_ffff))
 }
 
 /// Reads the file once, as the agent does.
@@ -457,13 +472,8 @@ impl StaticFileWatcher {
         }
         self.send(SourceEvent::InitDone).await?;
         let path = self.config.path.display().to_string();
-        let problem = |warning| {
-            Problem::warning("static", warning)
-                .with_subject(&path)
-                .with_remedy(format!("correct {path}"))
-        };
-        let problems = content.warnings.into_iter().map(problem).collect();
-        self.reporter.set_diagnostics(&path, &path, None, problems);
+        self.reporter
+            .set_diagnostics(&path, &path, None, content.problems);
         self.announced = now;
         self.reporter.mark_working(self.announced.len());
         Ok(())

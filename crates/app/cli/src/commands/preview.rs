@@ -47,9 +47,9 @@ pub fn preview_lines(preview: &StaticFilePreview, output: &Output) -> Vec<String
         let rows = table.format_lines(output.width.saturating_sub(2));
         lines.extend(rows.iter().map(|row| format!("  {row}")));
     }
-    for warning in &preview.warnings {
-        let warning = printable_message(&format!("remark: {warning}"));
-        lines.extend([String::new(), warning]);
+    for problem in &preview.problems {
+        let remark = printable_message(&format!("remark: {problem}"));
+        lines.extend([String::new(), remark]);
     }
     lines
 }

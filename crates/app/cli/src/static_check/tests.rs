@@ -50,7 +50,7 @@ async fn preview_lists_instances_routes_and_exclusions() {
           9      old      163af865c015  its ProxyMode "quic" is not one of http, tcp, ws
           10432  web      9c53be3af980  the ServicePort belongs to orders-db, which keeps it through failed checks and deploys
 
-        remark: static service "old": ProxyMode "quic" is not one of http, tcp, ws; proxies ignore it
+        remark: static service "old": ProxyMode "quic" is not one of http, tcp, ws; proxies ignore it; correct FILE
 
         remark: static service "web": number of successes (HealthCheckRise) "1000" is not a whole number from 1 to 100; using 1
 
@@ -80,6 +80,19 @@ async fn errors_have_line_and_column() {
     assert_eq!(document["error"]["column"], 3);
     let message = document["error"]["message"].as_str().unwrap();
     assert!(message.contains("[0]"), "{message}");
+}
+
+#[tokio::test]
+async fn misspelt_service_port_gets_no_second_suggestion() {
+    let file =
+        r#"[{ "Service": { "Name": "db", "Ports": [ { "Port": 1, "Service_Port": 2 } ] } }]"#;
+    let (printed, document) = checked(file).await;
+    assert_eq!(document["valid"], true);
+    assert!(
+        printed.contains(r#"rename it to "ServicePort" in FILE"#),
+        "{printed}"
+    );
+    assert!(!printed.contains("10080"), "{printed}");
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! "Did you mean": suggestions for misspelled words, by edit distance. Pure.
 //!
 //! [`SpellingDictionary`] and [`is_typo`] are strict, since an unknown label or variable may be
-//! meant for another program. [`similar_names`] is lenient, for a name that is certainly wrong.
+//! meant for another program. So is [`closest_key`]. [`similar_names`] is lenient, for a name that is certainly wrong.
 //! [`nearest_name`] always returns the best match, however distant.
 
 use strsim::osa_distance as distance;
@@ -46,6 +46,17 @@ impl<'a> FromIterator<&'a str> for SpellingDictionary<'a> {
                 .collect(),
         )
     }
+}
+
+/// Like [`SpellingDictionary::closest`], for the few keys of one object in a file. With so few
+/// candidates, a key of four letters may have an edit too, as in `Nmae`.
+pub fn closest_key<'a>(word: &str, keys: &[&'a str]) -> Option<&'a str> {
+    let closest = SpellingDictionary::from_iter(keys.iter().copied()).closest(word);
+    closest.or_else(|| {
+        let word = lowercase_without_separators(word);
+        let mut short = keys.iter().copied().filter(|key| key.len() == 4);
+        short.find(|key| word.len() <= 5 && distance(&word, &key.to_lowercase()) == 1)
+    })
 }
 
 /// Returns the name most similar to `word`, however much it differs. The first one wins a tie.

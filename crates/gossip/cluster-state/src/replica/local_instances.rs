@@ -12,7 +12,6 @@ use catalog::{
     AddressChange, RecordAuthor, Service, ServicePortOwnership, Status, Timestamp,
     WallAndMonotonicTime,
 };
-use discovery::static_file;
 use routes::{RESERVATION_TTL, RenameStableWorkload};
 
 use super::{CatalogReplica, InstanceKey, RecordBroadcast, key_of};
@@ -338,7 +337,7 @@ impl CatalogReplica {
         }
         let is_new = previous.is_none();
         let own = LocalInstance {
-            is_static: static_file::is_static_record(&service),
+            is_static: service.is_static(),
             container_names,
             service,
             checked,

@@ -9,7 +9,6 @@ use catalog::{
     LocalHost, PortClaimantFilter, Service, ServicePortClaim, ServicePortOwnership,
     WallAndMonotonicTime,
 };
-use discovery::static_file;
 use routes::{
     LocalPortClaimState, LocalPortClaimant, LocalPortClaims, PortClaimantHealth,
     RenameStableWorkload,
@@ -74,7 +73,7 @@ impl CatalogReplica {
                 // Treat the tombstone of a static instance as the end of that instance, even if
                 // only the previous agent announced it. A static instance is identified by its
                 // record alone.
-                if change.service.is_tombstone() && static_file::is_static_record(&change.service) {
+                if change.service.is_tombstone() && change.service.is_static() {
                     self.local_claims.record_port_claims_released(
                         &change.service,
                         RenameStableWorkload::Static,

@@ -4,8 +4,13 @@
 //! validation. `Deserialize` is implemented manually for three reasons: Go matches keys without
 //! regard to case, `null` leaves a field unset, and an error should name the field and the target.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::IpAddr,
+};
 
+use super::misspelt_keys::WrittenKeys;
 use crate::{Diagnostic, balancing};
 use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp};
 use serde::de::{
@@ -27,6 +32,7 @@ pub(super) struct StaticFileEntry {
     pub(super) check: RawCheck,
     /// The port on this host at which the service receives cluster events; 0 if it has none.
     pub(super) listen_port: PortNumber,
+    keys: WrittenKeys,
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +48,7 @@ pub(super) struct RawService {
     plain_backup: LenientLoadBalancingSettingValue,
     on_unhealthy: LoadBalancingSettingValue,
     pub(super) ports: Option<ListWithIndexedErrors<RawPort>>,
+    keys: WrittenKeys,
 }
 
 #[derive(Debug, Default)]
@@ -50,6 +57,7 @@ pub(super) struct RawPort {
     pub(super) port: PortNumber,
     pub(super) service_port: PortNumber,
     pub(super) ip: String,
+    keys: WrittenKeys,
 }
 
 #[derive(Default)]
@@ -61,6 +69,7 @@ pub(super) struct RawCheck {
     pub(super) timeout: DurationText,
     pub(super) rise: RiseFallCount,
     pub(super) fall: RiseFallCount,
+    keys: WrittenKeys,
 }
 
 /// Implements `Deserialize` for a JSON object with Go's rules: unknown keys are ignored, the last
@@ -88,12 +97,14 @@ macro_rules! object {
                         while let Some(key) = map.next_key::<String>()? {
                             let key = invisible::trim(&key);
                             $(if key.eq_ignore_ascii_case($key) {
+                                object.keys.add_known($key);
                                 let value = map.next_value();
                                 if let Some(value) = value.map_err(|error| prefix_error_path(concat!(".", $key), error))? {
                                     object.$field = value;
                                 }
                                 continue;
                             })+
+                            object.keys.add_unknown(key, &[$($key),+]);
                             map.next_value::<IgnoredAny>()?;
                         }
                         object.validate().map_err(A::Error::custom)?;
@@ -108,7 +119,16 @@ macro_rules! object {
 }
 
 impl StaticFileEntry {
+    /// Returns the misspelt keys at all levels, each with the key that was probably meant.
+    pub(super) fn misspelt_keys(&self) -> BTreeSet<(&str, &'static str)> {
+        let ports = self.service.ports.iter().flat_map(|ports| &ports.0);
+        let objects = [&self.keys, &self.service.keys, &self.check.keys].into_iter();
+        let objects = objects.chain(ports.map(|port| &port.keys));
+        objects.flat_map(WrittenKeys::misspelt).collect()
+    }
+
     fn validate(&self) -> Result<(), String> {
+        self.keys.reject_misspelt("Service")?;
         if invisible::trim(&self.service.name).is_empty() {
             return Err(".Service.Name: it is empty, expected the name of the service".to_owned());
         }
@@ -180,6 +200,7 @@ impl RawService {
     }
 
     fn validate(&self) -> Result<(), String> {
+        self.keys.reject_misspelt("Name")?;
         let mut record = self.record_without_load_balancing_tags(
             "any",
             IpAddr::from([0, 0, 0, 0]),
@@ -205,6 +226,7 @@ impl RawService {
 
 impl RawPort {
     fn validate(&self) -> Result<(), String> {
+        self.keys.reject_misspelt("Port")?;
         if self.port.0 == 0 {
             return Err(".Port: it is 0 or absent, expected the real port, 1 to 65535".to_owned());
         }
@@ -351,7 +373,7 @@ impl<'de> Deserialize<'de> for LenientLoadBalancingSettingValue {
 #[derive(Debug, Default)]
 pub(super) struct Weight(pub(super) Option<u8>);
 
-scalar!(Weight, "a weight from 1 to 255", visit_u64(Unsigned: u64) => |number| {
+scalar!(Weight, "a weight from 1 to 255; to stop the traffic to an instance, use `sidecar drain`", visit_u64(Unsigned: u64) => |number| {
     let weight = u8::try_from(number).ok().filter(|weight| *weight > 0)?;
     Some(Weight(Some(weight)))
 });

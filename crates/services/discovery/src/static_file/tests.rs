@@ -132,14 +132,14 @@ fn untidy_entries_are_accepted_with_remarks() {
     ]);
     let StaticServices {
         instances,
-        warnings: remarks,
+        problems,
     } = content(&text.to_string());
     let services = instances.iter().map(|instance| &instance.service);
     let modes = services.map(|service| (&*service.name, &*service.proxy_mode));
     assert_eq!(Vec::from_iter(modes), [("a", "tcp"), ("b", "http")]);
 
     assert_eq!(
-        remarks,
+        Vec::from_iter(problems.iter().map(|problem| &problem.what)),
         [
             "static service \" a \" has spaces around its name, which are ignored",
             "static service \"b\" is listed again with the same ports; the first entry is used",
@@ -147,12 +147,76 @@ fn untidy_entries_are_accepted_with_remarks() {
     );
     let StaticServices {
         instances,
-        warnings: remarks,
+        problems,
     } = content("null");
     assert_eq!(instances, []);
     let remark = r#"static file "static.json" is null instead of a list, so it has no services"#;
-    assert_eq!(remarks, [remark]);
+    assert_eq!(problems[0].what, remark);
     assert_eq!(content("[]"), StaticServices::default());
+}
+
+/// An entry with every key.
+const FULL_ENTRY: &str = r#"[{
+    "Service": {"Name": "db", "Image": "pg", "Hostname": "a", "ProxyMode": "tcp", "Weight": 1,
+        "Locality": "any", "Sticky": "client", "SidecarBackup": true, "OnUnhealthy": "close",
+        "Ports": [{"Type": "udp", "Port": 1, "ServicePort": 2, "IP": "10.0.0.9"}]},
+    "Check": {"Args": "a", "Headers": {}, "Interval": "1s", "Timeout": "1s", "Rise": 1, "Fall": 1},
+    "ListenPort": 3
+}]"#;
+
+#[test]
+fn misspelt_key_is_reported_at_each_level_and_fails_only_if_a_route_is_lost() {
+    use problem::Severity::{Failed, Warning};
+    for (key, written, severity) in [
+        ("ServicePort", "Service_Port", Failed),
+        ("ServicePort", "sevriceport", Failed),
+        ("Ports", "Port", Failed),
+        ("Type", "Tpye", Warning),
+        ("IP", "I.P.", Warning),
+        ("ProxyMode", "proxy-mode", Warning),
+        ("Check", "Checks", Warning),
+        ("Args", "Arg", Warning),
+        ("Interval", "Intervall", Warning),
+        ("ListenPort", "listen_port", Warning),
+    ] {
+        let text = FULL_ENTRY.replace(&format!("{key:?}"), &format!("{written:?}"));
+        let [problem] = &content(&text).problems[..] else {
+            panic!("{written}: {:?}", content(&text).problems);
+        };
+        let what = format!("static service \"db\" has the unknown key {written:?}");
+        assert_eq!((&problem.what, problem.severity), (&what, severity));
+        assert_eq!(
+            problem.remedy,
+            format!("rename it to {key:?} in static.json")
+        );
+    }
+}
+
+#[test]
+fn misspelt_required_key_is_named_in_the_error() {
+    for (key, written) in [("Service", "Servce"), ("Name", "Nmae"), ("Port", "Prot")] {
+        let text = FULL_ENTRY.replace(&format!("{key:?}"), &format!("{written:?}"));
+        let error = parse(&text, &config("static.json"), Timestamp::EPOCH).unwrap_err();
+        let cause = format!("unknown key {written:?}; did you mean {key:?}?");
+        assert_eq!(error.to_problem(Path::new("static.json")).cause, cause);
+    }
+}
+
+#[test]
+fn keys_of_the_user_and_of_go_sidecar_are_not_reported() {
+    let text = json!([{
+        "comment": 1, "//": 1, "_Check": {}, "#ListenPort": 1, "Note": 1,
+        "service": {
+            "NAME": "db", "Names": [], "ID": "", "Created": "", "Updated": "", "Status": 0,
+            "Backups": 1, "Tags": [], "Owner": "", "_Weight": 1,
+            "Ports": [{"port": 1, "ID": 1, "Host": "", "ServicePort_old": 2}],
+        },
+    }, {
+        "Service": {"Name": "web"},
+        "Check": {"ID": "", "Status": 0, "Count": 0, "MaxCount": 1, "Command": null, "LastError": null},
+    }]);
+    assert_eq!(content(&text.to_string()).problems, []);
+    assert_eq!(content(FULL_ENTRY).problems, []);
 }
 
 #[test]
@@ -559,9 +623,16 @@ async fn errors_have_kinds_and_invalid_content_is_a_problem_while_it_lasts() {
     std::fs::write(&path, "[7]").unwrap();
     let error = read_static_services(&watcher.config).await.unwrap_err();
     let problem = error.to_problem(&path);
-    assert_eq!(
-        (error.discovery_source_state_name(), &problem.what),
-        ("invalid", &error.to_string())
+    assert_eq!(error.discovery_source_state_name(), "invalid");
+    assert!(
+        problem
+            .what
+            .ends_with("is invalid at line 1, column 2, in entry [0]")
+    );
+    assert!(
+        problem
+            .cause
+            .starts_with("found integer, expected a target")
     );
     watcher
         .reporter
@@ -598,7 +669,7 @@ fn ports_of_other_hosts_have_one_limit() {
 fn ip_that_is_neither_an_address_nor_a_name_gets_a_remark() {
     let remarks = |ip| {
         let file = json!([{"Service": {"Name": "a", "Ports": [{"Port": 1, "IP": ip}]}}]);
-        content(&file.to_string()).warnings.len()
+        content(&file.to_string()).problems.len()
     };
     assert_eq!(["db", "DB-1.eu_west.example.", "::1"].map(remarks), [0; 3]);
     assert_eq!(

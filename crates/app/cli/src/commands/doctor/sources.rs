@@ -10,7 +10,7 @@ use discovery::{
     kubernetes,
 };
 use net::resolver::Resolver;
-use problem::{DiagnosticStep, Problem, shell_quote};
+use problem::{DiagnosticStep, Problem};
 use sys::text::pluralize;
 
 use crate::static_check;
@@ -91,7 +91,6 @@ async fn check_docker(
 
 async fn check_static_file(config: &Config) -> Result<Vec<DiagnosticStep>, Problem> {
     let path = config.static_file.to_string_lossy();
-    let command = format!("sidecar static check {}", shell_quote(&path));
     // The preview fails only if the host has no address to advertise, and another check reports
     // that.
     let Ok(checked) = static_check::preview_static_file(config, config.static_file.clone()).await
@@ -106,11 +105,6 @@ async fn check_static_file(config: &Config) -> Result<Vec<DiagnosticStep>, Probl
             pluralize(preview.services.len(), "service")
         ),
     );
-    let warnings = preview.warnings.iter();
-    let warnings = warnings.map(|warning| {
-        Problem::warning("static", warning)
-            .with_command(&command)
-            .into()
-    });
-    Ok([fact].into_iter().chain(warnings).collect())
+    let problems = preview.problems.into_iter().map(DiagnosticStep::from);
+    Ok([fact].into_iter().chain(problems).collect())
 }
