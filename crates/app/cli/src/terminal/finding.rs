@@ -1,8 +1,9 @@
 //! Layout of problems: the steps of `doctor` and `explain`, failed preflight checks, and the error
 //! that ends a command.
 //!
-//! A terminal gets separate lines for the cause and the fix. A pipe gets one line per problem,
-//! which scripts rely on.
+//! A terminal gets separate lines for the cause and the fix. In a pipe, each problem has one line
+//! that starts with its mark and includes its cause, which scripts rely on. A long fix or command
+//! follows on an indented line.
 
 use problem::{DiagnosticStep, Error, FindingStatus, Problem};
 
@@ -15,21 +16,59 @@ use super::{
 /// Maximum width of a problem printed on one line. A longer one gets a separate line for its cause,
 /// even in a wider terminal.
 const SINGLE_LINE_FINDING_WIDTH_MAX: usize = 100;
+/// Maximum width to which a fix or command may extend a line in a pipe.
+const PIPED_LINE_WIDTH_MAX: usize = 200;
+/// Maximum width of a command that shares its line in a pipe.
+const INLINE_COMMAND_WIDTH_MAX: usize = 60;
+/// Start of a continuation line in a pipe. It is indented further than the steps of `explain`.
+const PIPED_LINE_BREAK: &str = "\n    ";
 
 /// Formats a finding as one item for [`Output::write_lines`], in the form `✗ port  result: cause →
 /// fix`.
 pub(crate) fn format_finding(finding: &DiagnosticStep, output: &Output) -> String {
-    let label = format!(
-        "{} {:<8}",
-        status_symbol(finding.state, output),
-        escape_for_terminal(&finding.step)
-    );
+    let label = format_label(finding, output);
     if output.is_terminal() {
         return format_finding_for_terminal(&format!("{label}  "), finding, output);
     }
-    let fix = finding.fix.as_deref().map(printable_message);
-    let fix = fix.map(|fix| format!(" → {fix}")).unwrap_or_default();
-    format!("{label} {}{fix}", text_with_cause(finding, ": "))
+    let mut text = format!("{label} {}", text_with_cause(finding, ": "));
+    let mut append = |part: &str, may_share_line: bool| {
+        let line = text.rsplit('\n').next().unwrap_or_default();
+        let fits = display_width(line) + 1 + display_width(part) <= PIPED_LINE_WIDTH_MAX;
+        text += if fits && may_share_line {
+            " "
+        } else {
+            PIPED_LINE_BREAK
+        };
+        text += part;
+    };
+    match split_fix(finding) {
+        Some((action, Some(command))) if display_width(&command) > INLINE_COMMAND_WIDTH_MAX => {
+            append(&format!("→ {}", action.as_deref().unwrap_or("run:")), true);
+            append(&command, false);
+        }
+        Some((action, command)) => {
+            let parts = Vec::from_iter(action.into_iter().chain(command));
+            append(&format!("→ {}", parts.join(" ")), true);
+        }
+        None => {}
+    }
+    text
+}
+
+fn format_label(finding: &DiagnosticStep, output: &Output) -> String {
+    let symbol = status_symbol(finding.state, output);
+    format!("{symbol} {:<8}", escape_for_terminal(&finding.step))
+}
+
+/// Splits the fix into its words and its command, either of which may be missing.
+fn split_fix(finding: &DiagnosticStep) -> Option<(Option<String>, Option<String>)> {
+    let (fix, command) = (finding.fix.as_deref()?, finding.command.as_deref());
+    let action = command.and_then(|command| fix.strip_suffix(command));
+    let action = Some(action.unwrap_or(fix).trim_end()).filter(|action| !action.is_empty());
+    Some((
+        action.map(printable_message),
+        command.map(printable_message),
+    ))
 }
 
 /// Formats the error that ends a command as one item for [`Output::write_lines`].
@@ -50,16 +89,11 @@ fn format_finding_for_terminal(label: &str, finding: &DiagnosticStep, output: &O
     if !fits_on_one_line(&text, output) {
         text = format!("{label}{}", text_with_cause(finding, "\n"));
     }
-    let fix = finding.fix.as_deref().map(printable_message);
-    let command = finding.command.as_deref().map(printable_message);
-    match (fix, command) {
-        (Some(fix), Some(command)) => match fix.strip_suffix(&command).unwrap_or(&fix) {
-            "" => format!("{text}\n→ try:\n{SHELL_COMMAND_MARKER}{command}"),
-            action => format!("{text}\n→ {action}\n{SHELL_COMMAND_MARKER}{command}"),
-        },
-        (Some(fix), None) => format!("{text}\n→ {fix}"),
-        (None, _) => text,
+    if let Some((action, command)) = split_fix(finding) {
+        text += &format!("\n→ {}", action.as_deref().unwrap_or("try:"));
+        text.extend(command.map(|command| format!("\n{SHELL_COMMAND_MARKER}{command}")));
     }
+    text
 }
 
 fn text_with_cause(finding: &DiagnosticStep, separator: &str) -> String {
@@ -82,10 +116,12 @@ pub(crate) fn status_symbol(state: FindingStatus, output: &Output) -> String {
     }
 }
 
-/// Prints a problem to standard error. Does nothing if standard error is closed.
+/// Prints a problem to standard error, unless that is closed. A log gets it on one line, like an
+/// error.
 pub(crate) fn print_problem_to_stderr(problem: Problem) {
     let mut errors = Output::stderr();
-    let _ = errors.write_lines(&[format_finding(&problem.into(), &errors)]);
+    let text = format_finding(&problem.into(), &errors);
+    let _ = errors.write_lines(&[text.replace(PIPED_LINE_BREAK, " ")]);
 }
 
 #[cfg(test)]
@@ -107,6 +143,23 @@ mod tests {
             format_finding(&finding, &Output::in_memory()),
             "✓ a        b"
         );
+    }
+
+    #[test]
+    fn long_fix_and_long_command_get_indented_lines_in_a_pipe() {
+        let problem = Problem::failed("port", "closed").with_cause("in use");
+        let (words, command) = ("word ".repeat(37) + "end", "x".repeat(61));
+        for (remedy, command, rest) in [
+            ("stop it", &*command, format!(" → stop it:\n    {command}")),
+            ("", &command, format!(" → run:\n    {command}")),
+            (&words, "kill 7", format!("\n    → {words}: kill 7")),
+        ] {
+            let finding = problem.clone().with_remedy(remedy).with_command(command);
+            assert_eq!(
+                format_finding(&finding.into(), &Output::in_memory()),
+                format!("✗ port     closed: in use{rest}")
+            );
+        }
     }
 
     #[test]
