@@ -6,17 +6,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use catalog::{Service, Snapshot, Timestamp};
 use cluster_state::peer_query::{self, QueryTopic};
-use health::CheckStatuses;
+use health::{CheckStatus, CheckStatuses};
 
 use memberlist::{Handle, Member, PeerRequestError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::{
-    Event, History,
-    merge::HostHistory,
-    recorder::{failed_check, format_check_result},
-};
+use crate::{Event, History, merge::HostHistory, recorder::failed_check};
 
 /// Maximum number of events in a response.
 pub const EVENTS_PER_RESPONSE_MAX: usize = 1000;
@@ -107,16 +103,21 @@ pub fn respond(
     }
 }
 
-/// Returns the details of the last failed check of a local instance. If the latest check passed, or
-/// no check has run since the agent restarted, the details come from the history instead. The
-/// history records only the first of several consecutive failures.
+/// Returns why a local instance is unhealthy. If no check has run since the agent restarted, the
+/// reason comes from the history instead, which records only the first of several consecutive
+/// failures.
 fn last_local_check_failure(
     history: &History,
     checks_rx: &watch::Receiver<CheckStatuses>,
     host: &str,
     id: &str,
 ) -> Option<String> {
-    let latest = failed_check(&checks_rx.borrow(), id).map(format_check_result);
+    let checks = checks_rx.borrow();
+    let latest = checks
+        .by_instance
+        .get(id)
+        .and_then(CheckStatus::unhealthy_reason);
+    drop(checks);
     latest.or_else(|| history.last_check_failure(host, id))
 }
 
@@ -221,7 +222,7 @@ impl ClusterHistoryReader {
 #[cfg(test)]
 mod tests {
     use catalog::Status;
-    use health::{CheckResultReport, CheckStatus};
+    use health::CheckResultReport;
     use tokio::time::Instant;
 
     use super::*;
@@ -269,15 +270,19 @@ mod tests {
     }
 
     #[test]
-    fn agents_answer_with_the_latest_failed_check() {
+    fn agents_respond_with_the_current_reason() {
         let failed = event("b", "1", 5, Status::Unhealthy);
         let history = History::from_events([with_reason(failed, "connection refused")], at(9));
         let query = r#"{"failure":{"host":"b","id":"1"}}"#;
-        for (healthy, evidence) in [
-            (false, "status 503: wrong password for orders-db"),
-            (true, "connection refused"),
+        for (checks, evidence) in [
+            (checks(false), "status 503 (wrong password for orders-db)"),
+            (
+                checks(true),
+                "its check passes again, but must pass 2 times in a row",
+            ),
+            (CheckStatuses::default(), "connection refused"),
         ] {
-            let response = response_to(query, &history, checks(healthy));
+            let response = response_to(query, &history, checks);
             assert_eq!(response, format!(r#"{{"failure":"{evidence}"}}"#));
         }
     }

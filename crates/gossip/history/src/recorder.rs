@@ -43,16 +43,6 @@ pub(super) fn failed_check<'a>(
     last.filter(|last| !last.healthy)
 }
 
-/// Formats a failed check as one line: its summary, followed by its output.
-pub(super) fn format_check_result(evidence: &CheckResultReport) -> String {
-    let output = evidence.output.lines().map(str::trim);
-    let output: Vec<&str> = output.filter(|line| !line.is_empty()).collect();
-    match output.join(" ") {
-        output if output.is_empty() => evidence.summary.clone(),
-        output => format!("{}: {output}", evidence.summary),
-    }
-}
-
 fn now() -> Timestamp {
     SystemTime::now().into()
 }
@@ -136,7 +126,7 @@ impl HistoryRecorder {
         let mut event = Event::for_instance(
             service,
             change.previous,
-            failure.map(format_check_result),
+            failure.map(CheckResultReport::summary_with_output),
             change.address_changes.clone(),
             now(),
         );

@@ -305,8 +305,8 @@ impl Check {
 /// reached.
 pub(super) fn unreachable_container_notice(reason: &str) -> Diagnostic {
     Diagnostic::new(format!(
-        "the health check cannot connect to the container itself: {reason}; a published port may accept connections \
-         although no process listens; to check the process, use HealthCheck=HttpGet, Grpc or Docker"
+        "the health check cannot connect to the container itself ({reason}), and a published port may accept \
+         connections although no process listens; to check the process, use HealthCheck=HttpGet"
     ))
 }
 
@@ -573,7 +573,8 @@ impl CheckPlan {
         }
         self.check = check.unwrap_or_else(|diagnostic| {
             let reason = diagnostic.text.clone();
-            let notice = prefix_diagnostic_text("the health check can never succeed:", diagnostic);
+            let notice =
+                prefix_diagnostic_text("the health check can never succeed, because", diagnostic);
             let notice = with_default_suggested_fix(notice, self.kind, instance, defaults);
             self.notices.push(notice);
             Check::Unusable { reason }
@@ -632,15 +633,10 @@ impl CheckPlan {
             }
             _ => kinds::http_get_check(text, kinds::parse_headers(instance, notices)),
         };
-        let check = check.map_err(|reason| match missing.next() {
-            Some(diagnostic) => prefix_diagnostic_text(&format!("{reason};"), diagnostic),
-            None => Diagnostic::new(reason),
-        });
+        let check =
+            check.map_err(|reason| missing.next().unwrap_or_else(|| Diagnostic::new(reason)));
         notices.extend(missing.map(|diagnostic| {
-            prefix_diagnostic_text(
-                "the health check arguments name no ServicePort:",
-                diagnostic,
-            )
+            prefix_diagnostic_text("the health check arguments are wrong, because", diagnostic)
         }));
         check
     }
@@ -691,8 +687,7 @@ fn build_address_check(
     let default = || {
         port::default_check_host_port(instance, defaults.advertise_ip).ok_or_else(|| {
             format!(
-                "{} needs host:port as its argument (HealthCheckArgs), because the instance has no \
-                 TCP port; set it, add a ServicePort label, or add a port to Ports in the static file",
+                "{} needs host:port as its argument, or an instance with a TCP port",
                 kind.as_str()
             )
         })
@@ -711,7 +706,7 @@ fn build_address_check(
 fn template_error_notice(source: &str, error: &arguments::ArgumentsError) -> Diagnostic {
     let args = without_credentials(source);
     Diagnostic::new(format!(
-        "health check arguments {args:?} are used literally because the template fails: {error}"
+        "health check arguments {args:?} are used literally because the template fails ({error})"
     ))
 }
 

@@ -26,6 +26,9 @@ const FLAP_PENALTY_MAX: f64 = 8.0;
 /// The damping rule, as shown to users.
 pub(super) const DAMPING_RULE_TEXT: &str = "each change from alive to unhealthy adds a point, and points halve \
     every 30 s; above 2 points, an instance stays unhealthy until 1 is left, 90 s at most";
+/// The state of a damped instance, as shown to users. It holds for a service's last instance too.
+pub(super) const HELD_BACK_TEXT: &str = "the instance works again, but is held back for up to 90 s after \
+    repeated failures; it gets traffic only as the last instance of its service";
 
 /// The health check results of one instance, and the status derived from them.
 #[derive(Debug, Clone)]

@@ -6,12 +6,13 @@
 //! refused.
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
-use catalog::{Port, Protocol};
+use catalog::{Port, Protocol, Service};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -19,7 +20,7 @@ use tokio::{
 
 use discovery::Instance;
 use net::{container_sockets::ContainerPid, half_open};
-use sys::backoff::Backoff;
+use sys::{backoff::Backoff, text::format_list_up_to};
 
 /// Initial and maximum delay between reads of a container's listening sockets. Reads are spaced out
 /// because each one makes the kernel scan all its connections.
@@ -37,8 +38,16 @@ pub(super) struct ConnectionRefusingContainer {
     id: String,
     /// The container's address, preferably IPv4.
     ip: IpAddr,
-    /// The offered TCP ports, as numbered inside the container.
-    ports: Vec<u16>,
+    ports: Vec<OfferedPort>,
+}
+
+/// A TCP port that a container offers to clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct OfferedPort {
+    /// The number inside the container.
+    number: u16,
+    service_port: u16,
+    is_published: bool,
 }
 
 /// Reason why a port of a container refuses connections.
@@ -80,8 +89,13 @@ impl ConnectionRefusingContainer {
         let ports = instance.service.port_list().iter();
         let ports = ports
             .filter(|port| port.is_routable() && port.protocol() == Some(Protocol::Tcp))
-            .map(|port| container_port(instance, port));
-        let ports: Vec<u16> = ports.collect();
+            .map(|port| OfferedPort {
+                number: container_port(instance, port),
+                service_port: port.service_port,
+                is_published: !port.has_host_only_address()
+                    && Service::port_ip_address(port) != Some(ip),
+            });
+        let ports = Vec::from_iter(ports);
 
         let id = instance.service.id.clone();
         (!ports.is_empty()).then_some(Self { id, ip, ports })
@@ -101,13 +115,65 @@ impl ConnectionRefusingContainer {
         {
             return None;
         }
-        let local = listeners
+        let port = listeners
             .iter()
-            .find(|listener| self.ports.contains(&listener.port()))?;
-        match classify_listen_state(SocketAddr::new(self.ip, local.port()), listeners) {
+            .find_map(|listener| self.offered_port(listener.port()))?;
+        match self.classify_listen_state(port, listeners) {
             PortListenState::Faulty(fault) => Some(fault),
             PortListenState::Settled | PortListenState::NotListening => None,
         }
+    }
+
+    fn offered_port(&self, number: u16) -> Option<&OfferedPort> {
+        self.ports.iter().find(|port| port.number == number)
+    }
+
+    /// Evaluates one of the container's ports against the listening sockets in its network namespace.
+    fn classify_listen_state(
+        &self,
+        offered: &OfferedPort,
+        listeners: &[SocketAddr],
+    ) -> PortListenState {
+        let (port, endpoint) = (offered.number, SocketAddr::new(self.ip, offered.number));
+        let is_local = |listener: &SocketAddr| listener.ip().to_canonical().is_loopback();
+        let is_wrong_family = |listener: &SocketAddr| listener.is_ipv4() && endpoint.is_ipv6();
+        let (own, others): (Vec<SocketAddr>, Vec<SocketAddr>) =
+            listeners.iter().partition(|other| other.port() == port);
+        if own
+            .iter()
+            .any(|own| !is_local(own) && !is_wrong_family(own))
+        {
+            return PortListenState::Settled;
+        }
+        if let Some(listener) = own.first() {
+            let effect = match is_local(listener) {
+                true => "which is reachable only inside the container",
+                false => "but the container has no IPv4 address",
+            };
+            return PortListenState::Faulty(ConnectionRefusalCause {
+                cause: format!("its program listens on {listener}, {effect}"),
+                remedy: listen_on_all_addresses_remedy(endpoint),
+                is_certain: true,
+            });
+        }
+        let others = others.iter().filter(|other| !is_local(other));
+        let others = BTreeSet::from_iter(others.map(SocketAddr::port));
+        if others.is_empty() {
+            return PortListenState::NotListening;
+        }
+        let remedy = match others
+            .iter()
+            .find(|other| self.offered_port(**other).is_none())
+        {
+            Some(other) => offered.relabel_remedy(*other),
+            None => listen_on_all_addresses_remedy(endpoint),
+        };
+        let others = format_list_up_to(others, DIAGNOSED_PORTS_PER_CONTAINER_MAX);
+        PortListenState::Faulty(ConnectionRefusalCause {
+            cause: format!("its program listens on port {others}, not on {port}"),
+            remedy,
+            is_certain: false,
+        })
     }
 
     /// Examines the container until all its ports are open.
@@ -144,7 +210,7 @@ impl ConnectionRefusingContainer {
         process: &mut Option<ContainerPid>,
     ) -> PortListenState {
         for port in self.ports.iter().take(DIAGNOSED_PORTS_PER_CONTAINER_MAX) {
-            let endpoint = SocketAddr::new(self.ip, *port);
+            let endpoint = SocketAddr::new(self.ip, port.number);
             let is_refused = match timeout(CONNECT_TIMEOUT, half_open::probe(endpoint)).await {
                 Ok(Ok(())) => continue,
                 Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
@@ -157,7 +223,7 @@ impl ConnectionRefusingContainer {
             let state = match found.ok().flatten() {
                 Some((found, listeners)) => {
                     *process = Some(found);
-                    classify_listen_state(endpoint, &listeners)
+                    self.classify_listen_state(port, &listeners)
                 }
                 None if is_refused => {
                     PortListenState::Faulty(guess_connection_refusal_cause(endpoint))
@@ -191,48 +257,22 @@ fn find_container_listening_sockets(
     Some((process, process.bound_sockets(id)?.tcp))
 }
 
-/// Evaluates a container's endpoint against the listening sockets in its network namespace.
-fn classify_listen_state(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortListenState {
-    let port = endpoint.port();
-    let is_local = |listener: &SocketAddr| listener.ip().to_canonical().is_loopback();
-    let is_wrong_family = |listener: &SocketAddr| listener.is_ipv4() && endpoint.is_ipv6();
-    let (own, others): (Vec<SocketAddr>, Vec<SocketAddr>) =
-        listeners.iter().partition(|other| other.port() == port);
-    if own
-        .iter()
-        .any(|own| !is_local(own) && !is_wrong_family(own))
-    {
-        return PortListenState::Settled;
+impl OfferedPort {
+    /// Returns the remedy that offers the container's port `other` instead of this one.
+    fn relabel_remedy(&self, other: u16) -> String {
+        let Self {
+            number,
+            service_port,
+            is_published,
+        } = self;
+        let mut remedy = format!(
+            "recreate it with the label ServicePort_{other}={service_port} instead of ServicePort_{number}"
+        );
+        if *is_published {
+            remedy += &format!(", and publish port {other} instead of {number}");
+        }
+        remedy
     }
-    if let Some(listener) = own.first() {
-        let effect = match is_local(listener) {
-            true => "which is reachable only inside the container",
-            false => "but the container has no IPv4 address",
-        };
-        return PortListenState::Faulty(ConnectionRefusalCause {
-            cause: format!("its program listens on {listener}, {effect}"),
-            remedy: listen_on_all_addresses_remedy(endpoint),
-            is_certain: true,
-        });
-    }
-    let others = others.iter().filter(|other| !is_local(other));
-    let mut others: Vec<String> = others.map(|other| other.port().to_string()).collect();
-    others.sort_unstable();
-    others.dedup();
-    others.truncate(DIAGNOSED_PORTS_PER_CONTAINER_MAX);
-    let Some(other) = others.first() else {
-        return PortListenState::NotListening;
-    };
-    PortListenState::Faulty(ConnectionRefusalCause {
-        cause: format!(
-            "its program listens on port {}, not on {port}",
-            others.join(", ")
-        ),
-        remedy: format!(
-            "make it listen on {port}, or replace {port} with {other} in its labels and options, as in ServicePort_{other}"
-        ),
-        is_certain: false,
-    })
 }
 
 /// Guesses why a container refuses connections, for when the agent cannot see its processes.
@@ -281,10 +321,29 @@ mod tests {
                 "no IPv4 address: make the program listen on [::]:80",
             ),
             (ipv4, "0.0.0.0:8080 [::]:8080", "on port 8080, not on 80"),
-            (ipv4, "0.0.0.0:8080", "as in ServicePort_8080"),
+            (
+                ipv4,
+                "0.0.0.0:8080",
+                "ServicePort_8080=9601 instead of ServicePort_80",
+            ),
+            (
+                ipv4,
+                "0.0.0.0:443",
+                "not on 80: make the program listen on 0.0.0.0:80",
+            ),
         ] {
             let sockets = Vec::from_iter(listeners.split(' ').map(|text| text.parse().unwrap()));
-            let state = match classify_listen_state(endpoint.parse().unwrap(), &sockets) {
+            let port = |number| OfferedPort {
+                number,
+                service_port: 9601,
+                is_published: false,
+            };
+            let container = ConnectionRefusingContainer {
+                id: String::new(),
+                ip: endpoint.parse::<SocketAddr>().unwrap().ip(),
+                ports: vec![port(80), port(443)],
+            };
+            let state = match container.classify_listen_state(&port(80), &sockets) {
                 PortListenState::Settled => "settled".to_owned(),
                 PortListenState::NotListening => "awaited".to_owned(),
                 PortListenState::Faulty(fault) => format!("{}: {}", fault.cause, fault.remedy),

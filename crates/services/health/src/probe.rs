@@ -9,7 +9,7 @@ use super::{
 };
 use discovery::{Crash, Diagnostic};
 use net::{
-    connector::{Address, Deadline, DialError, Dialer},
+    connector::{Address, Deadline, DialError, Dialer, TimedOut},
     http_client::{HeaderMap, HttpClient, HttpError, without_credentials},
 };
 use sys::process::descriptors::is_caused_by_resource_exhaustion;
@@ -44,10 +44,10 @@ pub(super) enum ProbeFailure {
         body: String,
     },
     /// There is no HTTP response.
-    #[error(transparent)]
+    #[error("{}", describe_http_error(.0))]
     Http(#[from] HttpError),
     /// The instance does not accept connections.
-    #[error("{address}: {cause}")]
+    #[error("cannot connect to {address} ({})", describe_dial_error(.cause))]
     Tcp {
         /// Address of the check.
         address: Address,
@@ -67,7 +67,7 @@ pub(super) enum ProbeFailure {
         endpoint: SocketAddr,
     },
     /// The server does not report `SERVING`.
-    #[error("{target}: {cause}")]
+    #[error("{target} fails its check ({cause})")]
     Grpc {
         /// The server and the gRPC service that were checked.
         target: String,
@@ -76,7 +76,7 @@ pub(super) enum ProbeFailure {
         cause: GrpcError,
     },
     /// The command failed.
-    #[error(transparent)]
+    #[error("{}", .0.to_string().replace("exit status: ", "exit status "))]
     External(#[from] CommandError),
     /// The container's Docker health check is failing.
     #[error("Docker reports that its HEALTHCHECK fails")]
@@ -99,6 +99,43 @@ pub(super) enum ProbeFailure {
         /// Why the check cannot run.
         reason: String,
     },
+}
+
+/// Describes a failed request so that it can follow a colon.
+fn describe_http_error(error: &HttpError) -> String {
+    match error {
+        HttpError::Dial { url, cause } => {
+            format!("cannot request {url} ({})", describe_dial_error(cause))
+        }
+        HttpError::OtherProtocol { url } => format!("{url} speaks another protocol than HTTP"),
+        HttpError::InvalidResponse { url, reason } => {
+            format!("no HTTP answer from {url} ({reason})")
+        }
+        HttpError::Timeout { url, timed_out } => {
+            format!("cannot request {url} ({})", describe_timeout(timed_out))
+        }
+        _ => error.to_string(),
+    }
+}
+
+/// Describes a failed connection, without the address and the number of the system's error.
+fn describe_dial_error(error: &DialError) -> String {
+    match error {
+        DialError::Connect { cause, .. } => {
+            let cause = cause.to_string();
+            cause
+                .split(" (os error")
+                .next()
+                .unwrap_or(&cause)
+                .to_owned()
+        }
+        DialError::Timeout(timed_out) => describe_timeout(timed_out),
+        _ => error.to_string(),
+    }
+}
+
+fn describe_timeout(timed_out: &TimedOut) -> String {
+    timed_out.to_string().replace(": ", ", ")
 }
 
 impl ProbeFailure {

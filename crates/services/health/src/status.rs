@@ -10,6 +10,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::time::Instant;
 
+use crate::flap_damping::HELD_BACK_TEXT;
+
+/// Maximum length of a check's output in a message, in characters.
+const QUOTED_OUTPUT_CHARS_MAX: usize = 160;
+
 /// The status of all checks of this host.
 #[derive(Debug, Clone, Default)]
 pub struct CheckStatuses {
@@ -82,6 +87,43 @@ pub struct CheckResultReport {
     pub verdict: String,
     /// Beginning of the output of the instance or the command; empty if there is none.
     pub output: String,
+}
+
+impl CheckStatus {
+    /// Describes why the instance is unhealthy now; `None` if it is not, or has no result yet.
+    pub fn unhealthy_reason(&self) -> Option<String> {
+        let last = self.last.as_ref()?;
+        match (last.healthy, &self.damped) {
+            (false, _) => Some(last.summary_with_output()),
+            (true, Some(_)) => Some(HELD_BACK_TEXT.to_owned()),
+            (true, None) => (self.status == Status::Unhealthy).then(|| {
+                format!(
+                    "its check passes again, but must pass {} times in a row",
+                    self.rise
+                )
+            }),
+        }
+    }
+}
+
+impl CheckResultReport {
+    /// Returns the summary and the beginning of the output, on one line. An HTML page is left out.
+    pub fn summary_with_output(&self) -> String {
+        if self.output.is_empty() || is_html(&self.output) {
+            return self.summary.clone();
+        }
+        let mut output = Vec::from_iter(self.output.split_whitespace()).join(" ");
+        if let Some((end, _)) = output.char_indices().nth(QUOTED_OUTPUT_CHARS_MAX) {
+            output.replace_range(end.., "…");
+        }
+        format!("{} ({output})", self.summary)
+    }
+}
+
+fn is_html(output: &str) -> bool {
+    let output = output.to_ascii_lowercase();
+    let tags = ["<!doctype", "<html", "<head", "<body", "<title", "<h1"];
+    output.starts_with('<') && tags.iter().any(|tag| output.contains(tag))
 }
 
 /// The results of all checks of one kind since the agent started.
@@ -219,6 +261,25 @@ mod tests {
         checks.record_result("abc", evidence(false), 4);
         checks.set_status("abc", Status::Alive, None);
         assert!(checks.by_instance.is_empty());
+    }
+
+    #[test]
+    fn message_quotes_one_line_of_output_and_no_html() {
+        let long = format!("status 503 ({}…)", "é".repeat(QUOTED_OUTPUT_CHARS_MAX));
+        for (output, expected) in [
+            ("no\n  database\n", "status 503 (no database)"),
+            ("<!DOCTYPE html>\n<p>Oops", "status 503"),
+            ("<HTML><HEAD>", "status 503"),
+            ("<nil> pointer", "status 503 (<nil> pointer)"),
+            (&"é".repeat(500), &long),
+        ] {
+            let output = output.to_owned();
+            let last = CheckResultReport {
+                output,
+                ..evidence(false)
+            };
+            assert_eq!(last.summary_with_output(), expected);
+        }
     }
 
     #[test]

@@ -5,8 +5,8 @@ use discovery::{Diagnostic, Instance};
 use net::{
     connector::Address,
     http_client::{
-        HeaderMap, HeaderName, HeaderValue, redact_reason_if_url_has_secret, validate_url,
-        without_credentials,
+        HeaderMap, HeaderName, HeaderValue, HttpError, redact_reason_if_url_has_secret,
+        validate_url, without_credentials,
     },
 };
 use sys::subprocess::shell_words;
@@ -16,10 +16,13 @@ use super::{Check, GrpcTarget, HEADER_LABEL_PREFIX, port};
 /// Builds an `HttpGet` check, validating the URL.
 pub(super) fn http_get_check(url: String, headers: HeaderMap) -> Result<Check, String> {
     if url.trim().is_empty() {
-        return Err("HttpGet needs a URL as its argument (HealthCheckArgs)".to_owned());
+        return Err("HttpGet needs a URL as its argument".to_owned());
     }
     match validate_url(&url) {
         Ok(()) => Ok(Check::HttpGet { url, headers }),
+        Err(HttpError::InvalidUrl { url, reason }) => {
+            Err(format!("{url:?} is not a valid URL ({reason})"))
+        }
         Err(error) => Err(error.to_string()),
     }
 }
@@ -53,7 +56,7 @@ pub(super) fn parse_headers(instance: &Instance, notices: &mut Vec<Diagnostic>) 
             (Err(_), _) => "this is not the name of a header field",
             (_, Err(_)) => "its value has characters that are not allowed in header fields",
         };
-        let text = format!("header {name:?} of the health check is ignored: {reason}");
+        let text = format!("header {name:?} of the health check is ignored because {reason}");
         notices.push(
             Diagnostic::new(text).with_label_removal_fix(&format!("{HEADER_LABEL_PREFIX}{name}")),
         );
@@ -65,7 +68,7 @@ pub(super) fn parse_headers(instance: &Instance, notices: &mut Vec<Diagnostic>) 
 pub(super) fn external_check(line: &str) -> Result<Check, String> {
     match shell_words::split(line) {
         Ok(words) if words.is_empty() => {
-            Err("External needs a command line as its argument (HealthCheckArgs)".to_owned())
+            Err("External needs a command line as its argument".to_owned())
         }
         Ok(words) => Ok(Check::External { words }),
         Err(error) => Err(format!(
@@ -81,7 +84,7 @@ pub(super) fn tcp_check(text: &str, instance: &Instance) -> Result<Check, String
     let address = Address::parse(authority).map_err(|error| {
         let error = redact_reason_if_url_has_secret(text, error);
         let text = without_credentials(text);
-        format!("Tcp needs host:port as its argument, not {text:?}: {error}")
+        format!("Tcp needs host:port as its argument, not {text:?} ({error})")
     })?;
     let container = port::container_endpoints(instance, &address);
     Ok(Check::Tcp {
@@ -119,7 +122,7 @@ pub(super) fn grpc_check(text: &str) -> Result<Check, String> {
     let fail = |error: String| {
         let error = redact_reason_if_url_has_secret(text, error);
         let text = without_credentials(text);
-        format!("Grpc needs host:port or host:port/service as its argument, not {text:?}: {error}")
+        format!("Grpc needs host:port or host:port/service as its argument, not {text:?} ({error})")
     };
     let (scheme, rest) = text.split_once("://").unwrap_or(("grpc", text));
     let encrypted = match scheme {
@@ -144,17 +147,16 @@ pub(super) fn grpc_check(text: &str) -> Result<Check, String> {
 /// Builds a check that uses the result of Docker's own health check.
 pub(super) fn docker_check(instance: &Instance) -> Result<Check, String> {
     let health = instance.engine_health.clone().ok_or(
-        "Docker uses the HEALTHCHECK of the container's image, but this instance has none; add one \
-         to the image, or run the container with --health-cmd",
+        "Docker uses the HEALTHCHECK of the container's image, but this instance has none",
     )?;
     Ok(Check::Docker { health })
 }
 
 /// Builds a check that uses a pod's readiness.
 pub(super) fn kubernetes_check(instance: &Instance) -> Result<Check, String> {
-    let readiness = instance.engine_health.clone().ok_or(
-        "Kubernetes uses the readiness of a pod, but this instance is not a pod; use HttpGet, Tcp \
-         or Grpc",
-    )?;
+    let readiness = instance
+        .engine_health
+        .clone()
+        .ok_or("Kubernetes uses the readiness of a pod, but this instance is not a pod")?;
     Ok(Check::Kubernetes { readiness })
 }

@@ -16,8 +16,6 @@ use net::connector::Address;
 
 /// Maximum number of ServicePorts that a suggested fix names.
 const SUGGESTED_PORTS_MAX: usize = 4;
-/// The example ServicePort in suggested fixes for instances that have none.
-const SERVICE_PORT_EXAMPLE: u16 = 10080;
 /// Well-known ports of servers that do not speak HTTP. Ports that HTTP servers also use, such as
 /// 9000 and 9092, are left out.
 const NON_HTTP_PORTS: [u16; 34] = [
@@ -179,7 +177,7 @@ fn bracket_if_ipv6(address: IpAddr) -> String {
 }
 
 /// Builds the notice for a `tcp` or `udp` call in a check template that matches none of the
-/// instance's ports. The notice suggests a call that would work.
+/// instance's ports. The notice suggests a call that would work, if there is one.
 pub(super) fn unmatched_template_port_notice(
     call: TemplatePortFunctionCall,
     instance: &Instance,
@@ -190,14 +188,12 @@ pub(super) fn unmatched_template_port_notice(
         protocol,
         number: (*port).into(),
     });
-    let mut remedy: Vec<String> = calls.map(|call| call.to_string()).collect();
-    if remedy.is_empty() {
-        remedy.push(suggest_adding_service_port(call, instance));
+    let mut text = format!("the instance has no ServicePort {number}, so {call} is -1");
+    if !ports.is_empty() {
+        let calls = Vec::from_iter(calls.map(|call| call.to_string()));
+        text += &format!("; write {}", calls.join(" or "));
     }
-    let remedy = remedy.join(" or ");
-    let diagnostic = Diagnostic::new(format!(
-        "{call} is -1 because the instance has no ServicePort {number}; write {remedy}"
-    ));
+    let diagnostic = Diagnostic::new(text);
     let (Some(meant), Some(args)) = (ports.first(), &instance.check.args) else {
         return diagnostic;
     };
@@ -206,24 +202,6 @@ pub(super) fn unmatched_template_port_notice(
     // Normalise the calls so that a space always follows the number.
     let args = args.replace(&format!("{number}}}}}"), &format!("{number} }}}}"));
     diagnostic.set_label(ARGS_LABEL, args.replace(&wrong, &right))
-}
-
-/// Suggests an example template call, and the ServicePort to add so that it works.
-fn suggest_adding_service_port(call: TemplatePortFunctionCall, instance: &Instance) -> String {
-    let number = SERVICE_PORT_EXAMPLE.into();
-    let example = TemplatePortFunctionCall { number, ..call };
-    let inside = instance
-        .bindings
-        .iter()
-        .map(|binding| binding.container_port);
-    let inside: Vec<u16> = inside.collect();
-    let meant = inside.iter().find(|port| i64::from(**port) == call.number);
-    match meant.or_else(|| inside.first()) {
-        Some(port) => format!(
-            "{example} and give the container the label ServicePort_{port}={SERVICE_PORT_EXAMPLE}"
-        ),
-        None => format!("{example} and give its port the ServicePort {SERVICE_PORT_EXAMPLE}"),
-    }
 }
 
 #[cfg(test)]

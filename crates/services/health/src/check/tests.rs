@@ -220,14 +220,14 @@ fn tcp_takes_an_address_or_the_first_tcp_port() {
         assert_eq!((check.to_string().as_str(), notices), (address, vec![]));
     }
     for (args, reason) in [
-        ("{{ host }}:{{ tcp 1 }}", "\"-1\" is not a port number"),
+        ("{{ host }}:{{ tcp 1 }}", "has no ServicePort 1"),
         ("10.0.0.1", "no port"),
         ("http://10.0.0.1:80/", "is not"),
     ] {
         let (check, notices) = spec(Some("Tcp"), Some(args));
         assert!(matches!(check, Check::Unusable { .. }), "{check:?}");
         assert!(
-            notices.contains("can never succeed: Tcp needs host:port") && notices.contains(reason),
+            notices.contains("can never succeed") && notices.contains(reason),
             "{notices}"
         );
     }
@@ -370,9 +370,9 @@ fn headers_are_sent_by_http_checks_and_never_displayed() {
     assert_eq!(
         notices,
         [
-            "header \"Connection\" of the health check is ignored: the agent sets this field",
-            "header \"a b\" of the health check is ignored: this is not the name of a header field",
-            "header \"b\" of the health check is ignored: its value has characters that are not \
+            "header \"Connection\" of the health check is ignored because the agent sets this field",
+            "header \"a b\" of the health check is ignored because this is not the name of a header field",
+            "header \"b\" of the health check is ignored because its value has characters that are not \
              allowed in header fields",
         ]
     );

@@ -5,7 +5,7 @@ use discovery::Diagnostic;
 use problem::{Problem, shell_quote};
 
 use super::MonitoredInstance;
-use crate::{check::Check, flap_damping::DAMPING_RULE_TEXT};
+use crate::{check::Check, flap_damping::HELD_BACK_TEXT};
 
 impl MonitoredInstance {
     /// Registers the instance's problems. None are registered for a container without a service
@@ -95,22 +95,18 @@ impl MonitoredInstance {
         };
         let (plan, problem) = (&self.plan, self.warning_with_instance_name(state));
         if self.state.damped_until().is_some() {
-            let cause = format!(
-                "the instance works again, but is held back because it keeps failing: {DAMPING_RULE_TEXT}"
-            );
             return Some(
                 problem
-                    .with_cause(cause)
+                    .with_cause(HELD_BACK_TEXT)
                     .with_remedy("check its log for the cause of the intermittent failures")
                     .with_command(&self.guidance.inspect_command),
             );
         }
-        let output = if last.output.is_empty() {
-            String::new()
-        } else {
-            format!(" ({})", last.output)
-        };
-        let cause = format!("{}: {}{output}", plan.kind.as_str(), last.summary);
+        // The cause and its fix are already reported through a notice.
+        if plan.cause.is_some() || matches!(plan.check, Check::Unusable { .. }) {
+            return None;
+        }
+        let cause = last.summary_with_output();
         let problem = problem.with_cause(&cause);
         let has_answered = self.findings.has_answered;
         let is_explained = plan.failure_cause(has_answered).is_some();
@@ -122,41 +118,37 @@ impl MonitoredInstance {
             && !is_explained
         {
             let problem = problem.with_cause(format!("{cause}; {}", fault.cause));
-            return Some(match fault.is_certain {
-                true => problem.with_remedy(&fault.remedy),
-                false => problem
-                    .with_remedy(format!(
-                        "{}; its log may show the address that it listens on",
-                        fault.remedy
-                    ))
-                    .with_command(&self.guidance.inspect_command),
-            });
+            return Some(problem.with_remedy(&fault.remedy));
         }
+        let has_log = !self.guidance.inspect_command.is_empty();
         if let Some(default) = plan.default_notice.as_ref().filter(|_| has_answered) {
-            let problem = problem.with_cause(format!("{cause}; it has no health check of its own"));
-            return Some(match default.edits.is_empty() {
-                true => {
-                    problem.with_remedy("set the label HealthCheck, or Check in the static file")
-                }
-                false => self.with_fix_from_discovery(problem),
+            let problem = problem.with_cause(format!(
+                "{cause}; that is the default check, as it has no health check of its own"
+            ));
+            let has_fix = !default.edits.is_empty() || !self.guidance.command.is_empty();
+            return Some(match has_fix || !has_log {
+                true => self.with_fix_from_discovery(problem),
+                false => problem.with_remedy("give it the label HealthCheck=Tcp"),
             });
         }
         let id = shell_quote(&self.service.id);
         Some(match &plan.check {
-            // An unusable check is already reported through its notice.
-            Check::Unusable { .. } => return None,
             _ if is_explained => self.with_fix_from_discovery(problem),
-            Check::HttpGet { .. } if has_answered || self.guidance.inspect_command.is_empty() => {
-                problem.with_command(format!("curl -i {}", shell_quote(&plan.check.to_string())))
-            }
-            Check::Tcp { address, .. } if self.guidance.inspect_command.is_empty() => problem
+            Check::HttpGet { .. } if has_answered || !has_log => problem
+                .with_remedy(match has_answered {
+                    true => "check that this is the program's health URL; to see the response",
+                    false => "make its program listen on this address; to test it",
+                })
+                .with_command(format!("curl -i {}", shell_quote(&plan.check.to_string()))),
+            Check::Tcp { address, .. } if !has_log => problem
+                .with_remedy("make its program listen on this address; to test it")
                 .with_command(format!(
                     "nc -vz {} {}",
                     shell_quote(&address.host),
                     address.port
                 )),
             Check::External { .. } => problem
-                .with_remedy("run the command as the agent's user")
+                .with_remedy("to see why, run the command as the agent's user")
                 .with_command(plan.check.to_string()),
             Check::Docker { .. } => problem.with_command(format!(
                 "docker inspect --format '{{{{json .State.Health}}}}' {id}"

@@ -625,7 +625,7 @@ async fn crash_is_reported_without_a_check_or_penalty() {
         let check = engine.status_json();
         assert_eq!(check["kind"], "Container");
         assert_eq!(check["status"], "Unhealthy");
-        let text = "exited with code 1: docker logs web";
+        let text = "exited with code 1 (see `docker logs web`)";
         assert_eq!(check["last"]["summary"], text);
         engine.alive("a").await;
     }

@@ -143,12 +143,12 @@ fn missing_port_suggests_a_service_port() {
         (
             &[("", 32768, 80, 0)],
             "tcp 80",
-            "write {{ tcp 10080 }} and give the container the label ServicePort_80=10080",
+            "has no ServicePort 80, so {{ tcp 80 }} is -1",
         ),
         (
             &[],
             "udp 53",
-            "write {{ udp 10080 }} and give its port the ServicePort 10080",
+            "has no ServicePort 53, so {{ udp 53 }} is -1",
         ),
     ] {
         let args = format!("http://{{{{ host }}}}:{{{{ {call} }}}}/");

@@ -91,7 +91,7 @@ async fn tcp_check_follows_the_listener() {
     assert_eq!(engine.update().await, "a Unhealthy checked 32768");
     let summary = engine.status_json()["last"]["summary"].to_string();
     assert!(
-        summary.contains(&format!("{address}: cannot connect to {address}")),
+        summary.contains(&format!("cannot connect to {address} (Connection refused)")),
         "{summary}"
     );
 }
