@@ -13,7 +13,7 @@ pub enum EngineError {
     #[error(transparent)]
     Resolve(#[from] ResolveError),
     /// The connection failed.
-    #[error("cannot connect: {0}")]
+    #[error("{0}")]
     Connect(#[source] io::Error),
     /// The socket or its directory was deleted, and this container's bind mount still refers to the
     /// deleted one. Retrying does not help.

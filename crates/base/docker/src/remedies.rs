@@ -15,6 +15,13 @@ use crate::{endpoint::EngineEndpoint, error::EngineError, types::short_id};
 
 /// The socket paths of the standard `docker` service.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+/// The places where packages install the Docker daemon.
+const DAEMON_PATHS: [&str; 4] = [
+    "/usr/bin/dockerd",
+    "/usr/sbin/dockerd",
+    "/usr/local/bin/dockerd",
+    "/snap/docker",
+];
 const CHECK_DAEMON_REMEDY: &str = "check that Docker is running and DOCKER_URL is correct";
 /// The read and write permission bits of a file's group.
 const GROUP_READ_WRITE_BITS: u32 = 0o060;
@@ -116,27 +123,27 @@ fn with_missing_socket_remedy(
             .with_cause(format!("{path} is not a socket"))
             .with_remedy("set DOCKER_URL to the socket of the Docker daemon or of its socket proxy"),
         (SocketPathState::Missing | SocketPathState::MissingDirectory, true) if is_in_container => {
-            problem.with_remedy(format!(
-                "{CHECK_DAEMON_REMEDY}, and start the agent's container with -v {default}:{path}"
-            ))
+            problem.with_remedy(format!("start the agent's container with -v {default}:{path}"))
         }
-        (_, true) => {
-            let remedy = "start Docker (on a host without Docker, set SIDECAR_DISCOVERY=static for a \
-                          static file, or SIDECAR_DISCOVERY= for no services)";
-            problem
-                .with_remedy(remedy)
-                .with_command("sudo systemctl start docker")
-        }
+        (SocketPathState::Missing, true) if !DAEMON_PATHS.map(Path::new).into_iter().any(Path::exists) => problem
+            .with_cause("Docker is not installed")
+            .with_remedy("set SIDECAR_DISCOVERY=static to announce a static file; leave it empty if this host only uses services"),
+        (_, true) => problem
+            .with_remedy("start Docker")
+            .with_command("sudo systemctl start docker"),
         (SocketPathState::MissingDirectory, false) if is_in_container => problem.with_remedy(format!(
-            "{CHECK_DAEMON_REMEDY}, and mount the directory of {path} into the agent's container"
+            "mount the directory of {path} into the agent's container"
         )),
-        (_, false) => problem.with_remedy(no_listener_remedy(&endpoint)),
+        (SocketPathState::NoListener, false) => problem.with_remedy(no_listener_remedy(&endpoint)),
+        (_, false) => problem.with_remedy(format!(
+            "correct DOCKER_URL, unless {endpoint} belongs to a socket proxy that has yet to start"
+        )),
     }
 }
 
 /// Returns the remedy for a non-default endpoint on which nothing listens.
 fn no_listener_remedy(endpoint: &EngineEndpoint) -> String {
-    format!("{CHECK_DAEMON_REMEDY}; if {endpoint} belongs to a socket proxy, start that proxy")
+    format!("start the Docker daemon or socket proxy that serves {endpoint}")
 }
 
 /// Adds the remedy for the case that this process's user has no permission to use the Docker
@@ -227,17 +234,13 @@ mod tests {
     #[test]
     fn default_socket_needs_docker_or_a_mount() {
         let socket = Path::new("/run/docker.sock");
-        let problem = |is_in_container| {
-            with_missing_socket_remedy(
-                Problem::default(),
-                socket,
-                SocketPathState::Missing,
-                is_in_container,
-            )
+        let problem = |found, is_in_container| {
+            with_missing_socket_remedy(Problem::default(), socket, found, is_in_container)
         };
-        assert_eq!(problem(false).command, "sudo systemctl start docker");
+        let stopped = problem(SocketPathState::NoListener, false);
+        assert_eq!(stopped.command, "sudo systemctl start docker");
         assert!(
-            problem(true)
+            problem(SocketPathState::Missing, true)
                 .remedy
                 .ends_with("-v /var/run/docker.sock:/run/docker.sock")
         );

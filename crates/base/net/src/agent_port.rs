@@ -79,7 +79,9 @@ impl AgentListenerKind {
         let problem = Problem::failed(part, format!("{name} port {address} is in use"))
             .with_cause(format!("{owner} holds it"));
         if self == Self::Dns && address.port() == STANDARD_DNS_PORT {
-            return problem.with_remedy("stop it, or set SIDECAR_DNS_BIND to port 53 of another address, such as the bind address");
+            return problem.with_remedy(
+                "set SIDECAR_DNS_BIND to port 53 of another address, such as the bind address",
+            );
         }
         let setting = self
             .suggest_free_port(address)
@@ -88,7 +90,7 @@ impl AgentListenerKind {
                 false => format!("{of_number}={}", free.port()),
             });
         problem
-            .with_remedy("stop it, or start the agent with another port")
+            .with_remedy("start the agent with another port")
             .with_command(setting.unwrap_or_default())
     }
 

@@ -52,9 +52,8 @@ pub(crate) fn apply_load_balancing_settings<'a>(
     if let Some(sticky) = service.tags.sticky_mode().filter(StickyMode::needs_http)
         && service.parsed_proxy_mode() == Some(ProxyMode::Tcp)
     {
-        let text = format!(
-            "{STICKY_LABEL}={sticky} has no effect in mode tcp; set ProxyMode=http, or {STICKY_LABEL}=client"
-        );
+        let text =
+            format!("{STICKY_LABEL}={sticky} has no effect in mode tcp, and needs ProxyMode=http");
         diagnostics.push(Diagnostic::new(text).set_label("ProxyMode", "http"));
     }
     diagnostics

@@ -204,7 +204,7 @@ impl fmt::Display for Crash {
         );
         match self.kept_until {
             Some(_) => write!(f, "{exit}, and --rm has removed its log"),
-            None => write!(f, "{exit}: docker logs {container}"),
+            None => write!(f, "{exit} (see `docker logs {container}`)"),
         }
     }
 }

@@ -295,6 +295,8 @@ pub struct RouteExclusion {
     pub hostname: String,
     /// ID of the instance.
     pub id: String,
+    /// Whether the instance comes from a static file.
+    pub is_static: bool,
     /// Reason for the exclusion.
     pub reason: ExclusionReason,
 }

@@ -458,6 +458,7 @@ pub(super) fn new_exclusion(
         service: service.name.clone(),
         hostname: service.hostname.clone(),
         id: service.id.clone(),
+        is_static: service.is_static(),
         reason,
     }
 }

@@ -25,7 +25,7 @@ pub fn late_instances_problem(service: &str) -> Problem {
     .with_cause(
         "no instance is healthy, so each is used for up to 20 s after its last passed check",
     )
-    .with_remedy("if it is overloaded, add instances or raise HealthCheckTimeout")
+    .with_remedy("if it is overloaded, add instances")
 }
 
 /// The reason why a proxy without tunnels cannot reach a private port (one whose address is only
@@ -71,12 +71,16 @@ impl RouteExclusion {
     pub fn to_problem(&self) -> Problem {
         let (service, host, port) = (&self.service, &self.hostname, self.service_port);
         let mut command = "";
+        let place = match self.is_static {
+            true => "in the static file",
+            false => "in its labels",
+        };
         let remedy = match &self.reason {
-            ExclusionReason::PortOwnedBy(_) => "give it another service port".to_owned(),
-            ExclusionReason::PortReserved => {
-                "wait a minute, or give it another service port".to_owned()
+            ExclusionReason::PortOwnedBy(_) => format!("give it another service port {place}"),
+            ExclusionReason::PortReserved => "wait a minute".to_owned(),
+            ExclusionReason::UnknownMode(_) => {
+                format!("set its ProxyMode to http, tcp or ws {place}")
             }
-            ExclusionReason::UnknownMode(_) => "set its ProxyMode to http, tcp or ws".to_owned(),
             ExclusionReason::ModeDiffers(_) => {
                 format!("give all instances of {service} the same ProxyMode")
             }
@@ -85,26 +89,14 @@ impl RouteExclusion {
                     "make {name} resolve on the host whose static file lists it; that host needs sidecar 0.7.0 or later"
                 )
             }
-            ExclusionReason::NoAddress(_) => {
-                format!(
-                    "in a static file, correct its IP; otherwise publish the port, or set SIDECAR_ADVERTISE_IP on {host}"
-                )
+            ExclusionReason::NoAddress(_) | ExclusionReason::OnLoopback(_) if self.is_static => {
+                format!("set its IP to an address that other hosts can reach, {place}")
             }
-            ExclusionReason::OnLoopback(_) => {
+            ExclusionReason::NoAddress(_) => format!("set SIDECAR_ADVERTISE_IP on {host}"),
+            ExclusionReason::OnLoopback(_) | ExclusionReason::NoKey => {
                 command = "sidecar join-token";
-                "in a static file, give it another address; for a container, start all agents with \
-                 the join line that this command prints, which enables tunnels; or open the port \
-                 to every machine: -p PORT, not -p 127.0.0.1:…:PORT"
+                "to enable tunnels, start all agents with the join line that this command prints"
                     .to_owned()
-            }
-            ExclusionReason::NoKey => {
-                command = "sidecar join-token";
-                let other_way = if port == 0 {
-                    ""
-                } else {
-                    ", or publish the port with -p"
-                };
-                format!("start all agents with the join line that this command prints{other_way}")
             }
             ExclusionReason::NoTunnel => {
                 format!("run an agent of this version with the cluster's gossip key on {host}")
@@ -115,9 +107,9 @@ impl RouteExclusion {
             ExclusionReason::NoPort => "publish the port with -p".to_owned(),
         };
         let (id, protocol) = (&self.id, self.protocol.as_str());
-        let mut summary = format!("instance is not routed: {service} {id} at {host}");
+        let mut summary = format!("instance {id} of {service} on {host} is not routed");
         if port != 0 {
-            summary.push_str(&format!(", {protocol} port {port}"));
+            summary.push_str(&format!(" at {protocol} port {port}"));
         }
         Problem::warning("route", summary)
             .with_subject(id)

@@ -155,7 +155,7 @@ impl Seeds {
             }
             _ => Problem::failed("seeds", format!("cannot join seed {seed}")).with_subject(seed),
         };
-        let problem = problem.with_cause(reason);
+        let problem = problem.with_cause(describe_reason(&reason.to_string()));
         let (variable, correct) = match self.line {
             Some(_) => (
                 "its join line",
@@ -167,9 +167,11 @@ impl Seeds {
             .line
             .unwrap_or(JoinLineSource::Setting)
             .replacement_instructions();
-        let make_reachable = format!(
-            "start an agent on {host}, {correct}, or open the firewall for TCP and UDP port {port}"
-        );
+        let unless_wrong = |fix: &str| {
+            format!(
+                "{fix} TCP and UDP port {port} in its firewall; if {host} is the wrong address, {correct}"
+            )
+        };
         match kind {
             _ if self.seed_uses_api_port(seed) && self.line.is_none() => problem
                 .with_remedy(format!(
@@ -178,10 +180,10 @@ impl Seeds {
                 ))
                 .with_command(self.format_with_gossip_ports()),
             Unresolved => problem
-                .with_remedy(format!("{correct}, or add the name to DNS; to test the lookup"))
+                .with_remedy(format!("{correct}; to test a name"))
                 .with_command(format!("getent hosts {}", shell_quote(host))),
-            Gossip(Unreachable) => problem.with_remedy(make_reachable),
-            Gossip(Timeout) => problem.with_remedy(remedy_after_timeout(&make_reachable)),
+            Gossip(Unreachable) => problem.with_remedy(unless_wrong("start its agent, and open")),
+            Gossip(Timeout) => problem.with_remedy(remedy_after_timeout(&unless_wrong("open"))),
             Gossip(Stalled) => problem.with_remedy(format!(
                 "{host} accepts connections, but the exchange timed out; check the load of that \
                  host, and the load and MTU of the network"
@@ -225,7 +227,8 @@ impl Seeds {
                  SIDECAR_GOSSIP_LABEL on both hosts; add this host to SIDECAR_GOSSIP_ALLOW on the seed"
             )),
             Gossip(Encryption | Plaintext | Refused) => problem.with_remedy(
-                "set the same SIDECAR_GOSSIP_KEY, SIDECAR_GOSSIP_KEY_FILE or SIDECAR_JOIN on both hosts",
+                "set the same SIDECAR_GOSSIP_KEY on both hosts; if the seed uses a join line, run \
+                 `sudo sidecar invite` there instead",
             ),
             Gossip(Malformed | Unsupported | Local) => problem.with_remedy("run `sidecar doctor` on that host"),
         }
@@ -277,6 +280,15 @@ impl Seeds {
             shell_quote(&seeds.collect::<Vec<_>>().join(","))
         )
     }
+}
+
+/// Rewrites an error of gossip so that it can follow the colon of a problem.
+fn describe_reason(reason: &str) -> String {
+    if reason.trim_start_matches("not ").starts_with("encrypted") {
+        return format!("its response is {reason}");
+    }
+    let reason = reason.trim_start_matches("cannot connect: ");
+    reason.replacen(": ", "; ", 1).replace(": ", ", ")
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ pub(crate) fn unreachable_address_problem(address: SocketAddr, reason: &str) -> 
     let firewall = format!("open the firewall for TCP and UDP port {port} to {ip}");
     if bind_address::host_has_address(ip) {
         let remedy = format!(
-            "{firewall}, or set SIDECAR_ADVERTISE_IP to the address at which other hosts reach this one"
+            "{firewall}; if other hosts use another address for this one, set SIDECAR_ADVERTISE_IP to it"
         );
         return problem.with_remedy(remedy_for(reason, &remedy));
     }
@@ -142,16 +142,19 @@ fn blocked_udp_problem(closed: &[BlockedUdpPath], direction: &str) -> Option<Pro
 fn unreachable_instance_problem(instance: &UnreachableInstance) -> Problem {
     let (service, id, endpoint) = (&instance.service, &instance.id, instance.endpoint);
     let (ip, port) = (shell_quote(&endpoint.ip().to_string()), endpoint.port());
-    let summary = format!("{service} {id}: other hosts cannot connect to {endpoint}");
+    let (peer, reason) = (&instance.peer, &instance.reason);
+    let remedy = match reason.contains("refused") {
+        true => format!("make its program listen on {endpoint}"),
+        false => format!("allow TCP port {port} in the firewall"),
+    };
+    let summary = format!("other hosts cannot connect to {service} {id} at {endpoint}");
     Problem::failed("services", summary)
         .with_subject(id)
-        .with_cause(format!("{}: {}", instance.peer, instance.reason))
+        .with_cause(format!("{reason}, as tested from {peer}"))
         .with_remedy(remedy_for(
-            &instance.reason,
+            reason,
             &format!(
-                "make the service listen on all addresses, and allow TCP port {port} in the \
-             firewall; this problem then clears within two minutes; to test the port, run \
-             this on another host"
+                "{remedy}; this problem then clears within two minutes; to test it, run on {peer}"
             ),
         ))
         .with_command(format!("nc -vz {ip} {port}"))

@@ -83,12 +83,15 @@ pub(super) fn why_not_announced(container: &Container) -> Option<Problem> {
             .with_cause("it is paused")
             .with_command(format!("docker unpause {name}"))
     } else if container.is_restarting() {
-        let problem = problem.with_cause(format!("it keeps exiting and restarting: {state}"));
+        let problem = problem.with_cause(format!(
+            "it keeps exiting and restarting, with the status {state:?}"
+        ));
         problem.with_command(format!("docker logs {name}"))
     } else if !container.is_running() {
-        let problem = problem.with_cause(format!("it is not running: {state}"));
+        let problem =
+            problem.with_cause(format!("it is not running, and has the status {state:?}"));
         problem
-            .with_remedy(format!("read docker logs {name}, then start it"))
+            .with_remedy(format!("read `docker logs {name}`, then start it"))
             .with_command(format!("docker start {name}"))
     } else {
         return None;

@@ -24,6 +24,7 @@ use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timest
 use docker::{Container, PublishedPort, SERVICE_PORT_LABEL_PREFIX, short_id};
 
 use net::http_client::without_credentials;
+use problem::shell_quote;
 
 pub(super) use self::ports::{
     may_have_private_ports, private_ports, unpublishable_ports, with_ports_omitted_from_listing,
@@ -338,7 +339,7 @@ fn warn_about_label_values(
     {
         let limit = project::STAND_IN_PORTS_MAX;
         warnings.push(Diagnostic::new(format!(
-            "only {limit} of its ports are forwarded: declared ports first, then the lowest"
+            "only {limit} of its ports are forwarded (declared ports first, then the lowest)"
         )));
     }
     warnings.extend(diagnose_service_name_label(container, context.naming, name));
@@ -363,7 +364,7 @@ fn rejection_diagnostic(
     service: &Service,
 ) -> Option<Diagnostic> {
     let diagnostic = Diagnostic::new(format!(
-        "it is ignored: {}",
+        "it is ignored, because {}",
         record_validation_error(service)?
     ));
     // The suggested fix uses the container's name as the service name. Offer no such fix if the
@@ -469,8 +470,12 @@ fn parse_weight(container: &Container, warnings: &mut Vec<Diagnostic>) -> Option
         .filter(|value| !value.is_empty())?;
     let weight = value.parse().ok().filter(|weight| *weight > 0);
     if weight.is_none() {
-        let reason = "is not a number from 1 to 255 and is ignored";
-        warnings.push(ignored_label_diagnostic(WEIGHT_LABEL, value, reason));
+        let mut reason = "is not a number from 1 to 255 and is ignored".to_owned();
+        if value == "0" {
+            let name = shell_quote(container.display_name());
+            reason += &format!("; only `sidecar drain {name}` stops its traffic");
+        }
+        warnings.push(ignored_label_diagnostic(WEIGHT_LABEL, value, &reason));
     }
     weight
 }
@@ -573,7 +578,7 @@ fn event_listener_url(
             "no ServicePort label of this container has this value for a TCP port"
         }
     };
-    let reason = format!("has no effect: {reason}");
+    let reason = format!("has no effect, because {reason}");
     warnings.push(ignored_label_diagnostic(WEBHOOK_PORT_LABEL, value, &reason));
     None
 }

@@ -126,7 +126,7 @@ async fn diagnosis_explains_unannounced_containers() {
     assert!(absence(0).contains("SidecarDiscover=false"));
     assert_eq!(diagnoses[1].service, "db");
     assert_eq!(diagnoses[1].absence, None);
-    let exited = "it is not running: Exited (1) 3 minutes ago: read docker logs db-1, then start it: docker start db-1";
+    let exited = "it is not running, and has the status \"Exited (1) 3 minutes ago\": read `docker logs db-1`, then start it: docker start db-1";
     assert_eq!(absence(2), exited);
     assert_eq!(absence(3), "it is paused: docker unpause db-1");
     assert!(absence(4).ends_with("docker logs db-1"));

@@ -38,7 +38,12 @@ fn problem_names_the_instance_the_cause_and_the_remedy() {
             "SIDECAR_ADVERTISE_IP on alpha",
             "",
         ),
-        (OnLoopback("::1".into()), "at ::1", "-p PORT", JOIN_TOKEN),
+        (
+            OnLoopback("::1".into()),
+            "at ::1",
+            "enable tunnels",
+            JOIN_TOKEN,
+        ),
         (NoPort, "port is 0", "publish", ""),
         (NoKey, "gossip key", "start all agents", JOIN_TOKEN),
         (NoTunnel, "accepts none", "key on alpha", ""),
@@ -49,10 +54,14 @@ fn problem_names_the_instance_the_cause_and_the_remedy() {
             service: "web".into(),
             hostname: "alpha".into(),
             id: "c0ffee".into(),
+            is_static: false,
             reason,
         };
         let problem = exclusion.to_problem();
-        assert!(problem.what.ends_with("web c0ffee at alpha, udp port 53"));
+        assert_eq!(
+            problem.what,
+            "instance c0ffee of web on alpha is not routed at udp port 53"
+        );
         assert!(problem.cause.contains(cause), "{problem:?}");
         assert!(problem.remedy.contains(remedy), "{problem:?}");
         assert_eq!(problem.command, command);

@@ -177,6 +177,7 @@ async fn routes_include_exclusions_with_their_reasons() {
         service: "late".into(),
         hostname: "web-02".into(),
         id: "b".into(),
+        is_static: false,
         reason,
     };
     routes.excluded = vec![

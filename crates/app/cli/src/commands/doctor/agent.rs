@@ -195,6 +195,7 @@ fn is_api_port_used_by_other_process(endpoint: &AgentEndpoint) -> bool {
 fn unencrypted_gossip_warning() -> Problem {
     Problem::warning("keys", "gossip is in plain text")
         .with_cause("every host that reaches the gossip port can join and take over services, and there are no tunnels")
+        .with_remedy("to encrypt it, start all agents with the join line that this command prints")
         .with_command(JOIN_TOKEN_COMMAND)
 }
 
@@ -211,10 +212,10 @@ fn readiness_finding(agent: &AgentClient, overview: &Overview) -> DiagnosticStep
     }
     Problem::failed("agent", format!("{what} and is not ready"))
         .with_cause(format!(
-            "it is waiting for: {}",
+            "it is waiting for {}",
             overview.status.awaited.join(", ")
         ))
-        .with_remedy("fix the other problems in this list, or try again in 10 s")
+        .with_remedy("fix the other problems in this list; if there are none, try again in 10 s")
         .into()
 }
 

@@ -40,8 +40,9 @@ pub(super) async fn add_port_owner_process_to_problems(
         let Some(owner) = owner else {
             continue;
         };
-        problem.cause.push_str(&format!(": {owner}"));
+        problem.cause = format!("{owner} holds this port");
         if owner.pid != INIT_PID {
+            "stop that program".clone_into(&mut problem.remedy);
             problem.command = format!("sudo kill {}", owner.pid);
         }
     }

@@ -104,7 +104,7 @@ async fn missing_programs_and_engines_are_reported() {
     failure(&host::check_host_requirements(&config).await, "haproxy");
     let findings = sources::check_discovery_sources(&config).await;
     let remedy = failure(&findings, "docker").fix.as_ref().unwrap();
-    assert!(remedy.contains("check that Docker is running"), "{remedy}");
+    assert!(remedy.contains("correct DOCKER_URL"), "{remedy}");
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn reports_only_failures_of_older_agent() {
         .iter()
         .filter(|step| step.state == FindingStatus::Failed);
     let causes = Vec::from_iter(failures.filter_map(|step| step.cause.clone()));
-    let expected = "it is waiting for: checks|docker: no answer|port 10080 (web): in use";
+    let expected = "it is waiting for checks|docker: no answer|port 10080 (web): in use";
     assert_eq!(causes.join("|"), expected);
     assert!(
         findings

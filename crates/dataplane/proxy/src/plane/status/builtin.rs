@@ -429,7 +429,7 @@ impl std::fmt::Display for ListenError {
 impl ListenError {
     fn problem(&self, service: &str) -> Problem {
         let mut problem = self.to_problem_without_service_name();
-        problem.what = format!("{service}: {}", problem.what);
+        problem.what = format!("the proxy {} for {service}", problem.what);
         problem
     }
 
@@ -438,7 +438,7 @@ impl ListenError {
             Self::InUse { address } => (
                 address,
                 PORT_IN_USE_REASON,
-                "give the service another ServicePort, or stop that program",
+                "give the service another ServicePort",
             ),
             Self::NotPermitted { address } => (
                 address,

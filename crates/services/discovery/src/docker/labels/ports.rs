@@ -392,7 +392,7 @@ fn unknown_network_diagnostic(container: &Container, wanted: &str) -> Diagnostic
         names.join(", ")
     };
     let reason = format!(
-        "has no effect: the container has no address in a network of that name; its networks: {names}"
+        "has no effect, because the container has no address in a network of that name (it has {names})"
     );
     ignored_label_diagnostic(NETWORK_LABEL, wanted, &reason)
 }

@@ -9,7 +9,7 @@ use problem::shell_quote;
 
 use super::{
     ContainerConversionContext, HOST_NETWORK, NETWORK_LABEL, NO_NETWORK, SERVICE_PORT_LABEL_PREFIX,
-    ignored_label_diagnostic, is_unpublished, parse_port_suffix,
+    ignored_label_diagnostic, is_unpublished, parse_port_suffix, redacted_excerpt,
 };
 use crate::{ContainerEdit, Diagnostic};
 
@@ -28,7 +28,7 @@ pub(super) fn diagnose_port_labels(
         let suffix = label.strip_prefix(SERVICE_PORT_LABEL_PREFIX)?;
         let Some(port) = parse_port_suffix(suffix) else {
             let text = format!(
-                "label {label} has no effect: {suffix:?} is not a container port from 1 to 65535"
+                "label {label} has no effect, because {suffix:?} is not a container port from 1 to 65535"
             );
             let diagnostic = Diagnostic::new(text).with_label_removal_fix(label);
             let meant =
@@ -90,7 +90,8 @@ pub(super) fn diagnose_unpublished_port_label(
     let label = port_label_name(port);
     let diagnostic = |state: &str, hint: &str| {
         Diagnostic::new(format!(
-            "label {label} has no effect: container port {port} is not {state}; {hint}"
+            "label {label}={} has no effect, because container port {port} is not {state}; {hint}",
+            redacted_excerpt(value)
         ))
     };
     let is_in = |network| {
@@ -114,23 +115,24 @@ pub(super) fn diagnose_unpublished_port_label(
         let diagnostic = diagnostic("exposed", &hint).with_label_removal_fix(&label);
         Some(diagnostic.set_label(&port_label_name(to), value))
     };
-    let expose = format!("add --expose {port}");
     if let Some(inner) = value.parse().ok().filter(|inner| open.contains(inner)) {
-        let hint = format!("{expose}, unless name and value are swapped");
+        let hint = format!("the container exposes {inner}, so name and value seem to be swapped");
         moved(hint, inner, &port.to_string())
     } else if let Some(listed) = published
         .clone()
         .find(|listed| listed.host_port() == Some(port))
     {
         let hint = format!(
-            "{port} is the port on the host, but the label needs the port in the container: {}",
-            port_label_name(listed.container_port())
+            "{port} is the port on the host, but the label needs the port in the container, which is {}",
+            listed.container_port()
         );
         moved(hint, listed.container_port(), value)
     } else if let [only] = open[..]
         && published.any(|listed| listed.container_port() == only)
     {
-        let hint = format!("{expose}, unless the program listens on {only}");
+        let hint = format!(
+            "the container publishes port {only}, so its program probably listens on {only}"
+        );
         moved(hint, only, value)
     } else {
         None
@@ -155,7 +157,7 @@ pub(super) fn diagnose_wrong_ip_family(
     };
     let diagnostic = |hint: String| {
         Diagnostic::new(format!(
-            "label {SERVICE_PORT_LABEL_PREFIX}{port} has no reachable port: container port {port} is published at {wrong}:{public}, \
+            "label {SERVICE_PORT_LABEL_PREFIX}{port} has no reachable port, because container port {port} is published at {wrong}:{public}, \
          which is not open at {advertise_ip}, this host's address; {hint}"
         ))
     };

@@ -176,12 +176,12 @@ fn invalid_service_port_labels_warn_once() {
         10.20.0.11:32771/tcp <- 0
         10.20.0.11:32772/tcp <- 0
         0.0.0.0:81/tcp <- 10081 private
-        ! label ServicePort_ has no effect: "" is not a container port from 1 to 65535
-        ! label ServicePort_080 has no effect: "080" is not a container port from 1 to 65535
+        ! label ServicePort_ has no effect, because "" is not a container port from 1 to 65535
+        ! label ServicePort_080 has no effect, because "080" is not a container port from 1 to 65535
         ! label ServicePort_80="ten" is not a port from 0 to 65535 and is ignored
         ! label ServicePort_82="70000" is not a port from 0 to 65535 and is ignored
         ! label ServicePort_83="-1" is not a port from 0 to 65535 and is ignored
-        ! label ServicePort_web has no effect: "web" is not a container port from 1 to 65535
+        ! label ServicePort_web has no effect, because "web" is not a container port from 1 to 65535
     "#]]
     .assert_eq(&describe(&container(labels, &ports)));
 }
@@ -341,7 +341,7 @@ fn ineffective_labels_warn_with_suggestions() {
         ! unknown label servicename=web; did you mean ServiceName?
         ! label ServiceName=" web" has spaces around the name, which are ignored
         ! label SidecarDiscover="never" has no effect; the value false hides a container
-        ! label SidecarListener="10110" has no effect: no ServicePort label of this container has this value for a TCP port
+        ! label SidecarListener="10110" has no effect, because no ServicePort label of this container has this value for a TCP port
     "#]].assert_eq(&describe(&container(labels, &[])));
 }
 
@@ -388,7 +388,7 @@ fn host_network_announces_labelled_ports() {
     let attached = in_networks(container(labels, &[]), &[("host", "")]);
     expect![[r#"
         a1b2c3d4e5f6 "acme/web:1.8.2" http
-        ! label ServicePort_8080 has no effect: container port 8080 is not published; the container shares the host's network
+        ! label ServicePort_8080=10100 has no effect, because container port 8080 is not published; the container shares the host's network
     "#]].assert_eq(&describe(&attached));
 }
 
@@ -415,7 +415,7 @@ fn user_network_announces_the_container_address() {
     expect![[r#"
         a1b2c3d4e5f6 "acme/web:1.8.2" http
         10.20.0.11:32768/tcp <- 10100
-        ! label SidecarNetwork="backend" has no effect: the container has no address in a network of that name; its networks: back, front
+        ! label SidecarNetwork="backend" has no effect, because the container has no address in a network of that name (it has back, front)
     "#]].assert_eq(&describe(&attached));
 }
 
@@ -426,7 +426,7 @@ fn remedy_names_the_container_port() {
         ("ServicePort", "did you mean ServicePort_80?"),
         (
             "ServicePort_9800",
-            "needs the port in the container: ServicePort_80",
+            "needs the port in the container, which is 80",
         ),
     ] {
         let result = mapped(&container(json!({ label: "10080" }), &ports));
@@ -495,7 +495,7 @@ fn mistakes_in_the_balancing_are_named_but_labels_of_backup_tools_are_not() {
         ! OnUnhealthy="kill" is not one of close, keep
         a1b2c3d4e5f6 "acme/web:1.8.2" tcp
         10.20.0.11:32768/tcp <- 9000
-        ! Sticky=cookie has no effect in mode tcp; set ProxyMode=http, or Sticky=client
+        ! Sticky=cookie has no effect in mode tcp, and needs ProxyMode=http
         a1b2c3d4e5f6 "acme/web:1.8.2" http
         10.20.0.11:32768/tcp <- 0
     "#]]

@@ -196,7 +196,7 @@ fn exited(id: &str, name: &str, exit_code: i64, state: Value) -> Value {
 #[tokio::test]
 async fn crash_is_announced_until_start_or_removal() {
     let mut session = Session::with_web().await;
-    let crashed = "aaaaaaaaaaaa web [32768] exited with code 1: docker logs web_1";
+    let crashed = "aaaaaaaaaaaa web [32768] exited with code 1 (see `docker logs web_1`)";
     let restarted = vec![container(A, "web", 32768)];
     for (end, remaining, expected) in [
         ("start", restarted, "apply aaaaaaaaaaaa web [32768]"),
@@ -227,7 +227,7 @@ async fn crash_outlasts_removal_by_the_engine_until_a_replacement_or_for_an_hour
         let mut session = Session::start([web]).await;
         session.send(&[&failure(1, A)]).await;
         session
-            .expect(format!("apply {crashed}: docker logs web_1"))
+            .expect(format!("apply {crashed} (see `docker logs web_1`)"))
             .await;
         session.expect(format!("apply {kept}")).await;
         session.engine.containers.lock().await.clear();
@@ -255,7 +255,7 @@ async fn crash_is_announced_although_the_container_is_missed_before_its_event() 
     let left = network_event("disconnect", A);
     session.send(&[&left, &failure(1, A)]).await;
     session.expect(WEB_LEAVING).await;
-    let crashed = "apply aaaaaaaaaaaa web [32768] exited with code 1: docker logs web_1";
+    let crashed = "apply aaaaaaaaaaaa web [32768] exited with code 1 (see `docker logs web_1`)";
     session.expect(crashed).await;
 }
 
@@ -338,8 +338,8 @@ async fn crash_before_the_agent_started_is_found() {
     assert_eq!(
         session.listed,
         [
-            "listed 000000000000 web [8080, 81] exited with code 1: docker logs web_1",
-            "listed 000000000001 web [8080, 81] exited with code 137 (out of memory): docker logs web_1",
+            "listed 000000000000 web [8080, 81] exited with code 1 (see `docker logs web_1`)",
+            "listed 000000000001 web [8080, 81] exited with code 137 (out of memory) (see `docker logs web_1`)",
         ]
     );
 }
@@ -348,7 +348,9 @@ async fn crash_before_the_agent_started_is_found() {
 async fn lack_of_memory_is_named_before_or_after_the_end_and_for_one_run() {
     let mut session = Session::with_web().await;
     let crashed = |reason| {
-        format!("apply aaaaaaaaaaaa web [32768] exited with code 137{reason}: docker logs web_1")
+        format!(
+            "apply aaaaaaaaaaaa web [32768] exited with code 137{reason} (see `docker logs web_1`)"
+        )
     };
     session.send(&[&event("oom", A), &failure(137, A)]).await;
     session.expect(crashed(" (out of memory)")).await;

@@ -78,7 +78,7 @@ impl DockerWatcher {
             correction,
             self.config.naming.service_name_label(),
         ) {
-            Ok(line) => (format!("{remedy}; files outside of volumes are lost"), line),
+            Ok(line) => (format!("{remedy} (files outside volumes are lost)"), line),
             Err(setting) => (
                 format!("{remedy}, and keep this setting: {setting}"),
                 String::new(),
@@ -218,8 +218,7 @@ impl DockerWatcher {
                 .with_cause(crash);
             Some(match crash.kept_until {
                 Some(_) => problem.with_remedy(
-                    "start a new container; otherwise this problem \
-                     clears an hour after the crash",
+                    "start a new container; this warning ends an hour after the crash",
                 ),
                 None => problem.with_command(format!("docker start {}", shell_quote(name))),
             })
@@ -300,11 +299,10 @@ pub(super) fn unpublishable_without_tunnel_problem(
     port: u16,
     advertise_ip: IpAddr,
 ) -> Problem {
-    container_warning(container, &format!("other hosts cannot reach its port {port}"))
-        .with_cause(format!(
-            "its network does not publish it at {advertise_ip}, this host's address, and without a gossip key there \
-             is no tunnel"
-        ))
+    container_warning(container, &format!(
+        "other hosts cannot reach its port {port}, because its network does not publish it at {advertise_ip}, \
+         this host's address, and without a gossip key there is no tunnel"
+    ))
         .with_remedy("start all agents with the join line that this command prints")
         .with_command("sidecar join-token")
 }
