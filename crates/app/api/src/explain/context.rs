@@ -1,10 +1,6 @@
 //! The agent state from which an explanation is built.
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use api_types::selection::{select_by_id, select_by_name};
 use discovery::{
@@ -12,8 +8,8 @@ use discovery::{
     docker::{ContainerAnnouncementDiagnosis, EngineEndpoint, ServiceNaming, diagnose_containers},
 };
 
-use net::{public_address::is_public, resolver::Resolver};
-use problem::{DiagnosticStep, FindingStatus, Problem, ProblemCode, shell_quote};
+use net::resolver::Resolver;
+use problem::{DiagnosticStep, FindingStatus, Problem, ProblemCode};
 
 use super::{DOCTOR_COMMAND, ITEMS_PER_EXPLANATION_LIST_MAX, parse_port, problem_to_step};
 use crate::schema::{
@@ -41,10 +37,8 @@ pub struct ExplainContext {
     /// Containers of this host. Needed only if no instance matches the name or ID to explain (see
     /// [`ExplainContext::is_unknown_subject`]).
     pub containers: Vec<ContainerAnnouncementDiagnosis>,
-    /// The API port of this agent. Suggested commands assume that other agents use the same port.
-    pub api_port: u16,
-    /// Whether the API uses TLS.
-    pub is_tls: bool,
+    /// The IDs of the instances that come from a static file.
+    pub static_ids: BTreeSet<String>,
 }
 
 /// Settings for querying a host's Docker daemon.
@@ -132,10 +126,19 @@ impl ExplainContext {
         instance.hostname == self.overview.hostname || self.health_check_of(instance).is_some()
     }
 
+    pub(super) fn is_static(&self, instance: &Instance) -> bool {
+        self.static_ids.contains(&instance.id)
+    }
+
+    /// Returns whether the agent announces containers.
+    pub(super) fn watches_docker(&self) -> bool {
+        self.local.sources.contains_key(SourceName::Docker.as_str())
+    }
+
     /// Returns whether the agent announces pods, and no containers.
     pub(super) fn announces_only_pods(&self) -> bool {
-        let has = |source: SourceName| self.local.sources.contains_key(source.as_str());
-        has(SourceName::Kubernetes) && !has(SourceName::Docker)
+        let sources = &self.local.sources;
+        sources.contains_key(SourceName::Kubernetes.as_str()) && !self.watches_docker()
     }
 
     /// Returns the agent's health check of the instance, if the agent checks it.
@@ -179,33 +182,7 @@ impl ExplainContext {
         let status = &self.overview.status;
         let pending = status.awaited.join(", ");
         let is_starting = !status.ready && status.staleness_warning().is_none();
-        is_starting.then(|| format!("the agent has just started and waits for: {pending}"))
-    }
-
-    /// Adds a suggested `sidecar explain` command to `problem`. The command queries the agent on
-    /// the instance's host.
-    pub(super) fn suggest_explain_on_instance_host(
-        &self,
-        instance: &Instance,
-        problem: Problem,
-    ) -> Problem {
-        let command = format!("sidecar explain {}", shell_quote(&instance.id));
-        // Suggest no API address to a guest (a `sidecar connect` client outside the cluster): it is
-        // not meant to reach a host's API.
-        let host = self
-            .host_by_name(&instance.hostname)
-            .filter(|_| self.overview.guest.is_none());
-        // Do not suggest a public address if this agent's API is closed to public addresses,
-        // because the other host's API is then most likely closed too.
-        let is_open = |ip: &IpAddr| !(self.overview.closed_to_public && is_public(*ip));
-        let Some(ip) = host.and_then(Host::ip).filter(is_open) else {
-            let place = format!("on {}", instance.hostname);
-            return problem.with_remedy(place).with_command(command);
-        };
-        let address = SocketAddr::new(ip, self.api_port);
-        let scheme = if self.is_tls { "https://" } else { "" };
-        let address = shell_quote(&format!("{scheme}{address}"));
-        problem.with_command(format!("{command} --addr {address}"))
+        is_starting.then(|| format!("the agent has just started and waits for {pending}"))
     }
 
     /// Returns the agent's current problems for a component (`part`) and subject, converted to
@@ -298,10 +275,14 @@ impl ExplainContext {
             .map(|problem| problem_to_step("remark", FindingStatus::Warning, problem))
             .collect();
         for remarked in &self.local.remarks {
-            let (subject, mut problems) = (&remarked.subject, self.local.problems.iter());
-            let is_registered = problems.any(|problem| problem.subject == *subject);
+            let subject = &remarked.subject;
+            let is_registered = |warning: &str| {
+                let mut problems = self.local.problems.iter();
+                problems
+                    .any(|problem| problem.subject == *subject || problem.to_string() == warning)
+            };
             for warning in &remarked.remarks {
-                if !is_registered && (is_named(subject) || is_named(warning)) {
+                if (is_named(subject) || is_named(warning)) && !is_registered(warning) {
                     steps.push(
                         Problem::warning("remark", subject)
                             .with_cause(warning)

@@ -3,7 +3,7 @@
 
 use catalog::Status;
 use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
-use sys::text::pluralize;
+use sys::text::{format_timestamp_millis, pluralize};
 
 use super::{
     DOCTOR_COMMAND, ExplainContext, balancing, has_failed_step, loopback,
@@ -18,6 +18,9 @@ use crate::{
         Transport,
     },
 };
+
+const PASSES_AGAIN_TEXT: &str = "passes again after repeated failures";
+const FLAPPING_REMEDY: &str = "to see why it failed";
 
 pub(super) fn explain_instance(
     instance: &Instance,
@@ -41,7 +44,14 @@ pub(super) fn explain_instance(
         // For a local instance, also warn about every unreachable host: clients there probably
         // cannot reach this instance.
         steps.extend(context.unreachable_peer_steps(FindingStatus::Warning, |_| is_own));
-        steps.extend(service_port_steps(instance, context));
+        let has_fix = steps
+            .iter()
+            .any(|step| step.step == "remark" && step.fix.is_some());
+        let ports = service_port_steps(instance, context);
+        if ports.is_empty() {
+            steps.push(missing_service_port_step(instance, has_fix, context));
+        }
+        steps.extend(ports);
     }
     steps.extend(project::data_home_steps(
         &instance.name,
@@ -69,7 +79,7 @@ pub(super) fn explain_instance(
             "under its Compose service name, it still gets connections while no instance is healthy",
         ));
         steps.extend(instance.ports_with_service_port().map(|claim| {
-            Problem::failed(
+            Problem::warning(
                 "route",
                 format!(
                     "service port {} routes only to healthy instances",
@@ -121,13 +131,21 @@ fn discovery_steps(instance: &Instance, context: &ExplainContext) -> Vec<Diagnos
             &instance.name,
         )];
     }
-    let what = "the agent no longer finds this instance";
-    let unlisted = Problem::failed("source", what)
-        .with_cause("its container stopped, or its entry was removed from the static file")
-        .with_command(
-            kubectl_get_command("pods", instance).unwrap_or_else(|| "docker ps -a".to_owned()),
-        );
-    vec![unlisted.into()]
+    let unlisted = Problem::failed("source", "the agent no longer finds this instance");
+    vec![DiagnosticStep::from(
+        match kubectl_get_command("pods", instance) {
+            Some(command) => unlisted
+                .with_cause("its pod has ended")
+                .with_command(command),
+            None if context.is_static(instance) || !context.watches_docker() => unlisted
+                .with_cause("its entry in the static file was removed or changed")
+                .with_remedy("restore the entry"),
+            None => unlisted
+                .with_cause("its container has exited or was removed")
+                .with_remedy("start it again; to list the containers that still exist")
+                .with_command("docker ps -a"),
+        },
+    )]
 }
 
 /// Returns the `kubectl` command that lists the Kubernetes `objects` of a pod's service, or `None`
@@ -142,36 +160,68 @@ fn kubectl_get_command(objects: &str, instance: &Instance) -> Option<String> {
 
 fn health_check_steps(instance: &Instance, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let Some(check) = context.health_check_of(instance) else {
-        // The record's step reports a failed check.
         if instance.is_tombstone()
-            || instance.is_unhealthy()
             || context.is_announced_locally(instance)
             || context.host_by_name(&instance.hostname).is_none()
         {
             return Vec::new();
         }
-        let what = format!("its health check runs on {}", instance.hostname);
-        let elsewhere = Problem::warning("check", what);
-        return vec![
-            DiagnosticStep::from(context.suggest_explain_on_instance_host(instance, elsewhere))
-                .into_passed(),
-        ];
+        return vec![remote_health_check_step(instance, context)];
     };
     let result = last_check_result_step(instance, check);
     let state = result.state.max(FindingStatus::Warning);
     let mut steps = context.current_problems_as_steps(("check", &instance.id), "check", state);
+    // Only the result tells whether an instance that flaps is held back or still serves.
+    if check.damped.is_some() {
+        steps.retain(|step| {
+            check
+                .notices
+                .iter()
+                .any(|notice| step.what.contains(notice))
+        });
+    }
     let texts = steps
         .iter()
         .flat_map(|step| [Some(&step.what), step.cause.as_ref(), step.fix.as_ref()]);
     let reported: String = texts.flatten().map(String::as_str).collect();
     let failure = check.last.as_ref().filter(|last| !last.healthy);
-    if steps.is_empty() || !failure.is_some_and(|failure| reported.contains(&failure.summary)) {
+    let is_reported = failure.is_some_and(|failure| {
+        let mut causes = check
+            .notices
+            .iter()
+            .filter(|notice| failure.summary.contains(*notice));
+        reported.contains(&failure.summary) || causes.any(|cause| reported.contains(cause))
+    });
+    if steps.is_empty() || !is_reported {
         steps.insert(0, result);
     }
     let notices = check.notices.iter();
-    let notices = notices.filter(|notice| !reported.contains(*notice));
+    let notices = notices.filter(|notice| !is_reported && !reported.contains(*notice));
     steps.extend(notices.map(|notice| Problem::warning("check", notice).into()));
     steps
+}
+
+/// Reports the health check of an instance that another host checks.
+fn remote_health_check_step(instance: &Instance, context: &ExplainContext) -> DiagnosticStep {
+    let (id, host) = (&instance.id, &instance.hostname);
+    if instance.status != InstanceStatus::Unhealthy {
+        return DiagnosticStep::ok("check", format!("its health check runs on {host}"));
+    }
+    let reason = context.failures.get(&(host.clone(), id.clone()));
+    let unhealthy = Problem::failed("check", format!("{host} reports it as unhealthy"));
+    refer_to_its_host(
+        instance,
+        unhealthy.with_cause(reason.map_or("", String::as_str)),
+    )
+    .into()
+}
+
+/// Adds the command that shows the fix for `problem`. It must run on the instance's host, because
+/// an agent hides the details of checks and labels from remote clients without a token.
+fn refer_to_its_host(instance: &Instance, problem: Problem) -> Problem {
+    problem
+        .with_remedy(format!("for details, run on {}", instance.hostname))
+        .with_command(format!("sidecar explain {}", shell_quote(&instance.id)))
 }
 
 /// Reports the last result of the instance's health check, and its effect.
@@ -179,6 +229,7 @@ fn last_check_result_step(instance: &Instance, check: &CheckStatus) -> Diagnosti
     let name = format!("{} {}", check.kind, check.args);
     let failed = |what: String| Problem::failed("check", format!("{} {what}", name.trim_end()));
     let watch = format!("sidecar watch --service {}", shell_quote(&instance.name));
+    let history = format!("sidecar history {}", shell_quote(&instance.name));
     let Some(last) = &check.last else {
         let pending = failed("has no result yet".to_owned())
             .with_cause("the instance is new, or its check is slow");
@@ -189,20 +240,22 @@ fn last_check_result_step(instance: &Instance, check: &CheckStatus) -> Diagnosti
         format_duration(last.ended.elapsed()),
     );
     let took = format_millis(last.took.as_secs_f64() * 1e3);
-    let evidence = match &*last.output {
-        "" => last.summary.clone(),
-        output => format!("{} ({output})", last.summary),
-    };
+    let evidence = last.summary_with_output();
     let passed = failed(format!("passed {times}, {ago} ago in {took}: {evidence}"));
     let failure = failed(format!("failed {times}, {ago} ago after {took}")).with_cause(evidence);
     DiagnosticStep::from(match (&check.damped, last.healthy, check.status) {
-        (Some(_), ..) if instance.is_alive() => failed("keeps changing its result".to_owned())
+        (Some(_), ..) if instance.is_alive() => failed(PASSES_AGAIN_TEXT.to_owned())
             .with_cause("it still serves, as the last instance of its service")
-            .with_command(watch)
+            .with_remedy(FLAPPING_REMEDY)
+            .with_command(history)
             .into_warning(),
-        (Some(damped), ..) => failed("keeps changing its result".to_owned())
-            .with_cause(format!("{}; held back until {}", damped.rule, damped.until))
-            .with_command(watch),
+        (Some(damped), ..) => failed(PASSES_AGAIN_TEXT.to_owned())
+            .with_cause(format!(
+                "it is held back until {}",
+                format_timestamp_millis(&damped.until)
+            ))
+            .with_remedy(FLAPPING_REMEDY)
+            .with_command(history),
         (None, true, Status::Alive) => return DiagnosticStep::from(passed).into_passed(),
         (None, true, _) => passed
             .with_cause(format!(
@@ -237,8 +290,8 @@ fn catalog_record_step(instance: &Instance, context: &ExplainContext) -> Diagnos
         true => String::new(),
         false => format!("on {hostname}"),
     };
-    let outcome = match instance.status {
-        InstanceStatus::Alive => return DiagnosticStep::from(record).into_passed(),
+    match instance.status {
+        InstanceStatus::Alive => DiagnosticStep::from(record).into_passed(),
         InstanceStatus::Draining => {
             if let Some(drain) = context.host_drained_problem().filter(|_| is_own) {
                 return record
@@ -249,26 +302,23 @@ fn catalog_record_step(instance: &Instance, context: &ExplainContext) -> Diagnos
             let drained = record
                 .with_cause("it was drained by a command")
                 .with_remedy(place);
-            return drained
+            drained
                 .with_command(format!("sidecar undrain {}", shell_quote(id)))
-                .into();
+                .into()
         }
         InstanceStatus::Tombstone => {
-            return add_cause_of_gone_instance(instance, record.with_remedy(place), context).into();
+            add_cause_of_gone_instance(instance, record.with_remedy(place), context).into()
         }
-        InstanceStatus::Unhealthy => match context.failures.get(&(hostname.clone(), id.clone())) {
-            Some(failure) => format!("fails: {failure}"),
-            None => "fails".to_owned(),
-        },
-        _ => "has no final result yet".to_owned(),
-    };
-    if is_own {
-        return record.with_cause(format!("its check {outcome}")).into();
+        // The step of the check has the cause.
+        InstanceStatus::Unhealthy => record.into(),
+        _ => {
+            let pending = record.with_cause("its check has no final result yet");
+            match is_own {
+                true => pending.into(),
+                false => refer_to_its_host(instance, pending).into(),
+            }
+        }
     }
-    let record = record.with_cause(format!("its check at {hostname} {outcome}"));
-    context
-        .suggest_explain_on_instance_host(instance, record)
-        .into()
 }
 
 /// Adds to the problem `record` the reason why the catalog marks the instance as gone.
@@ -282,18 +332,21 @@ fn add_cause_of_gone_instance(
         .map(|host| &host.state)
     {
         Some(HostState::Alive) => {
-            let start = format!("docker start {}", shell_quote(&instance.id));
-            let record = match instance.project {
-                Some(_) => record.with_remedy(format!(
-                    "on {}, {}, and with this service placed on that host; or, if the container still exists",
-                    instance.hostname,
+            let (host, id) = (&instance.hostname, shell_quote(&instance.id));
+            let record = record.with_cause("it was stopped or removed; it stays listed for 3 h");
+            return match kubectl_get_command("pods", instance) {
+                _ if instance.project.is_some() => record.with_remedy(format!(
+                    "on {host}, {}, and with this service placed on that host",
                     routes::REDEPLOY_REMEDY
                 )),
-                None => record,
+                // The step of the source has the fix.
+                _ if context.is_announced_locally(instance) => record,
+                Some(command) => record.with_command(command),
+                None if context.is_static(instance) => {
+                    record.with_remedy(format!("restore its entry in the static file on {host}"))
+                }
+                None => record.with_command(format!("docker start {id}")),
             };
-            return record
-                .with_cause("it was stopped or removed; it stays listed for 3 h")
-                .with_command(kubectl_get_command("pods", instance).unwrap_or(start));
         }
         Some(HostState::Left) => "its host has left the cluster".to_owned(),
         Some(state) => format!("its host is {state}"),
@@ -356,14 +409,13 @@ fn host_membership_step(instance: &Instance, context: &ExplainContext) -> Diagno
             let forget = format!("sidecar members --forget {}", shell_quote(name));
             Problem::failed("host", what)
                 .with_cause("its machine or agent has stopped, or it is unreachable")
-                .with_remedy(format!("if it is gone for good, run `{forget}`; otherwise check that the machine is running, and on {name}"))
-                .with_command(DOCTOR_COMMAND)
+                .with_remedy(format!("start the machine and its agent; if it is gone for good, run `{forget}`"))
         }
     })
 }
 
-/// Reports whether the instance has a service port through which clients can reach it. Also reports
-/// the hosts that cannot connect to the instance.
+/// Reports the ports through which clients can reach the instance, and the hosts that cannot connect
+/// to them.
 fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let mut steps: Vec<DiagnosticStep> = instance
         .ports_with_service_port()
@@ -386,29 +438,9 @@ fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Diag
                 .with_command(keys::problems::INVITE_COMMAND)
         } else {
             local
-                .with_remedy(
-                    "start all agents with the join line that this command \
-                     prints, or publish the port with -p",
-                )
+                .with_remedy("to enable tunnels, start all agents with the join line that this command prints")
                 .with_command("sidecar join-token")
         }));
-    }
-    if steps.is_empty() {
-        let real = Vec::from_iter(instance.ports.iter().map(|real| real.port.to_string()));
-        let unported =
-            Problem::failed("ports", "it has no service port").with_cause(match real.as_slice() {
-                [] => "it has no port".to_owned(),
-                ports => format!("it has port {} without a service port", ports.join(", ")),
-            });
-        steps.push(DiagnosticStep::from(
-            match kubectl_get_command("services", instance) {
-                Some(command) => unported.with_command(command),
-                None => unported.with_remedy(
-                    "start the container with the port that it listens on, such as 80: \
-                 docker run --label ServicePort_80=10080 …",
-                ),
-            },
-        ));
     }
     let clusters = context.local.cluster.iter();
     let reports = clusters.flat_map(|cluster| &cluster.unreachable_instances);
@@ -422,6 +454,29 @@ fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Diag
         ));
     }
     steps
+}
+
+/// Reports an instance without a service port. `has_fix` is whether an earlier step already corrects
+/// its configuration.
+fn missing_service_port_step(
+    instance: &Instance,
+    has_fix: bool,
+    context: &ExplainContext,
+) -> DiagnosticStep {
+    let unported = Problem::failed("ports", "it has no service port");
+    let entry = "its entry in the static file";
+    DiagnosticStep::from(match kubectl_get_command("services", instance) {
+        Some(command) => unported.with_command(command),
+        None if has_fix => unported,
+        None if !context.is_announced_locally(instance) => refer_to_its_host(instance, unported),
+        None if context.is_static(instance) => unported.with_remedy(match instance.ports.first() {
+            Some(real) => format!(r#"add "ServicePort" to port {} of {entry}"#, real.port),
+            None => format!(r#"add "Ports", with a "Port" and a "ServicePort", to {entry}"#),
+        }),
+        None => unported.with_remedy(
+            "recreate its container with the label ServicePort_<container port>=<service port>",
+        ),
+    })
 }
 
 fn service_port_mapping_step(claim: &Port) -> DiagnosticStep {

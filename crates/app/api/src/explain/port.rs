@@ -81,14 +81,13 @@ pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> Expla
         None => {
             steps.extend(mistaken_instance_port_hint(port, context));
             steps.extend(context.discovery_diagnostic_steps(&[&port.to_string()]));
-            let claim = match context.announces_only_pods() {
-                true => "create a Service of type NodePort with the label ServiceName and port ",
-                false => "start a container with the label ServicePort_<its port>=",
-            };
-            no_route
-                .with_cause("no instance in the cluster has this service port")
-                .with_remedy(format!("{claim}{port}; to list all services"))
-                .with_command("sidecar services")
+            let no_route = no_route.with_cause("no instance in the cluster has this service port");
+            match steps.iter().any(|step| step.fix.is_some()) {
+                true => no_route,
+                false => no_route
+                    .with_remedy("to list the service ports in use")
+                    .with_command("sidecar services"),
+            }
         }
     };
     steps.push(no_route.into());

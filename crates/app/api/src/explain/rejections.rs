@@ -44,8 +44,12 @@ pub(super) fn rejected_client_steps(
 ) -> Vec<DiagnosticStep> {
     let mut ports = context.proxy.ports.iter();
     let port = ports.find(|port| port.service_port == route.service_port);
-    let protocol =
-        port.and_then(|port| non_http_clients_warning(route, port, "set the label ProxyMode=tcp"));
+    let mut endpoints = route.endpoints.iter();
+    let fix = match endpoints.any(|endpoint| context.static_ids.contains(&endpoint.id)) {
+        true => r#"set "ProxyMode": "tcp" in its entry in the static file"#,
+        false => "give it the label ProxyMode=tcp",
+    };
+    let protocol = port.and_then(|port| non_http_clients_warning(route, port, fix));
     let problems = rejected_clients_warning(route, &context.proxy).into_iter();
     problems.chain(protocol).map(DiagnosticStep::from).collect()
 }

@@ -80,7 +80,6 @@ fn world() -> ExplainContext {
                 "endpoints": [{ "address": "10.0.0.1:8300", "avoided": false }],
             }],
         })),
-        api_port: 7777,
         ..ExplainContext::default()
     }
 }
@@ -142,7 +141,7 @@ fn private_port_without_a_key_names_the_command() {
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
           ✓ ports    service port 10080 routes to 10.0.0.1:8300, a private port
-          ! tunnel   other hosts cannot reach it: its port is not published, and without a gossip key there is no tunnel → start all agents with the join line that this command prints, or publish the port with -p: sidecar join-token
+          ! tunnel   other hosts cannot reach it: its port is not published, and without a gossip key there is no tunnel → to enable tunnels, start all agents with the join line that this command prints: sidecar join-token
           ✓ route    10080 routes to 10.0.0.1:8300, 1 of 1 endpoint, mode http
           ✓ proxy    the built-in proxy listens on 192.168.168.168:10080
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111"#]]
@@ -222,7 +221,7 @@ fn explains_routed_and_failing_instances_of_a_service() {
         web bbbb1111 at web-01: not routed on web-01
           ✓ source   the agent is watching the Docker daemon
           ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 2 min ago after 3 ms: status 503
-          ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
+          ✗ record   its status is Unhealthy, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
           ✓ ports    service port 10080 routes to 10.0.0.1:8300"#]]
 .assert_eq(&explained("web", &world()));
@@ -252,13 +251,14 @@ fn port_owned_by_another_service_is_explained() {
 fn instances_on_other_hosts_are_explained() {
     expect![[r#"
         orders-db dddd1111 at db-01: not routed on web-01
-          ✗ record   its status is Unhealthy, updated 60 s ago: its check at db-01 fails → sidecar explain dddd1111 --addr 10.0.0.2:7777
+          ✗ check    db-01 reports it as unhealthy → for details, run on db-01: sidecar explain dddd1111
+          ✗ record   its status is Unhealthy, updated 60 s ago
           ✓ host     db-01 at 10.0.0.2 is alive
           ✓ ports    service port 10432 routes to 10.0.0.1:8300"#]]
 .assert_eq(&explained("orders-db", &world()));
     expect![[r#"
         queue ffff2222 at db-01: not routed on web-01
-          ✓ check    its health check runs on db-01 → sidecar explain ffff2222 --addr 10.0.0.2:7777
+          ✓ check    its health check runs on db-01
           ✗ record   its status is Draining, updated 60 s ago: it was drained by a command → on db-01: sidecar undrain ffff2222
           ✓ host     db-01 at 10.0.0.2 is alive
           ✓ ports    service port 10030 routes to 10.0.0.1:8300"#]]
@@ -266,7 +266,7 @@ fn instances_on_other_hosts_are_explained() {
     expect![[r#"
         mail ffff1111 at dead-01: not routed on web-01
           ✗ record   its status is Gone, updated 60 s ago: its host is dead
-          ✗ host     dead-01 at 10.0.0.3 is dead, last heard 10 min ago: its machine or agent has stopped, or it is unreachable → if it is gone for good, run `sidecar members --forget dead-01`; otherwise check that the machine is running, and on dead-01: sidecar doctor"#]]
+          ✗ host     dead-01 at 10.0.0.3 is dead, last heard 10 min ago: its machine or agent has stopped, or it is unreachable → start the machine and its agent; if it is gone for good, run `sidecar members --forget dead-01`"#]]
 .assert_eq(&explained("mail", &world()));
 }
 
@@ -291,20 +291,67 @@ fn instance_of_a_dead_host_is_explained_beside_healthy_ones() {
 #[test]
 fn instance_without_a_service_port_is_explained() {
     expect![[r#"
-            cron eeee1111 at web-01: not routed on web-01
-              ✓ source   the agent is watching the Docker daemon
-              ✓ check    Tcp 10.0.0.1:8300 passed 7 times in a row, 2 min ago in 3 ms: connected
-              ✓ record   its status is Alive, updated 60 s ago
-              ✓ host     web-01 at 10.0.0.1 is alive
-              ✗ ports    it has no service port: it has port 8300 without a service port → start the container with the port that it listens on, such as 80: docker run --label ServicePort_80=10080 …"#]]
+        cron eeee1111 at web-01: not routed on web-01
+          ✓ source   the agent is watching the Docker daemon
+          ✓ check    Tcp 10.0.0.1:8300 passed 7 times in a row, 2 min ago in 3 ms: connected
+          ✓ record   its status is Alive, updated 60 s ago
+          ✓ host     web-01 at 10.0.0.1 is alive
+          ✗ ports    it has no service port → recreate its container with the label ServicePort_<container port>=<service port>"#]]
 .assert_eq(&explained("eeee", &world()));
+}
+
+#[test]
+fn advice_for_a_missing_service_port_fits_the_instance() {
+    let fix = |world: &ExplainContext| {
+        explain("cron", world).parts[0]
+            .steps
+            .last()
+            .unwrap()
+            .fix
+            .clone()
+    };
+    let mut world = world();
+    world.static_ids.insert("eeee1111".to_owned());
+    let entry = r#"add "ServicePort" to port 8300 of its entry in the static file"#;
+    assert_eq!(fix(&world).unwrap(), entry);
+    let label = Problem::warning("docker", "a label is wrong").with_subject("cron-1 (eeee1111)");
+    world.local.problems = vec![label.with_remedy("correct it")];
+    assert_eq!(fix(&world), None);
+}
+
+#[test]
+fn flapping_instance_is_routed_only_as_the_last_one() {
+    let mut world = world();
+    for id in ["aaaa1111", "bbbb1111"] {
+        let mut flapping = check("Tcp", "10.0.0.1:8300", true, "connected");
+        flapping["status"] = "Unhealthy".into();
+        flapping["damped"] = json!({ "rule": "", "until": "2026-02-03T12:01:00Z" });
+        world.local.checks.insert(id.to_owned(), read(flapping));
+        let problem = Problem::warning("check", "it is unhealthy").with_subject(id);
+        world.local.problems.push(problem);
+    }
+    let (last, other) = (explained("aaaa1111", &world), explained("bbbb1111", &world));
+    assert!(
+        last.contains(": routed") && last.contains("it still serves"),
+        "{last}"
+    );
+    assert!(
+        other.contains(": not routed") && other.contains("held back until"),
+        "{other}"
+    );
+    for text in [last, other] {
+        assert!(
+            !text.contains("is unhealthy") && !text.contains("fails"),
+            "{text}"
+        );
+    }
 }
 
 #[test]
 fn unknown_names_and_ports_are_explained() {
     expect![[r#"
         "order-db": not routed on web-01
-          ✗ record   no host in the cluster announces it: similar names: orders-db → sidecar explain orders-db"#]]
+          ✗ record   no host in the cluster announces it: did you mean orders-db? → sidecar explain orders-db"#]]
 .assert_eq(&explained("order-db", &world()));
     expect![[r#"
             "cart": not routed on web-01
@@ -314,7 +361,7 @@ fn unknown_names_and_ports_are_explained() {
     expect![[r#"
         service port 8300: not routed on web-01
           ! port     8300 is the real port of web aaaa1111 at web-01: its service port is 10080
-          ✗ route    8300 has no route: no instance in the cluster has this service port → start a container with the label ServicePort_<its port>=8300; to list all services: sidecar services"#]]
+          ✗ route    8300 has no route: no instance in the cluster has this service port → to list the service ports in use: sidecar services"#]]
 .assert_eq(&explained("8300", &world()));
     expect![[r#"
         service port 10432: not routed on web-01
@@ -359,10 +406,10 @@ fn unannounced_containers_are_explained() {
     world.instances[0].status = "Tombstone".into();
     world.containers[0].id = "aaaa1111".to_owned();
     expect![[r#"
-            web aaaa1111 at web-01: not routed on web-01
-              ✗ source   container jobs-1 (1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
-              ✗ record   its status is Gone, updated 60 s ago: it was stopped or removed; it stays listed for 3 h → docker start aaaa1111
-              ✓ host     web-01 at 10.0.0.1 is alive"#]]
+        web aaaa1111 at web-01: not routed on web-01
+          ✗ source   container jobs-1 (1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
+          ✗ record   its status is Gone, updated 60 s ago: it was stopped or removed; it stays listed for 3 h
+          ✓ host     web-01 at 10.0.0.1 is alive"#]]
 .assert_eq(&explained("aaaa1111", &world));
 }
 
@@ -391,10 +438,7 @@ fn problems_of_the_data_plane_are_explained() {
     young.routes.routes.clear();
     let explanation = explain("aaaa1111", &young);
     let cause = explanation.parts[0].steps.last().unwrap().cause.as_deref();
-    assert_eq!(
-        cause,
-        Some("the agent has just started and waits for: join")
-    );
+    assert_eq!(cause, Some("the agent has just started and waits for join"));
 }
 
 #[test]
@@ -445,7 +489,7 @@ fn problems_of_the_register_replace_plain_causes() {
         web bbbb1111 at web-01: not routed on web-01
           ! source   the agent is watching the Docker daemon: denied → sidecar doctor
           ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 2 min ago after 3 ms: status 503
-          ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
+          ✗ record   its status is Unhealthy, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
           ! network  web-01 cannot connect to db-01 at 10.0.0.2:7946: timed out → sidecar doctor
           ✓ ports    service port 10080 routes to 10.0.0.1:8300"#]]
@@ -481,7 +525,7 @@ fn problems_of_the_register_replace_plain_causes() {
         web bbbb1111 at web-01: not routed on web-01
           ! source   the engine is closed: status 503 → repair it: true
           ✗ check    the check fails: status 503 → repair it: true
-          ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
+          ✗ record   its status is Unhealthy, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
           ! network  db-01 is cut off: status 503 → repair it: true
           ✓ ports    service port 10080 routes to 10.0.0.1:8300"#]]
@@ -567,26 +611,26 @@ fn pods_are_explained_in_kubernetes_terms() {
     let check = read(check("Kubernetes", "", false, reason));
     world.local.checks.insert(id(1), check);
     expect![[r#"
-            shop 83b312a9-0dc7-4255-acdc-000000000001 at web-01: not routed on web-01
-              ✓ source   the agent is watching the Kubernetes API
-              ! remark   default/shop-0: Service default/web with the label ServiceName=shop does not select the pod
-              ✗ check    Kubernetes failed 7 times in a row, 2 min ago after 3 ms: Kubernetes reports that the pod is not ready
-              ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
-              ✓ host     web-01 at 10.0.0.1 is alive
-              ✓ ports    service port 10080 routes to 10.0.0.1:8300"#]]
+        shop 83b312a9-0dc7-4255-acdc-000000000001 at web-01: not routed on web-01
+          ✓ source   the agent is watching the Kubernetes API
+          ! remark   default/shop-0: Service default/web with the label ServiceName=shop does not select the pod
+          ✗ check    Kubernetes failed 7 times in a row, 2 min ago after 3 ms: Kubernetes reports that the pod is not ready
+          ✗ record   its status is Unhealthy, updated 60 s ago
+          ✓ host     web-01 at 10.0.0.1 is alive
+          ✓ ports    service port 10080 routes to 10.0.0.1:8300"#]]
 .assert_eq(&explained("shop", &world));
     expect![[r#"
-            mail 83b312a9-0dc7-4255-acdc-000000000002 at web-01: not routed on web-01
-              ✓ source   the agent is watching the Kubernetes API
-              ✓ record   its status is Alive, updated 60 s ago
-              ✓ host     web-01 at 10.0.0.1 is alive
-              ✗ ports    it has no service port: it has no port → kubectl get services --all-namespaces --selector ServiceName=mail"#]]
+        mail 83b312a9-0dc7-4255-acdc-000000000002 at web-01: not routed on web-01
+          ✓ source   the agent is watching the Kubernetes API
+          ✓ record   its status is Alive, updated 60 s ago
+          ✓ host     web-01 at 10.0.0.1 is alive
+          ✗ ports    it has no service port → kubectl get services --all-namespaces --selector ServiceName=mail"#]]
 .assert_eq(&explained("mail", &world));
     expect![[r#"
-            old 83b312a9-0dc7-4255-acdc-000000000003 at web-01: not routed on web-01
-              ✗ source   the agent no longer finds this instance: its container stopped, or its entry was removed from the static file → kubectl get pods --all-namespaces --selector ServiceName=old
-              ✗ record   its status is Gone, updated 60 s ago: it was stopped or removed; it stays listed for 3 h → kubectl get pods --all-namespaces --selector ServiceName=old
-              ✓ host     web-01 at 10.0.0.1 is alive"#]]
+        old 83b312a9-0dc7-4255-acdc-000000000003 at web-01: not routed on web-01
+          ✗ source   the agent no longer finds this instance: its pod has ended → kubectl get pods --all-namespaces --selector ServiceName=old
+          ✗ record   its status is Gone, updated 60 s ago: it was stopped or removed; it stays listed for 3 h
+          ✓ host     web-01 at 10.0.0.1 is alive"#]]
 .assert_eq(&explained("old", &world));
     expect![[r#"
             far 83b312a9-0dc7-4255-acdc-000000000004 at node-x: not routed on web-01
@@ -600,8 +644,8 @@ fn pods_are_explained_in_kubernetes_terms() {
               ✗ record   no host in the cluster announces it: no service has a similar name → check that the container runs and has the labels of a service: kubectl get pods --all-namespaces --label-columns ServiceName"#]]
 .assert_eq(&explained("cart", &world));
     expect![[r#"
-            service port 10099: not routed on web-01
-              ✗ route    10099 has no route: no instance in the cluster has this service port → create a Service of type NodePort with the label ServiceName and port 10099; to list all services: sidecar services"#]]
+        service port 10099: not routed on web-01
+          ✗ route    10099 has no route: no instance in the cluster has this service port → to list the service ports in use: sidecar services"#]]
 .assert_eq(&explained("10099", &world));
     let document = serde_json::to_string(&explain("shop", &world)).unwrap();
     assert!(!document.contains("docker"), "{document}");

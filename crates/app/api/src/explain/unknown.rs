@@ -81,8 +81,7 @@ pub(super) fn explain_unknown_subject(
             record.with_cause("no service has exactly this name")
         }
         similar if is_in_known_project(subject, context) => {
-            let similar =
-                (!similar.is_empty()).then(|| format!("similar names: {}", similar.join(", ")));
+            let similar = (!similar.is_empty()).then(|| did_you_mean(similar));
             record.with_cause(similar.unwrap_or_default()).with_remedy(
                 "if its project has this service, place it on a host, and deploy again",
             )
@@ -90,6 +89,9 @@ pub(super) fn explain_unknown_subject(
         [] if context.local.sources.is_empty() => record
             .with_cause("no service has a similar name, and this host has no discovery source")
             .with_command(DOCTOR_COMMAND),
+        [] if !context.watches_docker() && !context.announces_only_pods() => record
+            .with_cause("no service has a similar name")
+            .with_remedy("add it to the static file of the host that runs it"),
         [] => record
             .with_cause("no service has a similar name")
             .with_remedy("check that the container runs and has the labels of a service")
@@ -98,7 +100,7 @@ pub(super) fn explain_unknown_subject(
                 false => "docker ps",
             }),
         similar => record
-            .with_cause(format!("similar names: {}", similar.join(", ")))
+            .with_cause(did_you_mean(similar))
             .with_command(format!("sidecar explain {}", shell_quote(similar[0]))),
     };
     steps.push(record.into());
@@ -118,6 +120,10 @@ pub(super) fn explain_unknown_subject(
         steps.extend(project::data_home_steps(service, None, context));
     }
     section_from_steps(format!("{subject:?}"), steps)
+}
+
+fn did_you_mean(names: &[&str]) -> String {
+    format!("did you mean {}?", names.join(" or "))
 }
 
 fn is_in_known_project(subject: &str, context: &ExplainContext) -> bool {

@@ -9,9 +9,7 @@ use super::{overview, uncached_json};
 use crate::{
     explain::{ExplainContext, explain},
     http::{
-        Api,
-        access::ConnectionAddresses,
-        proxy_response,
+        Api, proxy_response,
         request_handler::RequestHandler,
         response::{HandlerResult, reject},
         response_cache::SnapshotBodyCache,
@@ -35,16 +33,13 @@ impl RequestHandler {
             return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
         let (api, bodies) = (self.api.clone(), self.response_cache.latest());
-        let client = head.extensions.get::<ConnectionAddresses>().copied();
-        let api_port = client.map_or(0, |client| client.local.port());
         let audience = api.access.audience_of(head);
         // A separate task keeps the permit until the work is done, even if the client disconnects.
         let explaining = sys::task::spawn(async move {
             let (_permit, sources) = (permit, (api.clone(), bodies.clone()));
-            let mut context = run_blocking_work(move || {
-                build_explain_context(&sources.0, &sources.1, api_port, audience)
-            })
-            .await;
+            let mut context =
+                run_blocking_work(move || build_explain_context(&sources.0, &sources.1, audience))
+                    .await;
             let snapshot = &bodies.snapshot;
             let elsewhere = context
                 .remote_instances_matching_subject(&subject)
@@ -74,7 +69,6 @@ impl RequestHandler {
 fn build_explain_context(
     api: &Api,
     bodies: &SnapshotBodyCache,
-    api_port: u16,
     audience: ClientTrustLevel,
 ) -> ExplainContext {
     let (snapshot, routes) = (&bodies.snapshot, api.views_rx.borrow().routes.clone());
@@ -90,8 +84,11 @@ fn build_explain_context(
         routes: routes_response::to_api_routes(&routes),
         local: api.local.to_response(audience),
         proxy: proxy_response::builtin_proxy_stats(&api.local.proxy_status()),
-        api_port,
-        is_tls: api.tls.is_some(),
+        static_ids: snapshot
+            .services_including_departed()
+            .filter(|record| record.is_static())
+            .map(|record| record.id.clone())
+            .collect(),
         ..ExplainContext::default()
     }
 }

@@ -3,6 +3,8 @@
 
 mod callers;
 
+use std::collections::BTreeSet;
+
 use api::{
     explain::{DockerSettings, ExplainContext, explain},
     schema::{Explanation, Services, TrafficSummary, encode},
@@ -195,8 +197,6 @@ async fn fetch_explanation(
         routes: agent.fetch_routes().await?,
         local: agent.fetch_local_status().await?,
         proxy: agent.fetch_builtin_proxy_stats().await?,
-        api_port: agent.endpoint.address.port,
-        is_tls: agent.endpoint.scheme == "https",
         ..ExplainContext::default()
     };
     context.failures = agent
@@ -237,8 +237,15 @@ fn explanation_lines(explanation: &Explanation, output: &Output) -> Vec<String> 
             "{}: {verdict} on {host}",
             escape_for_terminal(&part.title)
         ));
-        let steps = part.steps.iter();
-        lines.extend(steps.map(|step| format!("  {}", finding::format_finding(step, output))));
+        // One command may correct several mistakes.
+        let mut fixes = BTreeSet::new();
+        for step in &part.steps {
+            let mut step = step.clone();
+            if step.command.is_some() && !fixes.insert(step.fix.clone()) {
+                (step.fix, step.command) = (Some("the same fix as above".to_owned()), None);
+            }
+            lines.push(format!("  {}", finding::format_finding(&step, output)));
+        }
     }
     lines
 }
@@ -284,7 +291,7 @@ mod tests {
             .with_v2_response("proxy", "{}");
         let printed = printed(script, "web").await;
         let title = "web aaaa1111 at web-02: not routed on web-01";
-        let step = "its check at web-02 fails: status 503";
+        let step = "web-02 reports it as unhealthy: status 503";
         assert!(printed.starts_with(title), "{printed}");
         assert!(printed.contains(step), "{printed}");
     }
