@@ -86,9 +86,9 @@ fn taken_ports_and_typos_are_logged_with_their_remedy() {
         "SIDECAR_SEED is not a known setting … did you mean SIDECAR_SEEDS?",
         "API port 0.0.0.0:7777 is in use … another port: SIDECAR_HTTP_BIND=0.0.0.0:7779",
         "168:9700 … another program listens there … give the service another",
-        "seed 10.88.0.2:7946 … refused … start an agent on 10.88.0.2, correct SIDECAR_SEEDS",
+        "seed 10.88.0.2:7946 … refused … start its agent … correct SIDECAR_SEEDS",
         "seed nowhere.invalid:7946 … cannot resolve … correct SIDECAR_SEEDS",
-        "/no/docker.sock … No such file … check that Docker is running",
+        "/no/docker.sock … No such file … correct DOCKER_URL",
     ];
     await_lines(&agent, &lines);
     lab.write("static-solo.json", "[ { \"Service\": 7 } ]");
@@ -186,7 +186,7 @@ fn second_agent_on_a_host_logs_its_conflicts() {
     let second = lab.program(0, "second", &["sh", "-c", script, &program]);
     let lines = [
         "have the same name … set a different SIDECAR_NODE_NAME",
-        "unreachable at unix:///no/docker.sock and there is no static file … check that Docker is running",
+        "unreachable at unix:///no/docker.sock and there is no static file … correct DOCKER_URL",
     ];
     eventually("the log has the lines", SETTLED, || {
         has_lines(&second.log(), &lines)

@@ -92,7 +92,7 @@ fn explain_shows_routes_and_problems_of_agent() {
     ];
     run_until(host, "explain db", 0, &routed);
     // Age and name decide which of the two services owns the port. Here it only matters that one does.
-    let port = run(host, "explain 10080").prints(0, &["! excluded instance is not routed: "]);
+    let port = run(host, "explain 10080").prints(0, &["! excluded instance "]);
     let (owner, other) = match port.stdout.contains("10080 routes to web") {
         true => ("web", "shop"),
         false => ("shop", "web"),
@@ -102,9 +102,9 @@ fn explain_shows_routes_and_problems_of_agent() {
     // Only the agent of its own host has the reason.
     let failing = [
         "not routed on alpha",
-        "is unhealthy: HttpGet: http://127.0.0.1:8300/health",
+        "is unhealthy: http://127.0.0.1:8300/health",
         "503",
-        "→ curl -i http://127.0.0.1:8300/health",
+        "to see the response: curl -i http://127.0.0.1:8300/health",
     ];
     run(host, "explain lame").prints(1, &failing);
     let concealed = ["not routed on alpha", "status 503", "send the API token"];
@@ -317,7 +317,7 @@ fn explain_finds_containers_that_are_not_announced() {
     run_until(host, "explain cart", 1, &["container cart-1 (", hidden]);
     run_until(host, "explain jobs", 1, &["it has no service port"]);
     engine.docker(&["kill", "jobs-1"]);
-    run_until(host, "explain jobs", 1, &["not running: Exited (137)"]);
+    run_until(host, "explain jobs", 1, &["not running", "Exited (137)"]);
     let following = "✓ docker   the agent is watching the Docker daemon";
     assert_contains(&run(host, "doctor").stdout, &[following]);
 }
@@ -343,7 +343,7 @@ fn doctor_prints_firewall_rule_for_containers() {
     host.output(&["sh", "-ec", close]);
     let rule = "iptables -I INPUT -i docker0 -d 192.168.168.168 -j ACCEPT";
     let closed = "! firewall containers in 172.17.0.0/16 cannot connect to services at 192.168.168.168: the firewall of this \
-         host drops their packets → sudo ";
+         host drops their packets → run:\n    sudo ";
     run_until(host, "doctor", 0, &[closed, rule]);
     let hint = "its firewall may drop their packets → sidecar doctor";
     run(host, "explain web").prints(0, &[hint]);
@@ -427,11 +427,11 @@ fn doctor_shows_facts_and_warnings_of_a_working_agent() {
         "10.88.0.1:7946 (chosen by SIDECAR_ADVERTISE_IP)",
         "✓ bind-ip  192.168.168.168 is on an interface",
         "✓ static   the agent is watching the static file (3 instances)",
-        "is unhealthy: HttpGet",
-        "! route    instance is not routed",
+        "is unhealthy: http",
+        " is not routed at tcp port 10080",
         "✓ seeds    10.88.0.2:7946 ",
         "! keys     gossip is in plain text: every host that reaches the gossip port can join and take over services, \
-         and there are no tunnels → sidecar join-token",
+         and there are no tunnels\n    → to encrypt it, ",
         "→ sidecar status",
         "\n0 failed, 5 warnings\n",
     ];
@@ -444,7 +444,7 @@ fn doctor_shows_facts_and_warnings_of_a_working_agent() {
 
     let _other_program = host.listen((Ipv4Addr::UNSPECIFIED, 10444).into());
     write_services(&lab, lab.host(0), &[service("late", 10444)]);
-    let in_use = "✗ services late: cannot listen on 192.168.168.168:10444";
+    let in_use = "✗ services the proxy cannot listen on 192.168.168.168:10444 for late";
     run_until(host, "doctor", 1, &[in_use, "(pid "]);
 }
 
@@ -466,9 +466,9 @@ fn doctor_prints_cause_and_remedy_of_failures() {
         "✓ config   the settings of this shell are valid; no agent responds",
         "✗ agent    cannot reach the agent at 127.0.0.1:7777: connection refused → start the agent",
         "✗ gossip   gossip port 0.0.0.0:7946 is in use: ",
-        "→ stop it, or start the agent with another port: SIDECAR_BIND_PORT=7948",
+        "→ start the agent with another port: SIDECAR_BIND_PORT=7948",
         "✓ api      API port 0.0.0.0:7777 is free",
-        "✗ docker   Docker is unreachable at unix:///no/such/docker.sock: cannot connect",
+        "✗ docker   Docker is unreachable at unix:///no/such/docker.sock: No such file",
         "line 3, column 1",
         "to test it: sidecar static check",
         "✗ seeds    cannot join seed 10.88.0.2:7946",
@@ -478,7 +478,11 @@ fn doctor_prints_cause_and_remedy_of_failures() {
     ];
     let report = run(host, &line).prints(1, &findings).stdout;
     assert!(report.starts_with("✗ docker"), "{report}");
-    for failure in report.lines().filter(|line| line.starts_with('✗')) {
+    for failure in report
+        .replace("\n    ", " ")
+        .lines()
+        .filter(|line| line.starts_with('✗'))
+    {
         assert_contains(failure, &[": ", " → "]);
     }
     let report = run(host, &format!("{line} --json")).json(1);

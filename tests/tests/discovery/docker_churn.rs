@@ -47,7 +47,7 @@ fn dead_container_is_withdrawn_at_once_and_its_crash_is_shown() {
     };
     let await_crash = || {
         eventually_by_command("the crash is shown", || {
-            let reason = "exited with code 3: docker logs web";
+            let reason = "exited with code 3 (see `docker logs web`)";
             has_parts(output_of(&consumer, &["services"]), reason)?;
             has_parts(output_of(&consumer, &["explain", "web"]), reason)
         });

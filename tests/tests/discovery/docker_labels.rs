@@ -192,7 +192,7 @@ fn invalid_labels_cause_remarks_and_affect_no_other_container() {
         engine.run_described(name, &description);
     }
     let typos =
-        "ServicePort_81 … not exposed; add --expose 81 … HealtCheck … did you mean HealthCheck?";
+        "ServicePort_81 … not exposed; … listens on 80 … HealtCheck … did you mean HealthCheck?";
     eventually("each container has its remark", SETTLED, || {
         has_parts(dock.remarks("typos"), typos)?;
         has_parts(dock.remarks("long"), "1048576")?;

@@ -100,7 +100,7 @@ fn http_get_accepts_2xx_redirects_and_an_empty_host() {
         ("here", Alive, "status 200 … /here"),
         ("moved", Alive, "status 204"),
         ("gone", Unhealthy, "404, not 200 to 299 … not here!"),
-        ("refused", Unhealthy, "cannot connect to 127.0.0.1:8101"),
+        ("refused", Unhealthy, "8101/ (Connection refused)"),
     ] {
         becomes_with(&agent, name, status, result);
     }
@@ -171,7 +171,7 @@ fn external_uses_the_exit_code_and_is_killed_when_late() {
     let targets = targets.map(|(name, line)| checked(name, "External", line));
     let agent = agent(&lab, &targets).start();
     becomes(&agent, "yes", Alive);
-    becomes_with(&agent, "no", Unhealthy, "exit status: 3 … all is lost");
+    becomes_with(&agent, "no", Unhealthy, "exit status 3 … all is lost");
     becomes_with(&agent, "absent", Unhealthy, "cannot run");
     let killed = r#"did not finish within 2.999s and was killed … "output":"waiting"#;
     becomes_with(&agent, "late", Unhealthy, killed);
@@ -249,7 +249,7 @@ fn late_response_is_unhealthy_until_a_timely_one() {
         &agent,
         "web",
         Unhealthy,
-        "no answer within 2.999s: still waiting for the answer",
+        "no answer within 2.999s, still waiting for the answer",
     );
     service.set("/", Answer::ok(""));
     becomes(&agent, "web", Alive);

@@ -122,6 +122,26 @@ fn program_that_listens_on_loopback() {
     expect_no_problems(&shell);
 }
 
+#[test]
+fn program_that_listens_on_another_port() {
+    let dock = Dock::alone();
+    let shell = Shell::beside(&dock);
+    let options = "-l ServiceName=shop -l HealthCheck=Tcp --stop-timeout 0";
+    let wrong = format!("{options} -p 8080 -l ServicePort_8080=9601");
+    dock.engine.run("shop", &wrong);
+    let advice = shell.advice("explain shop", "listens on port 80, not on 8080");
+    assert!(
+        advice.ends_with("publish port 80 instead of 8080"),
+        "{advice}"
+    );
+    let label = advice.split(' ').find(|word| word.contains('='));
+    dock.engine.cli("rm -f shop");
+    let right = format!("{options} -p 80 -l {}", label.expect(&advice));
+    dock.engine.run("shop", &right);
+    dock.await_served(9601);
+    expect_no_problems(&shell);
+}
+
 fn address_in(advice: &str) -> &str {
     let (_, rest) = advice.split_once("listen on ").expect(advice);
     rest.split(',').next().expect(advice)

@@ -80,6 +80,19 @@ fn seed_with_the_port_of_the_api() {
 }
 
 #[test]
+fn seed_without_an_agent() {
+    let lab = Lab::new(&["one", "two"]);
+    let builder = AgentBuilder::new(&lab, 1).env("SIDECAR_SEEDS", "10.88.0.1");
+    let two = builder.start();
+    let shell = Shell::new(&lab, 1);
+    let advice = shell.advice("doctor", "Connection refused");
+    assert!(advice.starts_with("start its agent"), "{advice}");
+    let _one = AgentBuilder::new(&lab, 0).without("SIDECAR_SEEDS").start();
+    await_cluster(&two);
+    shell.expect_gone("doctor", "cannot join seed");
+}
+
+#[test]
 fn advertised_address_of_no_interface() {
     let lab = Lab::new(&["one", "two"]);
     let _one = AgentBuilder::new(&lab, 0).without("SIDECAR_SEEDS").start();

@@ -2,13 +2,15 @@
 
 use std::io::{Read as _, Write as _};
 
-use blackbox::Lab;
+use blackbox::{AgentBuilder, Answer, Lab, Responder, eventually};
+use serde_json::json;
 
-use super::Shell;
+use super::{SETTLED, Shell};
 use crate::fixtures::{
+    check::ensure,
     dock::{Dock, WEB},
     plane::{Plane, announce, proxied, respond, target, wait_served},
-    source::assert_parts,
+    source::{assert_parts, eventually_by_command, has_parts, local},
 };
 
 const EXPLAIN: &str = "explain web";
@@ -32,8 +34,84 @@ fn drained_stopped_paused_or_misnamed_instance() {
         shell.corrects(EXPLAIN, problem);
         await_routed();
     }
-    let remedy = shell.remedy("explain webb", "similar names");
+    let remedy = shell.remedy("explain webb", "did you mean");
     assert_parts(shell.types(&remedy), ": routed on dock");
+}
+
+#[test]
+fn wrong_label_has_one_fix_with_its_own_service_port() {
+    let dock = Dock::with_consumer();
+    let (own, other) = (Shell::beside(&dock), Shell::new(&dock.lab, 1));
+    let check = "-l HealthCheck=HttpGet -l 'HealthCheckArgs=http://{{ host }}:{{ tcp 9601 }}/'";
+    let labels = format!("-p 80 -l ServiceName=web -l ServicePort_8080=9601 {check}");
+    dock.engine.run("web", &labels);
+    let line = own.remedy("explain 9601", "has no effect");
+    assert!(
+        other
+            .advice(EXPLAIN, "no service port")
+            .contains("run on dock")
+    );
+    let output = own.run(&other.remedy(EXPLAIN, "no service port")).stdout;
+    let output = String::from_utf8_lossy(&output);
+    assert!(!output.contains("10080"), "{output}");
+    let commands = output.lines().filter(|text| text.contains("docker run"));
+    assert_eq!(Vec::from_iter(commands), [format!("    {line}")]);
+    own.types(&line);
+    dock.await_served(9601);
+}
+
+#[test]
+fn weight_of_zero_points_to_drain() {
+    let dock = Dock::alone();
+    let shell = Shell::beside(&dock);
+    dock.engine.run("web-1", &format!("{WEB} -l Weight=0"));
+    let line = shell.remedy("doctor", "Weight");
+    let output = shell.types("sidecar doctor");
+    let drain = output
+        .split('`')
+        .find(|part| part.starts_with("sidecar drain"));
+    shell.types(&line);
+    shell.expect_gone("doctor", "Weight");
+    dock.await_served(9500);
+    shell.types(drain.expect(&output));
+    eventually("the port is closed", SETTLED, || dock.closed(9500));
+}
+
+#[test]
+fn flapping_instance_is_explained_by_the_routes_in_effect() {
+    let lab = Lab::new(&["flaps", "steady"]);
+    let servers = Responder::on_each(&lab, 8000);
+    let mut web = target("web", "http", 8000, 10001);
+    web["Check"] = json!({ "Type": "HttpGet", "Args": "http://:8000/health", "Interval": "200ms" });
+    let services = [web];
+    let mut agents = [0, 1].map(|host| AgentBuilder::new(&lab, host).services(&services).start());
+    let shells = [0, 1].map(|host| Shell::new(&lab, host));
+    let set_health = |host: usize, code| {
+        servers[host].set("/health", Answer::status(code));
+        eventually("the check has the result", SETTLED, || {
+            let summary = &local(&agents[host])["checks"];
+            has_parts(summary, &format!("\"healthy\":{}", code == 200))
+        });
+    };
+    set_health(1, 200);
+    for code in [200, 503, 200, 503, 200, 503, 200, 503, 200] {
+        set_health(0, code);
+    }
+    let expect = |parts: [&str; 2]| {
+        for (shell, parts) in shells.iter().zip(parts) {
+            let output = eventually_by_command(parts, || {
+                let output = shell.run("sidecar explain web");
+                ensure(output.status.success(), &output)?;
+                let output = String::from_utf8_lossy(&output.stdout).into_owned();
+                has_parts(&output, parts).map(|()| output)
+            });
+            assert!(!output.contains("answers 503"), "{output}");
+        }
+    };
+    expect(["at flaps: not routed … held back"; 2]);
+
+    announce(&lab, &mut agents[1], &[]);
+    expect(["at flaps: routed … it still serves", "at flaps: routed"]);
 }
 
 #[test]
@@ -63,7 +141,10 @@ fn text_protocol_or_forward_proxy_in_mode_http() {
         client.read_to_string(&mut response).unwrap();
         assert_parts(response, &format!("HTTP/1.1 {status}"));
         let command = format!("explain {name}");
-        assert_parts(shell.advice(&command, "has rejected"), "ProxyMode=tcp");
+        assert_parts(
+            shell.advice(&command, "has rejected"),
+            r#""ProxyMode": "tcp" … static file"#,
+        );
         shell.types(&format!("sidecar {command}"));
     }
     announce(&lab, &mut agent, &services("tcp"));

@@ -113,7 +113,7 @@ fn service_port_of_another_program() {
         connection.map_err(|error| error.to_string())
     });
     let _agent = plane::without_capabilities(&lab, with_service(&lab), NO_BPF).start();
-    Shell::new(&lab, 0).corrects("doctor", "web: cannot listen");
+    Shell::new(&lab, 0).corrects("doctor", "the proxy cannot listen");
     expect_served(&lab);
     assert_eq!(bystander.exit(), None);
 }

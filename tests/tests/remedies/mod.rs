@@ -13,6 +13,7 @@ mod networks;
 mod rotation;
 mod settings_file;
 mod sources;
+mod static_file;
 
 use std::{process::Output, sync::Arc, thread};
 

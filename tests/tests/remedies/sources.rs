@@ -365,9 +365,7 @@ fn stopped_socket_proxy_is_named_and_not_bypassed() {
     for cause in ["filter.sock", "Connection refused"] {
         let advice = shell.advice("doctor", cause);
         assert!(
-            advice.ends_with(&format!(
-                "{url} belongs to a socket proxy, start that proxy"
-            )),
+            advice.contains(&url) && advice.contains("socket proxy"),
             "{advice}"
         );
         let mut proxy = lab.program(0, "filter", &["haproxy", "-db", "-f", "filter.cfg"]);

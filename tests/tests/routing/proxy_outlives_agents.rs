@@ -72,7 +72,7 @@ fn agent_with_a_frozen_proxy_is_unready_and_confirms_nothing() {
         equals(ready.status, 503).and_then(|()| contains(ready.body, reason))
     });
     let report = cli(host, "doctor").1;
-    for part in ["is not ready", "it is waiting for: proxy", reason] {
+    for part in ["is not ready", "it is waiting for proxy", reason] {
         contains(&report, part).unwrap();
     }
     let output = cli(host, "drain web --wait=1s").1;
