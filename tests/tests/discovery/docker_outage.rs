@@ -42,7 +42,7 @@ fn restarted_or_frozen_engine_withdraws_no_service() {
     let source = await_state("unreachable");
     assert_eq!(source["instances"], 1, "{source}");
     assert!(source["held_until"].is_string(), "{source}");
-    assert_parts(&source["trouble"], "connect");
+    assert_parts(&source["trouble"], "Docker is unreachable");
     dock.engine.start_again();
     await_state("following");
     dock.served(9500).unwrap();

@@ -136,7 +136,7 @@ fn with_missing_socket_remedy(
         )),
         (SocketPathState::NoListener, false) => problem.with_remedy(no_listener_remedy(&endpoint)),
         (_, false) => problem.with_remedy(format!(
-            "correct DOCKER_URL, unless {endpoint} belongs to a socket proxy that has yet to start"
+            "correct DOCKER_URL, unless {endpoint} belongs to a Docker daemon or socket proxy that is not running"
         )),
     }
 }

@@ -144,7 +144,9 @@ fn unreachable_instance_problem(instance: &UnreachableInstance) -> Problem {
     let (ip, port) = (shell_quote(&endpoint.ip().to_string()), endpoint.port());
     let (peer, reason) = (&instance.peer, &instance.reason);
     let remedy = match reason.contains("refused") {
-        true => format!("make its program listen on {endpoint}"),
+        true => {
+            format!("make its program listen on {endpoint}, with the port open in the firewall")
+        }
         false => format!("allow TCP port {port} in the firewall"),
     };
     let summary = format!("other hosts cannot connect to {service} {id} at {endpoint}");

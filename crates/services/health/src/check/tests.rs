@@ -234,7 +234,7 @@ fn tcp_takes_an_address_or_the_first_tcp_port() {
     let mut portless = instance("Tcp", "");
     portless.service.ports = None;
     let (check, _) = planned(&portless);
-    assert!(unusable_reason(&check).contains("the instance has no TCP port"));
+    assert!(unusable_reason(&check).contains("an instance with a TCP port"));
 }
 
 #[test]
