@@ -42,6 +42,7 @@ fn responder() -> QueryResponder {
         Some(history::collect::respond(
             &History::default(),
             &checks_rx,
+            history::collect::ContainerNames::new,
             question,
         ))
     });

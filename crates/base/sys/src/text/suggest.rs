@@ -1,7 +1,8 @@
 //! "Did you mean": suggestions for misspelled words, by edit distance. Pure.
 //!
-//! [`SpellingDictionary`] and [`is_typo`] are strict, since an unknown label or variable may be
-//! meant for another program. So is [`closest_key`]. [`similar_names`] is lenient, for a name that is certainly wrong.
+//! [`SpellingDictionary`], [`closest_key`] and [`is_typo`] are strict, since an unknown label, key or
+//! variable may be meant for another program. [`similar_names`] is lenient, for a name that is
+//! certainly wrong.
 //! [`nearest_name`] always returns the best match, however distant.
 
 use strsim::osa_distance as distance;
