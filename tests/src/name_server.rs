@@ -31,7 +31,7 @@ impl<'lab> NameServer<'lab> {
     /// Changes the hosts of `db.lab`.
     ///
     /// # Panics
-    /// When it has ended.
+    /// When it has exited.
     pub fn point_to(&self, hosts: &[usize]) {
         write_zone(self.lab, hosts);
         let pid = Pid::from_raw(self.process.pid().cast_signed()).expect("no PID is 0");

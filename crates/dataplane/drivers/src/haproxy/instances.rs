@@ -138,19 +138,17 @@ impl TemplateCatalog {
             ..Self::default()
         };
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
-        let silent = snapshot.instances_of_silent_hosts();
-        let silent_but_routed = silent.filter(|record| {
+        let is_routed = |record: &Service| {
             !addresses_and_weight_of(&routed, record)
                 .addresses
                 .is_empty()
-        });
-        for service in snapshot.services().chain(silent_but_routed) {
-            let is_routed = || {
-                !addresses_and_weight_of(&routed, service)
-                    .addresses
-                    .is_empty()
-            };
-            let is_listed = service.is_alive() || (service.is_late() && is_routed());
+        };
+        let silent = snapshot.instances_of_silent_hosts();
+        for service in snapshot
+            .services()
+            .chain(silent.filter(|record| is_routed(record)))
+        {
+            let is_listed = service.is_alive() || (service.is_late() && is_routed(service));
             if is_listed && service.public_ports().next().is_some() {
                 names.entry(&service.name).or_default().push(service);
             }

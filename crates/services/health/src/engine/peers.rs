@@ -35,14 +35,16 @@ impl<P> HealthChecker<P> {
         if by_service.is_empty() {
             return updates;
         }
+        let mut all_failed = BTreeMap::new();
         for monitored in self.monitored.values_mut() {
-            let name = monitored.service.name.as_str();
-            let Some(changes) = by_service.get(name) else {
+            let Some((&name, changes)) = by_service.get_key_value(&*monitored.service.name) else {
                 continue;
             };
             if monitored.state.is_failing()
                 && monitored.state.has_flap_penalty()
-                && have_all_instances_failed(&self.catalog, name)
+                && *all_failed
+                    .entry(name)
+                    .or_insert_with(|| have_all_instances_failed(&self.catalog, name))
             {
                 monitored.state.clear_flap_penalty();
             }

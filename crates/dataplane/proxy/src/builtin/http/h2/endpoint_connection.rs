@@ -86,31 +86,42 @@ pub(super) async fn get_or_open_connection(
     if may_move && *last_pause > Some(attempt.begun) {
         return Err(AttemptError::Unsent);
     }
-    let dialled = attempt.dial().await;
-    let stream = dialled.map_err(|error| AttemptError::from_dial_error(&error))?;
-    let mut handshake = pin!(handshake(stream, upstream.clone()));
-    let opened = tokio::select! {
-        biased;
-        opened = &mut handshake => Some(opened),
-        is_http1 = Box::pin(does_silence_mean_http1(attempt, needs_http2)) => {
-            is_http1.then_some(Err(NoHttp2::Silent))
-        }
-    };
-    let opened = match opened {
-        Some(opened) => opened,
-        None if may_move => {
-            let now = *last_pause.insert(Instant::now());
-            (attempt.port.pool).record(&attempt.selected, Outcome::Unreachable, now);
-            return Err(AttemptError::Unsent);
-        }
-        None => tokio::select! {
-            opened = handshake => opened,
-            error = given_up => return Err(error),
-        },
-    };
+    let opened = connect(attempt, needs_http2, may_move, &mut last_pause, given_up).await?;
     let opened = opened.inspect_err(|reason| pool.fall_back_to_http1(*reason));
     let add = |(sender, shared)| pool.add_and_reserve_stream(sender, shared, client, upstream);
     Ok(opened.ok().map(add))
+}
+
+/// Dials the endpoint and runs the handshake. If the endpoint is paused, a request that `may_move`
+/// leaves for another one and sets `last_pause`. Any other waits until it has `given_up`.
+async fn connect(
+    attempt: &Attempt<'_>,
+    needs_http2: bool,
+    may_move: bool,
+    last_pause: &mut Option<Instant>,
+    given_up: impl Future<Output = AttemptError>,
+) -> Result<Result<(SendRequest<Bytes>, Arc<SharedConnection>), NoHttp2>, AttemptError> {
+    let dialled = attempt.dial().await;
+    let stream = dialled.map_err(|error| AttemptError::from_dial_error(&error))?;
+    let mut handshake = pin!(handshake(stream, attempt.upstream().clone()));
+    tokio::select! {
+        biased;
+        opened = &mut handshake => return Ok(opened),
+        is_http1 = Box::pin(does_silence_mean_http1(attempt, needs_http2)) => {
+            if is_http1 {
+                return Ok(Err(NoHttp2::Silent));
+            }
+        }
+    }
+    if may_move {
+        let now = *last_pause.insert(Instant::now());
+        (attempt.port.pool).record(&attempt.selected, Outcome::Unreachable, now);
+        return Err(AttemptError::Unsent);
+    }
+    tokio::select! {
+        opened = handshake => Ok(opened),
+        error = given_up => Err(error),
+    }
 }
 
 /// Runs beside a handshake. Returns whether an endpoint that is still silent then ignores the
