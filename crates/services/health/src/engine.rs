@@ -12,7 +12,7 @@ mod problems;
 mod task;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::SocketAddr,
     sync::Arc,
     time::Duration,
@@ -79,6 +79,8 @@ struct MonitoredInstance {
     /// Of the ports that stand-ins forward to, those that refuse connections; `None` before their
     /// first test.
     refusing_ports: Option<Vec<u16>>,
+    /// Those that have ever been open, also under an earlier check or before a restart.
+    opened_ports: BTreeSet<u16>,
     /// Why the instance's container refuses connections, if known.
     fault: Option<ConnectionRefusalCause>,
     /// The task that examines the container's listening sockets to determine `fault`. It is aborted
@@ -282,7 +284,7 @@ impl<P: Probe> HealthChecker<P> {
                 tracing::debug!(service = %gone.service.name, instance = %id, "instance gone");
                 let mut updates = Vec::new();
                 // A tombstone copies the last record, so that record must be complete.
-                if gone.plan.container_crash().is_none() && gone.mark_untested_ports_as_refusing() {
+                if gone.plan.container_crash().is_none() && gone.settle_ports_at_exit() {
                     updates.push(gone.to_local_instance_update());
                 }
                 updates.push(LocalInstanceUpdate::Gone { id });
@@ -332,6 +334,9 @@ impl<P: Probe> HealthChecker<P> {
                 {
                     return None;
                 }
+                let tested = named_ports::ports_to_test(&monitored.service).map(|port| port.port);
+                let open = tested.filter(|port| !ports.contains(port));
+                monitored.opened_ports.extend(open);
                 monitored.refusing_ports = Some(ports);
                 Some(monitored.to_local_instance_update())
             }
@@ -515,6 +520,7 @@ pub fn check_status_before_first_run(config: &HealthConfig, instance: &Instance)
         starting_until: None,
         start_reporter: ProblemReporter::default(),
         refusing_ports: None,
+        opened_ports: BTreeSet::new(),
         fault: None,
         examination: None,
         generation: 0,
@@ -569,17 +575,19 @@ fn health_check_defaults(config: &HealthConfig) -> CheckDefaults {
 }
 
 impl MonitoredInstance {
-    /// Settles the ports of a project's container that has exited before their first test. Returns
-    /// whether there were any.
+    /// Lists only the ports that an exited container never opened as refusing. Returns whether that
+    /// changes its record.
     ///
-    /// A removed service counts as down if one of its ports was open. A migration that merely
-    /// inherits `EXPOSE` from a server's image must not.
-    fn mark_untested_ports_as_refusing(&mut self) -> bool {
-        if self.refusing_ports.is_some() || !self.service.tags.is_in_compose_project() {
+    /// A removed service counts as down if one of its ports was open, even if it closed the port
+    /// before it exited. A migration that merely inherits `EXPOSE` from a server's image must not.
+    fn settle_ports_at_exit(&mut self) -> bool {
+        if !self.service.tags.is_in_compose_project() {
             return false;
         }
         let ports = named_ports::ports_to_test(&self.service).map(|port| port.port);
-        !self.refusing_ports.insert(ports.collect()).is_empty()
+        let never_opened = Vec::from_iter(ports.filter(|port| !self.opened_ports.contains(port)));
+        let before = self.refusing_ports.replace(never_opened.clone());
+        before.unwrap_or_default() != never_opened
     }
 
     /// Returns the end of the grace period, if the instance is unhealthy only by timeouts. Primaries

@@ -1,6 +1,6 @@
 //! Starts or restarts an instance's check, and carries results over when the instance changes.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use catalog::Service;
 use discovery::Instance;
@@ -70,10 +70,13 @@ impl<P: Probe> HealthChecker<P> {
         // Discard the previous results if the container has crashed or has restarted after a crash:
         // they describe a different process. A crashed one still lists the ports it never opened.
         let has_crashed = plan.container_crash().is_some();
+        let opened_ports = previous
+            .as_ref()
+            .map(|previous| previous.opened_ports.clone());
         let ended =
             previous.take_if(|previous| previous.plan.container_crash().is_some() != has_crashed);
         let never_opened = ended.filter(|_| has_crashed).and_then(|mut ended| {
-            ended.mark_untested_ports_as_refusing();
+            ended.settle_ports_at_exit();
             ended.refusing_ports
         });
         let state =
@@ -89,7 +92,8 @@ impl<P: Probe> HealthChecker<P> {
                 ..CarriedOverMonitorState::default()
             },
         };
-        let monitored = self.spawn_monitoring_tasks(instance, plan, state, kept);
+        let mut monitored = self.spawn_monitoring_tasks(instance, plan, state, kept);
+        monitored.opened_ports = opened_ports.unwrap_or_default();
         Some(self.store_instance_and_publish_status(monitored))
     }
 
@@ -174,6 +178,7 @@ impl<P: Probe> HealthChecker<P> {
             starting_until: kept.starting_until,
             start_reporter: ProblemReporter::default(),
             refusing_ports: kept.refusing,
+            opened_ports: BTreeSet::new(),
             fault,
             examination,
             generation: self.generation,

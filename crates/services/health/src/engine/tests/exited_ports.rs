@@ -9,12 +9,14 @@ use super::*;
 
 const PORT: u16 = 32768;
 
-/// What the first test of the port finds.
+/// What the tests of the port find.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum PortTest {
     Unfinished,
     Refused,
     Accepted,
+    /// The port accepts, and refuses after the check has changed.
+    Closed,
 }
 
 fn worker() -> Instance {
@@ -58,10 +60,19 @@ async fn last_record(test: PortTest, exit_code: i64) -> Service {
     match test {
         PortTest::Unfinished => {}
         PortTest::Refused => refuse(call.take().unwrap()),
-        PortTest::Accepted => call.take().unwrap().pass(),
+        PortTest::Accepted | PortTest::Closed => call.take().unwrap().pass(),
     }
     while call.is_none() && !last.is_alive() {
         last = next_record(&mut engine).await.unwrap();
+    }
+    if test == PortTest::Closed {
+        worker.service.image.push_str("-changed");
+        engine.apply(&worker).await;
+        engine.call().await.pass();
+        refuse(engine.call().await);
+        while !last.tags.is_non_listening_port(PORT) {
+            last = next_record(&mut engine).await.unwrap();
+        }
     }
     if exit_code != 0 {
         worker.crash = Some(Crash {
@@ -82,12 +93,17 @@ async fn last_record(test: PortTest, exit_code: i64) -> Service {
 
 #[tokio::test(start_paused = true)]
 async fn last_record_lists_a_port_as_closed_unless_it_was_open() {
-    for test in [PortTest::Unfinished, PortTest::Refused, PortTest::Accepted] {
+    for test in [
+        PortTest::Unfinished,
+        PortTest::Refused,
+        PortTest::Accepted,
+        PortTest::Closed,
+    ] {
         for exit_code in [0, 1] {
             let record = last_record(test, exit_code).await;
             assert_eq!(
                 record.tags.is_non_listening_port(PORT),
-                test != PortTest::Accepted,
+                matches!(test, PortTest::Unfinished | PortTest::Refused),
                 "{test:?}, exit code {exit_code}"
             );
         }
