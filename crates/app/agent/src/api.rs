@@ -58,6 +58,7 @@ pub(super) struct ApiDependencies {
     pub(super) keys: Option<Arc<KeyStore>>,
     pub(super) state_directory: StateDirectory,
     pub(super) join_tx: mpsc::Sender<JoinRequest>,
+    pub(super) forget_companion_tx: Option<mpsc::Sender<drivers::companion::ForgetRequest>>,
     pub(super) locks_tx: mpsc::Sender<cluster_state::locks::HolderRequest>,
     pub(super) join_state_rx: watch::Receiver<JoinState>,
     pub(super) writer: CatalogWriterHandle,
@@ -175,6 +176,7 @@ impl Agent {
                 keys: inputs.keys,
                 state_directory: inputs.state_directory,
                 join_tx: inputs.join_tx,
+                forget_companion_tx: inputs.forget_companion_tx,
             })),
         };
         self.start_shutdown_drain_on_sigusr2(api.clone());

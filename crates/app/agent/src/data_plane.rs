@@ -10,6 +10,7 @@ use api::schema;
 #[cfg(target_os = "linux")]
 use drivers::worker;
 use drivers::{
+    companion::{self, CompanionPlane, ForgetRequest},
     envoy::{self, EnvoyPlane},
     kinds::{BuiltinProxyPortScope, DataPlaneKind, DataPlaneSetup},
     takeover::{self, FallbackPlane, StartupPortTakeover},
@@ -22,7 +23,8 @@ use proxy::{
     plane::{DataPlane, DataPlaneRunner, PreviousProxy},
 };
 use routes::RoutingView;
-use tokio::sync::watch;
+use sys::files::state_file::StateDirectory;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
@@ -94,6 +96,24 @@ impl Agent {
                 stand_ins,
             },
         )
+    }
+
+    /// Lets a companion on this host stand in for the data plane, if the agent has none. Returns
+    /// the channel by which to forget the companion.
+    pub(super) async fn start_companion_plane(
+        &self,
+        planes: &DataPlaneRunner,
+        directory: &StateDirectory,
+    ) -> Option<mpsc::Sender<ForgetRequest>> {
+        if self.config.proxy != DataPlaneKind::None {
+            companion::forget_stored_companion(directory).await;
+            return None;
+        }
+        let (forget_tx, forget_rx) = mpsc::channel(1);
+        let host = self.config.node_name.clone();
+        let plane = CompanionPlane::start(host, directory.clone(), forget_rx).await;
+        sys::task::spawn_tracked(&self.tasks, planes.start_control_loop(plane));
+        Some(forget_tx)
     }
 
     /// Starts the data plane `kind`, and returns the address that was chosen for it to serve the

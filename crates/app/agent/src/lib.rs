@@ -291,6 +291,7 @@ impl Agent {
             &self.start_api_route_rewriter(&views_rx),
             stored.directory.path(),
         );
+        let forget_companion_tx = self.start_companion_plane(&planes, &stored.directory).await;
         let are_routes_applied_rx =
             self.start_applied_routes_reporter(&planes, writer.routed_tx.clone());
         let traffic = self.start_traffic_stats(&planes, &handle, &responder);
@@ -337,6 +338,7 @@ impl Agent {
             keys: keys.clone(),
             state_directory: stored.directory.clone(),
             join_tx,
+            forget_companion_tx,
             locks_tx,
             join_state_rx,
             writer,

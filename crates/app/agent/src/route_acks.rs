@@ -54,7 +54,9 @@ async fn report_applied_routes(
         let mut served = planes.reports.served_routes();
         while served.routes < view.routes.number {
             let is_in_time = *are_routes_applied_tx.borrow() && Instant::now() < deadline;
-            send_if_changed(&are_routes_applied_tx, is_in_time || served.is_absent);
+            let mut reports = planes.reports.all().into_values();
+            let is_delayed = reports.any(|report| report.delays_readiness(view.routes.number));
+            send_if_changed(&are_routes_applied_tx, is_in_time || !is_delayed);
             tokio::select! {
                 changed = reports_rx.changed() => changed.ok()?,
                 () = sleep_until(deadline), if is_in_time => {}

@@ -109,6 +109,7 @@ impl ComponentStatusReceivers {
             cluster: Some(self.cluster_rx.borrow().clone()),
             envoy: planes.envoy_status().map(Arc::unwrap_or_clone),
             haproxy: planes.haproxy_status().map(Arc::unwrap_or_clone),
+            companion: planes.companion_status().map(Arc::unwrap_or_clone),
             kernel: planes.kernel_status().map(Arc::unwrap_or_clone),
             dns: self.dns.as_ref().map(|status| status.snapshot()),
         }

@@ -3,7 +3,8 @@
 //!
 //! The agent either posts its state to `POST /update` as a webhook (module [`api`]), or this
 //! process watches the agent and fetches the state (module [`source`]). [`mirror`] keeps the newest
-//! state, and [`drivers::haproxy`] applies it, as in the agent.
+//! state, and [`drivers::haproxy`] applies it, as in the agent. An agent on the same host learns
+//! through [`drivers::companion`] what HAProxy serves.
 //!
 //! The last applied state stays in force until a new valid one arrives. An agent that is
 //! unreachable, not ready or sends invalid data therefore takes nothing out of service. When this
@@ -23,7 +24,10 @@ use std::{
 
 use anyhow::Context as _;
 use catalog::LocalHost;
-use drivers::haproxy::HaproxyPlane;
+use drivers::{
+    companion::{self, CompanionSetup},
+    haproxy::HaproxyPlane,
+};
 use net::{
     bind_address,
     connector::Dialer,
@@ -130,6 +134,15 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     sys::task::spawn_tracked(
         &tasks,
         planes.start_control_loop(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)),
+    );
+    let setup = CompanionSetup {
+        address: listener.local_addr()?,
+        bind_ip: bind,
+        services: settings.subscribe.into_iter().collect(),
+    };
+    sys::task::spawn_in_join_set(
+        &mut sources,
+        companion::report_to_agent(planes, setup, settings.follow.is_some()),
     );
 
     let server = http_server::serve(

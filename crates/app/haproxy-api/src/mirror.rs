@@ -218,6 +218,7 @@ impl CatalogMirror {
         }
         snapshot.version = self.accepted_count;
         snapshot.changes = self.accepted_count;
+        snapshot.last_changed = self.last_changed();
         Some(snapshot)
     }
 

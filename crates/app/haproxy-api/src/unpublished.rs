@@ -34,7 +34,7 @@ impl UnroutableServicePort {
         let what = format!(
             "HAProxy does not serve {service} at {hostname} on service port {service_port}"
         );
-        let problem = Problem::warning("route", what).with_subject(service);
+        let problem = Problem::warning("haproxy", what).with_subject(service);
         self.port.add_cause_and_remedy(problem)
     }
 }

@@ -72,6 +72,24 @@ impl DepartedHost {
         self.departure == DepartureKind::Dead
     }
 
+    /// Whether an operator has declared the host gone for good. A host that leaves by itself is last
+    /// heard at that very moment.
+    pub fn is_forgotten(&self) -> bool {
+        !self.is_dead() && self.last_heard != Some(self.since)
+    }
+
+    /// Returns the entry that declares this host gone for good at `now`.
+    #[must_use]
+    pub fn forgotten(&self, now: Timestamp) -> Self {
+        // The known times may come from an agent whose clock is ahead.
+        let latest = self.since.max(self.last_heard.unwrap_or(self.since));
+        Self {
+            departure: DepartureKind::Left,
+            since: now.max(latest.next_nanosecond()),
+            ..self.without_instances()
+        }
+    }
+
     /// Whether this entry has newer information about the host than `other`.
     ///
     /// A death is dated by the last contact with the host, not by when it was noticed. The reason

@@ -6,7 +6,7 @@ use std::{
 };
 
 use drivers::kernel::KernelSyncState;
-use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
+use problem::{DiagnosticStep, FindingStatus, Problem, Severity, shell_quote};
 use proxy::builtin::{FaultKind, InstanceFault};
 use routes::{InterceptionMode, PrivatePortReason};
 use sys::text::pluralize;
@@ -35,11 +35,10 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<D
         .filter(|_| route.mode != Mode::Udp && !needs_builtin_proxy(route));
     let mut steps = match (proxy_port_of(route, context), other) {
         _ if *plane == DataPlaneName::None => {
-            let absent = Problem::warning("proxy", "this host has no data plane")
-                .with_cause("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
-                .with_remedy("to serve it on this host, restart the agent with");
-            let mut steps = vec![absent.with_command("SIDECAR_PROXY=builtin").into()];
-            steps.extend(haproxy_api_private_port_steps(route, context));
+            let mut steps = companion_steps(route, context);
+            let private = haproxy_api_private_port_steps(route, context);
+            steps.retain(|step| private.is_empty() || step.state != FindingStatus::Ok);
+            steps.extend(private);
             steps
         }
         (Some(listener), _) if listener.listening => {
@@ -96,9 +95,47 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<D
     steps
 }
 
+/// Reports what serves a route on a host whose agent has no data plane.
+fn companion_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep> {
+    let port = route.service_port;
+    let Some(companion) = &context.local.companion else {
+        let absent = Problem::warning("proxy", "this host has no data plane")
+            .with_cause("SIDECAR_PROXY is none, so the agent does not open the port")
+            .with_remedy("unless another proxy serves it on this host, restart the agent with");
+        return vec![absent.with_command("SIDECAR_PROXY=builtin").into()];
+    };
+    let at = SocketAddr::new(companion.setup.bind_ip, port);
+    let unserved = Problem::warning("proxy", format!("the companion does not serve {at}"));
+    if route.mode == Mode::Udp {
+        return vec![unserved.with_cause("HAProxy does not carry UDP").into()];
+    }
+    if !companion.setup.is_subscribed_to(&route.service) {
+        let remedy = format!("add {} to its subscriptions", route.service);
+        return vec![unserved.with_remedy(remedy).into()];
+    }
+    // Ports that cannot be opened do not affect the others.
+    let is_spared = !companion.missing_ports.is_empty() && !companion.missing_ports.contains(&port);
+    let faults = context.local.problems.iter().filter(|problem| {
+        let is_relevant = problem.severity == Severity::Failed || !companion.connected;
+        problem.part == "haproxy" && is_relevant && !is_spared
+    });
+    let steps = Vec::from_iter(faults.map(|problem| problem.clone().into()));
+    match (steps.is_empty(), companion.connected) {
+        (false, _) => steps,
+        (true, true) => vec![DiagnosticStep::ok(
+            "proxy",
+            format!("the companion's HAProxy listens on {at}"),
+        )],
+        (true, false) => {
+            let pending = Problem::warning("proxy", "the companion has not connected yet");
+            vec![pending.with_remedy("try again in a few seconds").into()]
+        }
+    }
+}
+
 /// Warns about the route's instances that `sidecar haproxy-api` cannot reach because their port is
-/// private (its address is valid only on the instance's own host). The agent cannot tell whether
-/// `haproxy-api` runs on this host, so it always warns.
+/// private (its address is valid only on the instance's own host). The agent does not know older
+/// companions, so it always warns.
 fn haproxy_api_private_port_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let instances = context.instances.iter();
     let serving =

@@ -190,7 +190,7 @@ pub(super) async fn handle_expel(
         .get(&*report.host)
         .filter(|host| host.is_dead());
     if let (Some(departures), Some(dead)) = (&member.departures, dead) {
-        departures.forget_dead_host(dead).await;
+        departures.forget_host(dead).await;
     }
     Ok(json(encode(&ExpelResponse {
         name: report.host,

@@ -199,6 +199,8 @@ pub struct AgentCommandChannels {
     pub state_directory: StateDirectory,
     /// Channel for requests to join a cluster.
     pub join_tx: mpsc::Sender<JoinRequest>,
+    /// Channel for the command to forget a companion; `None` if the agent has a data plane.
+    pub forget_companion_tx: Option<mpsc::Sender<drivers::companion::ForgetRequest>>,
 }
 
 impl Api {

@@ -291,6 +291,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         settings: SETTINGS.into(),
         encrypted: Arc::new(|| true),
         role: ProcessRole::Member(Box::new(AgentCommandChannels {
+            forget_companion_tx: None,
             drain_tx,
             host_drain_tx,
             hold_tx: mpsc::channel(1).0,

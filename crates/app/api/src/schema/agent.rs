@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use catalog::Timestamp;
 use drivers::kernel::KernelStatus;
-use drivers::{envoy::EnvoyStatus, haproxy::HaproxyStatus};
+use drivers::{companion::CompanionStatus, envoy::EnvoyStatus, haproxy::HaproxyStatus};
 use problem::Problem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -93,6 +93,9 @@ pub struct LocalStatusResponse {
     /// Status of HAProxy; present only while the agent controls one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub haproxy: Option<HaproxyStatus>,
+    /// Status of the companion on this host; present only while the agent knows one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub companion: Option<CompanionStatus>,
     /// Status of the kernel data plane; present only while it is in use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kernel: Option<KernelStatus>,

@@ -23,6 +23,7 @@ pub use cluster_state::status::{
     UnreachableInstance, UnreachablePeer,
 };
 pub use discovery::{DiscoveredObjectDiagnostics, SourceStatus};
+pub use drivers::companion::COMPANION_NAME;
 pub use guest::{GuestPort, GuestStatus, PortState};
 pub use health::CheckStatus;
 pub use proxy::calls::CallCountUnit;

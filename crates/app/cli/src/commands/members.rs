@@ -3,8 +3,8 @@
 use std::slice::from_ref;
 
 use api::schema::{
-    ClusterAccessRecords, ForgetHostResponse, GuestState, Host, HostState, InstanceCounts,
-    InvitationState,
+    COMPANION_NAME, ClusterAccessRecords, ForgetHostResponse, GuestState, Host, HostState,
+    InstanceCounts, InvitationState,
 };
 use clap::Args;
 use keys::trust::truncate_to_seconds;
@@ -23,7 +23,9 @@ use crate::{
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Make all agents forget this dead host and its instances.
+    /// Make all agents forget this dead or departed host and its instances.
+    ///
+    /// The name `haproxy-api` makes this agent forget a companion that is gone.
     #[arg(long, value_name = "HOST")]
     forget: Option<String>,
     #[command(flatten)]
@@ -36,7 +38,7 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     if let Some(host) = &options.forget {
-        return forget_dead_host(&agent, host, options, output).await;
+        return forget_host(&agent, host, options, output).await;
     }
     let document = agent.fetch_hosts_response().await?;
     let mut hosts = document.deserialize()?;
@@ -72,7 +74,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
     Ok(CommandExitCode::Ok)
 }
 
-async fn forget_dead_host(
+async fn forget_host(
     agent: &AgentClient,
     host: &str,
     options: &Options,
@@ -84,9 +86,12 @@ async fn forget_dead_host(
         output.write_json(&document.text)?;
         return Ok(CommandExitCode::Ok);
     }
-    let mut lines = vec![format!(
-        "{name} and its instances are forgotten; it is a member again if it returns, unless it was expelled"
-    )];
+    let mut lines = vec![match &*name {
+        COMPANION_NAME => "the companion is forgotten; it counts again if it returns".to_owned(),
+        _ => format!(
+            "{name} and its instances are forgotten; it is a member again if it returns, unless it was expelled"
+        ),
+    }];
     if !unconfirmed.is_empty() {
         let hosts = unconfirmed.join(", ");
         lines.push(format!(

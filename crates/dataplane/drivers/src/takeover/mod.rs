@@ -107,11 +107,7 @@ impl StartupPortTakeover {
 
         let (reports, first) = (&self.planes.reports, view.routes.number);
         let is_settled = |_: &str, report: &PlaneReport| {
-            let is_absent = report
-                .served
-                .as_ref()
-                .is_some_and(|served| served.is_absent);
-            report.serves_routes_version(first) || is_absent || report.error.is_some()
+            !report.delays_readiness(first) || report.error.is_some()
         };
         // Continue even if a data plane is not ready in time, since the rest of the agent works.
         let _ = timeout(

@@ -16,6 +16,7 @@ use super::{
     status::{
         PlaneSpecificStatus,
         builtin::{BuiltinProxyStatus, ListenState},
+        companion::{COMPANION_NAME, CompanionStatus},
         envoy::EnvoyStatus,
         haproxy::HaproxyStatus,
         kernel::KernelStatus,
@@ -78,6 +79,14 @@ impl PlaneReport {
     /// if no client of this host depends on the data plane.
     pub fn serves_routes_version(&self, routes: u64) -> bool {
         self.served.iter().all(|served| served.routes >= routes)
+    }
+
+    /// Whether the agent is not ready until this data plane serves version `routes`. A companion
+    /// never delays it, since it takes its state only from a ready agent.
+    pub fn delays_readiness(&self, routes: u64) -> bool {
+        let is_absent = self.served.iter().any(|served| served.is_absent);
+        let is_companion = matches!(self.detail, PlaneSpecificStatus::Companion(_));
+        !(self.serves_routes_version(routes) || is_absent || is_companion)
     }
 }
 
@@ -197,6 +206,21 @@ impl PlaneReports {
             })
     }
 
+    /// Returns the status of this host's companion, if it knows one.
+    pub fn companion_status(&self) -> Option<Arc<CompanionStatus>> {
+        match self.get(COMPANION_NAME)?.detail {
+            PlaneSpecificStatus::Companion(status) => status,
+            _ => None,
+        }
+    }
+
+    /// Whether the calls at this host's service ports are counted. Without a data plane, a proxy
+    /// that the agent does not know may serve them.
+    pub fn counts_calls(&self) -> bool {
+        let companion = self.companion_status();
+        self.get(COMPANION_NAME).is_none() || companion.is_some_and(|status| status.counts_calls)
+    }
+
     /// Returns the routes that all data planes serve. Without a data plane, all routes count as
     /// served.
     pub fn served_routes(&self) -> ServedRoutes {
@@ -208,7 +232,6 @@ impl PlaneReports {
             all.routes = all.routes.min(served.routes);
             all.missing_ports.extend(served.missing_ports);
             all.missing_instances.extend(served.missing_instances);
-            all.is_absent |= served.is_absent;
         }
         all
     }

@@ -57,6 +57,7 @@ fn reconcile_with_stored_members(
 
 /// Builds a departed-host entry for a lost member, of which only name and address are known.
 pub(crate) fn from_lost_member(member: &LostMember, now: Timestamp) -> DepartedHost {
+    let since = now.minus(member.failed.unwrap_or(Duration::ZERO));
     DepartedHost {
         name: member.name.clone(),
         address: member.addr,
@@ -65,8 +66,8 @@ pub(crate) fn from_lost_member(member: &LostMember, now: Timestamp) -> DepartedH
             true => DepartureKind::Left,
             false => DepartureKind::Dead,
         },
-        since: now.minus(member.failed.unwrap_or(Duration::ZERO)),
-        last_heard: None,
+        since,
+        last_heard: member.has_left.then_some(since),
         instances: Vec::new(),
     }
 }

@@ -14,7 +14,7 @@ pub mod silent_host_evidence;
 
 use std::{sync::Arc, time::Duration};
 
-use catalog::{DepartedHost, DepartureKind, Snapshot, Timestamp};
+use catalog::{DepartedHost, Snapshot, Timestamp};
 use memberlist::{ClusterId, Handle, Member, NodeState, node::NAME_BYTES_MAX};
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_pcg::Pcg64Mcg;
@@ -145,25 +145,17 @@ impl DepartedHostsSync {
         members
     }
 
-    /// Declares that a dead host is gone for good: all agents treat it like one that has left.
-    /// Returns the agents that have not confirmed this.
-    pub async fn forget_dead_host(&self, dead: &DepartedHost) -> Vec<String> {
-        // Never date the new entry before the timestamps of the existing one. They may come from an
-        // agent whose clock is ahead of this host's.
-        let since = now()
-            .wall
-            .max(dead.since)
-            .max(dead.last_heard.unwrap_or(dead.since));
-        let forgotten = DepartedHost {
-            departure: DepartureKind::Left,
-            since,
-            ..dead.without_instances()
-        };
-        self.send_command(WriterCommand::MergeDeparted(vec![forgotten]))
+    /// Declares to all agents that a host that has died or left is gone for good. Returns the
+    /// agents that have not confirmed this.
+    pub async fn forget_host(&self, host: &DepartedHost) -> Vec<String> {
+        let forgotten = host.forgotten(now().wall);
+        self.send_command(WriterCommand::MergeDeparted(vec![forgotten.clone()]))
             .await;
         let mut views_rx = self.views_rx.clone();
-        let is_applied =
-            |view: &Arc<RoutingView>| !dead_host_names(&view.catalog).contains(&dead.name);
+        let is_applied = |view: &Arc<RoutingView>| {
+            let known = view.catalog.departed.get(&*host.name);
+            known.is_none_or(|known| !forgotten.supersedes(known))
+        };
         let applied = timeout(DEPARTURES_QUERY_TIMEOUT, views_rx.wait_for(is_applied))
             .await
             .is_ok();

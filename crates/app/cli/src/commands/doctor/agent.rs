@@ -281,6 +281,10 @@ fn component_ok_lines<'a>(
             step,
             format!("the data plane is {plane}{}", envoys.unwrap_or_default()),
         ));
+    } else if let Some(companion) = &local.companion {
+        let ip = companion.setup.bind_ip;
+        let fact = format!("the companion's HAProxy serves the service ports at {ip}");
+        facts.extend(companion.connected.then_some(("haproxy", fact)));
     } else {
         facts.push(("bind-ip", super::host::NO_DATA_PLANE_TEXT.to_owned()));
     }

@@ -2,6 +2,7 @@
 //! re-export them.
 
 pub(crate) mod builtin;
+pub mod companion;
 pub mod envoy;
 pub mod haproxy;
 pub mod instance_fault;
@@ -24,6 +25,8 @@ pub enum PlaneSpecificStatus {
     Haproxy(Arc<haproxy::HaproxyStatus>),
     /// Status of the xDS server that configures Envoy.
     Envoy(Arc<envoy::EnvoyStatus>),
+    /// The agent has no data plane of its own. Holds the status of its companion, if it knows one.
+    Companion(Option<Arc<companion::CompanionStatus>>),
 }
 
 impl PlaneSpecificStatus {
@@ -33,7 +36,8 @@ impl PlaneSpecificStatus {
             Self::Builtin(status) => status.problems(),
             Self::Kernel(status) => status.problems(),
             Self::Envoy(status) => status.problems(),
-            Self::Haproxy(_) => Vec::new(),
+            Self::Companion(Some(status)) => status.problems.clone(),
+            Self::Haproxy(_) | Self::Companion(None) => Vec::new(),
         }
     }
 
@@ -43,7 +47,7 @@ impl PlaneSpecificStatus {
         match self {
             Self::Builtin(status) => status.add_to_traffic(traffic),
             Self::Kernel(status) => status.add_to_traffic(traffic),
-            Self::Haproxy(_) | Self::Envoy(_) => {}
+            Self::Haproxy(_) | Self::Envoy(_) | Self::Companion(_) => {}
         }
     }
 }
