@@ -95,15 +95,16 @@ export class Calls {
     return Boolean(this.report?.hosts.some(host => !host.missing));
   }
 
-  // Whether so many calls to the service fail that it needs attention. The agent decides that.
+  // Whether so many calls to the service fail now that it needs attention. The agent decides that.
   isFailing(name) {
-    return Boolean(this.services.get(name)?.failing);
+    const figures = this.services.get(name);
+    return Boolean(figures?.failing && !figures.recovered);
   }
 
   // The sentence for an empty result. It claims only the time and the hosts that the figures cover.
   noCalls() {
     const { hosts, window_seconds } = this.report;
-    const counting = hosts.filter(host => !host.missing && !host.trouble);
+    const counting = hosts.filter(host => !host.missing && !host.trouble && !host.uncounted);
     const seconds = Math.min(window_seconds, ...counting.map(host => host.seconds));
     const period = seconds < OBSERVED_MIN * window_seconds ? `the last ${lasting(1000 * seconds)}` : this.period();
     const silent = hosts.length - counting.length;

@@ -105,6 +105,7 @@ function gapsOf({ hosts, services, window_seconds }, store) {
   const present = hosts.filter(host => !host.missing);
   add("Missing", hosts.filter(host => host.missing), host => host.missing, true);
   add("Trouble", present.filter(host => host.trouble), host => host.trouble);
+  add("Not counted", present.filter(host => host.uncounted), () => "SIDECAR_PROXY is none, and no companion reports the calls");
   add("Counted only part of the window", present.filter(host => host.seconds < OBSERVED_MIN * window_seconds), host => `observed for ${lasting(1000 * host.seconds)}`);
   add("Latency unknown", present.filter(host => host.lacks_latency), () => "a data plane there does not report the times of requests");
   add("Callers unknown", present.filter(host => host.lacks_callers), () => "a data plane there does not report its clients");

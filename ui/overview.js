@@ -118,7 +118,7 @@ export class OverviewView {
 
   numbers() {
     const { store, calls } = this.app;
-    const failing = [...calls.services.values()].filter(it => it.failing || it.down).map(it => [it.name, it.down]);
+    const failing = [...calls.services.values()].filter(it => it.failing || it.down).map(it => [it.name, it.down, it.recovered]);
     const stamp = `${store.revision.instances}|${store.revision.hosts}|${failing}`;
     if (this.numbersStamp === stamp) return;
     this.numbersStamp = stamp;
@@ -169,7 +169,7 @@ export class OverviewView {
     // A cause may cost a request, so only the visible lines get theirs.
     for (const line of found.slice(0, this.limit).filter(line => !line.words)) {
       const state = line.state && [line.state, causes.of(store.services.get(line.text))].filter(Boolean).join(": ");
-      line.words = [state, line.isFailing && failedCalls(calls.services.get(line.text), calls.period())].filter(Boolean).join("; ");
+      line.words = [state, line.hadErrors && failedCalls(calls.services.get(line.text), calls.period())].filter(Boolean).join("; ");
     }
     return this.attentionLines = { all, found };
   }
@@ -187,15 +187,17 @@ export class OverviewView {
       const isFailing = calls.isFailing(service.name);
       const isDown = this.app.isDown(service.name);
       const isDegraded = service.condition === "degraded";
+      const hadErrors = calls.services.get(service.name)?.failing;
       // A drained or unchecked instance of a service that is up is no problem, but may have been forgotten.
       const hasNote = service.condition === "up" && service.verdict.causes?.length > 0 && facts.ports.length > 0;
       const isBeingReplaced = store.cluster?.replacing?.includes(service.name);
-      if (!isFailing && (isBeingReplaced || !isDown && !isDegraded && !hasNote)) continue;
+      if (!hadErrors && (isBeingReplaced || !isDown && !isDegraded && !hasNote)) continue;
       if (terms.length && !service.list().some(it => matches(it, terms))) continue;
       const href = this.app.link({ tab: "services", q: exactly("name", service.name), gone: !facts.present, open: new Set([service.name]) });
       const state = isDown ? "service is down" : isDegraded ? "service is degraded" : hasNote ? `${facts.alive} of ${facts.present} alive` : "";
       const isUrgent = isFailing || isDown;
-      lines.push({ key: `service ${service.name}`, sign: isUrgent ? "unhealthy" : isDegraded ? "suspect" : "unknown", text: service.name, href, state, isFailing, isDown, isNote: !isUrgent && !isDegraded, weight: isUrgent ? 2 : isDegraded ? 3 : 5 });
+      const isWarning = isDegraded || hadErrors;
+      lines.push({ key: `service ${service.name}`, sign: isUrgent ? "unhealthy" : isWarning ? "suspect" : "unknown", text: service.name, href, state, hadErrors, isDown, isNote: !isUrgent && !isWarning, weight: isUrgent ? 2 : isWarning ? 3 : 5 });
     }
     for (const figures of calls.services.values()) {
       if (terms.length || !figures.down || store.services.has(figures.name)) continue;
@@ -299,5 +301,12 @@ function failedCalls(figures, period) {
   const hosts = [...new Set(instances.filter(instance => instance.failing).map(instance => instance.host))];
   const isLocal = hosts.length > 0 && hosts.length <= 3 && instances.some(instance => !instance.failing);
   const waiting = figures.waiting ? `; ${plural(figures.waiting, "request")} without a response for over 1 s` : "";
-  return `${errorText(figures)} of its calls failed in ${period}${isLocal ? `, at ${hosts.join(", ")}` : ""}${waiting}`;
+  return `${errorText(figures)} of its calls failed in ${period}${isLocal ? `, at ${hosts.join(", ")}` : ""}${latestCalls(figures)}${waiting}`;
+}
+
+// What the last 10 s add to the sentence about a longer period.
+function latestCalls({ recovered, failing_from, error_share, latest_error_share }) {
+  if (recovered) return ", but none in the last 10 s";
+  if (failing_from) return `; those of the clients on ${failing_from.slice(0, 3).join(", ")}${failing_from.length > 3 ? " and more" : ""} fail now`;
+  return latest_error_share > 2 * error_share ? `, and ${Math.round(100 * latest_error_share)}% in the last 10 s` : "";
 }

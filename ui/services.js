@@ -212,8 +212,8 @@ export class ServicesView {
     writeErrors(parts.errors, figures || {});
     const isDown = this.app.isDown(service.name);
     const condition = isDown ? "down" : service.condition ?? "";
-    const isFailing = isDown || Boolean(figures?.failing);
-    parts.failing.hidden = !figures?.failing || isDown;
+    const isFailing = isDown || calls.isFailing(service.name);
+    parts.failing.hidden = !calls.isFailing(service.name) || isDown;
     fold.element.classList.toggle("failing", isFailing);
     attribute(parts.alive, "class", isFailing ? "unhealthy" : COLOURS[condition] ?? "");
     const state = isDown || condition === "degraded" ? `The service is ${condition}` : "";

@@ -91,7 +91,7 @@ services:
         project.write("compose.yaml", &file);
     }
     back.types("sidecar compose api web && docker compose up -d api db");
-    shows(0, "status", &["on back: no host runs shop/db"]);
+    shows(0, "status", &["on back, no host runs shop/db"]);
     wait("refused clients are errors", || {
         back.attempts("docker exec shop-api-1 /bin/busybox wget -qO- http://db/")
             .unwrap_err();
@@ -113,7 +113,7 @@ services:
     shows(
         0,
         "status",
-        &["on back: container shop-api-1", "it is paused"],
+        &["on back, container shop-api-1", "it is paused"],
     );
     back.types("docker unpause shop-api-1; docker exec -d shop-api-1 /bin/sh -c 'echo 3 > /exit'");
     shows(

@@ -1,11 +1,17 @@
 //! The calls that one host made in the last hour, kept in time slices that are merged as they age.
 //! No I/O.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::time::Instant;
 
 use crate::{
+    latest::{LatestCalls, OUTAGE_WINDOW, Stretch},
     report::{
         HostTrafficReport, RATE_CURVE_POINTS, RATE_CURVE_STEP, TrafficQuery,
         round_to_significant_digits,
@@ -20,6 +26,8 @@ const HISTORY_BYTES_MAX: usize = 16 << 20;
 /// drop those stats, which leaves memory for their per-caller counts.
 const INSTANCE_STATS_BYTES_MAX: usize = HISTORY_BYTES_MAX / 2;
 const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
+/// A shorter time without counts is no gap in them. A companion takes a moment to connect.
+const UNCOUNTED_TIME_MIN: Duration = Duration::from_secs(30);
 /// As time slices age, neighbouring ones are merged into longer ones. Each entry is (minimum age,
 /// length to merge up to). This gives about 70 slices in all.
 const SLICE_LENGTHS_BY_AGE: [(Duration, Duration); 3] = [
@@ -40,6 +48,8 @@ pub(crate) struct TrafficHistory {
     open: Arc<TrafficTable>,
     /// The error, if a data plane could not be read for the last sample.
     pub(crate) last_error: Option<String>,
+    /// The first and the last sample of the latest run in which calls were not counted.
+    uncounted: Option<Range<Instant>>,
 }
 
 #[derive(Debug, Clone)]
@@ -58,6 +68,8 @@ pub(crate) struct DataPlaneTrafficSample {
     pub(crate) calls: TrafficTable,
     pub(crate) open: TrafficTable,
     pub(crate) error: Option<String>,
+    /// Whether no data plane counts the calls at service ports.
+    pub(crate) is_uncounted: bool,
 }
 
 impl TimeSlice {
@@ -87,10 +99,15 @@ impl TrafficHistory {
             end: start,
             open: Arc::default(),
             last_error: None,
+            uncounted: None,
         }
     }
 
     pub(crate) fn add_sample(&mut self, at: Instant, sample: DataPlaneTrafficSample) {
+        if sample.is_uncounted {
+            let run = self.uncounted.take().filter(|run| run.end == self.end);
+            self.uncounted = Some(run.map_or(at, |run| run.start)..at);
+        }
         let length = at - std::mem::replace(&mut self.end, at);
         (self.open, self.last_error) = (sample.open.into(), sample.error);
         let mut kept = VecDeque::from([TimeSlice::new(length, &sample.calls)]);
@@ -170,9 +187,39 @@ impl TrafficHistory {
             instance_seconds: (!without_instances.is_zero())
                 .then(|| (observed - without_instances).as_secs_f64()),
             trouble: self.last_error.clone(),
+            uncounted: self.uncounted.as_ref().is_some_and(|run| {
+                let was_long = run.end - run.start >= UNCOUNTED_TIME_MIN;
+                run.end == self.end || (was_long && self.end - run.end < window)
+            }),
             services,
+            latest: self.latest_calls(is_wanted),
             guests: Vec::new(),
         }
+    }
+
+    fn latest_calls(
+        &self,
+        is_wanted: impl Fn(&&ServiceTrafficRow) -> bool,
+    ) -> BTreeMap<String, LatestCalls> {
+        let mut stretches = BTreeMap::<&str, Vec<_>>::new();
+        for (age, slice) in self
+            .newest_first()
+            .take_while(|(age, _)| *age < OUTAGE_WINDOW)
+        {
+            for row in slice.calls.rows().iter().filter(&is_wanted) {
+                let total = row.sum_over_callers(|caller| caller.total);
+                stretches.entry(&row.name).or_default().push(Stretch {
+                    age,
+                    length: slice.length,
+                    total: total.saturating_sub(row.unobserved),
+                    errors: row.sum_over_callers(|caller| caller.errors),
+                });
+            }
+        }
+        let all = stretches.into_iter();
+        let all = all.map(|(name, calls)| (name.to_owned(), LatestCalls::from_stretches(&calls)));
+        all.filter(|(_, latest)| *latest != LatestCalls::default())
+            .collect()
     }
 
     /// Iterates over the slices, newest first. Each comes with its age: the time from the slice's

@@ -10,6 +10,7 @@
 //! - `recorder`: the task that samples the proxies' counters and names the callers
 //! - `table`: calls by service and caller
 //! - `hour`: the tables of the last hour
+//! - `latest`: whether a host's calls fail now
 //! - `report`: one host's response to a traffic query
 //! - `totals`: sums since the start, for metrics
 //! - `guests`: calls that guests (machines that use services without being members) report
@@ -24,6 +25,7 @@ mod collect;
 mod follow_up;
 mod guests;
 mod hour;
+mod latest;
 mod recorder;
 mod report;
 mod summary;

@@ -163,6 +163,7 @@ impl TrafficRecorder {
             unnamed = unidentified_callers(&calls, &containers);
             let mut sample = DataPlaneTrafficSample {
                 error,
+                is_uncounted: !self.planes.counts_calls(),
                 ..group_calls_into_traffic_sample(&calls, &containers, &view.catalog.hostname)
             };
             for calls in counts.instances {

@@ -1,10 +1,13 @@
 //! The traffic query and response exchanged between agents. Keys may be added, but never changed.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
-use crate::table::ServiceTrafficRow;
+use crate::{latest::LatestCalls, table::ServiceTrafficRow};
 
 /// The time windows that a summary can cover, as (name, seconds). There are only a few, so that API
 /// clients can share cached summaries.
@@ -49,7 +52,13 @@ pub(crate) struct HostTrafficReport {
     pub(crate) instance_seconds: Option<f64>,
     /// Reason why a data plane cannot be read.
     pub(crate) trouble: Option<String>,
+    /// Whether the host lacked a data plane that counts calls, now or for a part of the period.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) uncounted: bool,
     pub(crate) services: Vec<ServiceTrafficRow>,
+    /// The latest calls by service, whatever the window. Missing before version 0.9.0.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) latest: BTreeMap<String, LatestCalls>,
     /// Names of the guests currently connected to the host.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) guests: Vec<String>,

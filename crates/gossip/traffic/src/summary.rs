@@ -7,11 +7,12 @@ use std::{
 };
 
 use catalog::Timestamp;
-use proxy::calls::{CallCountUnit, Histogram};
+use proxy::calls::{CallCountUnit, Histogram, UndetectableErrorKinds};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    latest::LatestCalls,
     report::{HostTrafficReport, RATE_CURVE_POINTS, RATE_CURVE_STEP, round_to_significant_digits},
     table::{CallerKind, CallerTrafficRow, InstanceTrafficRow, ServiceTrafficRow, TrafficTable},
 };
@@ -54,6 +55,10 @@ pub struct HostTrafficCoverage {
     pub missing: Option<String>,
     /// Why one of the host's data planes cannot be read; otherwise null.
     pub trouble: Option<String>,
+    /// True if the host has no data plane that counts the calls at its service ports, or had none for
+    /// a part of the window; otherwise missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub uncounted: bool,
     /// Whether the host has requests whose latency is unknown.
     pub lacks_latency: bool,
     /// Whether the host has calls whose callers are unknown.
@@ -82,8 +87,19 @@ pub struct ServiceTraffic {
     /// Share of the calls that failed, from 0 to 1; null if there are no calls whose errors a data
     /// plane can see.
     pub error_share: Option<f64>,
-    /// Whether at least 5 % of the calls, and at least 3, have failed.
+    /// Whether at least 5 % of the calls, and at least 3, have failed in the window or in the last
+    /// 10 s. Also true while most calls of one host fail.
     pub failing: bool,
+    /// Share of the calls of the last 10 s that failed; missing if there were none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub latest_error_share: Option<f64>,
+    /// The hosts whose calls fail while those of other hosts succeed; missing if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failing_from: Vec<String>,
+    /// True if the service is `failing`, but each host that had errors has made only successful calls
+    /// in the last 10 s; otherwise missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub recovered: bool,
     /// True if the service's `condition` is `down`, or if it has no instance left and its calls
     /// fail; otherwise missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -188,6 +204,13 @@ pub struct CallerTraffic {
 /// Name of a host, with its report or the reason why there is none.
 pub(crate) type HostReportResult = (String, Result<HostTrafficReport, String>);
 
+/// One host's calls to one service.
+struct HostCalls<'a> {
+    host: &'a str,
+    row: &'a ServiceTrafficRow,
+    latest: LatestCalls,
+}
+
 impl TrafficSummary {
     pub(crate) fn from_responses(
         at: Timestamp,
@@ -197,11 +220,18 @@ impl TrafficSummary {
     ) -> Self {
         let (mut table, mut rates) = (TrafficTable::default(), HashMap::new());
         let mut instance_rates = HashMap::new();
-        for report in responses.iter().flat_map(|(_, report)| report) {
+        let mut by_host = HashMap::<&str, Vec<HostCalls<'_>>>::new();
+        for (host, report) in responses {
+            let Ok(report) = report else { continue };
             table.merge_rows(&report.services);
             // Each host's report covers a period of different length, so compute the rates per host
             // and add them up, instead of dividing the summed totals.
             for row in &report.services {
+                by_host.entry(&row.name).or_default().push(HostCalls {
+                    host,
+                    row,
+                    latest: report.latest.get(&row.name).copied().unwrap_or_default(),
+                });
                 for caller in &row.callers {
                     let rate = rates.entry((&*row.name, caller.kind, &*caller.name));
                     *rate.or_insert(0.0) += caller.total as f64 / report.seconds.max(1.0);
@@ -219,6 +249,7 @@ impl TrafficSummary {
             service.add_instances(&row.instances, |instance| {
                 instance_rates[&(&*row.name, instance.sort_key())]
             });
+            service.add_latest_calls(&by_host[&*row.name]);
             service
         };
         let mut hosts = Vec::from_iter(responses.iter().map(HostTrafficCoverage::from_response));
@@ -253,6 +284,7 @@ impl HostTrafficCoverage {
             seconds: (report.seconds * 10.0).round() / 10.0,
             missing: response.as_ref().err().cloned(),
             trouble: report.trouble.clone(),
+            uncounted: report.uncounted,
             lacks_latency: report.services.iter().any(is_untimed),
             lacks_callers: callers.any(|caller| caller.kind == CallerKind::Unknown),
             guests: report.guests.clone(),
@@ -304,6 +336,37 @@ impl ServiceTraffic {
             callers,
             ..Self::default()
         }
+    }
+
+    /// Whether a host cannot count the connections that it refuses at the service's closed port.
+    pub fn misses_refusals(&self) -> bool {
+        let refusals = UndetectableErrorKinds::REFUSED_CONNECTIONS.descriptions();
+        self.unseen_errors
+            .iter()
+            .any(|kind| refusals.contains(kind))
+    }
+
+    /// Completes the verdict on the window with what the hosts see now.
+    fn add_latest_calls(&mut self, hosts: &[HostCalls<'_>]) {
+        let sum = |count: fn(LatestCalls) -> u64| {
+            let counts = hosts.iter().map(|calls| count(calls.latest));
+            counts.fold(0, u64::saturating_add)
+        };
+        let errors = sum(|latest| latest.errors);
+        self.latest_error_share = error_share(errors, sum(|latest| latest.total), 0);
+        let in_outage = hosts.iter().filter(|calls| calls.latest.outage);
+        self.failing |= exceeds_error_thresholds(errors, self.latest_error_share)
+            || in_outage.clone().next().is_some();
+        if hosts.iter().any(|calls| calls.latest.all_succeed()) {
+            self.failing_from = in_outage.map(|calls| calls.host.to_owned()).collect();
+            self.failing_from.sort();
+        }
+        // A request that still waits may be the next error.
+        let is_served = |HostCalls { row, latest, .. }: &HostCalls<'_>| {
+            let had_errors = row.has_errors() || latest.errors > 0 || latest.outage;
+            !had_errors || (latest.all_succeed() && row.waiting == 0)
+        };
+        self.recovered = self.failing && hosts.iter().all(is_served);
     }
 
     fn add_instances(
@@ -415,6 +478,39 @@ mod tests {
         let missing = (false, false, &Some("no answer".to_owned()));
         let expected = [complete, complete, (true, true, &None), missing];
         assert_eq!(Vec::from_iter(gaps), expected);
+    }
+
+    #[test]
+    fn verdict_sees_the_outage_of_one_host_and_the_end_of_errors() {
+        let report = |total: u64, errors: u64, latest: &str| {
+            format!(
+                r#"{{"seconds":60,"latest":{{{latest}}},
+                "services":[{{"name":"web","callers":[{{"total":{total},"errors":{errors}}}]}}]}}"#
+            )
+        };
+        let busy = report(6000, 0, r#""web":{"total":1000}"#);
+        for (quiet, failing, from, recovered) in [
+            (
+                report(9, 4, r#""web":{"total":1,"errors":1,"outage":true}"#),
+                true,
+                "b",
+                false,
+            ),
+            (report(9, 4, r#""web":{"total":1}"#), false, "", false),
+            (report(900, 800, r#""web":{"total":9}"#), true, "", true),
+            // An older agent, or clients that have given up.
+            (report(900, 800, ""), true, "", false),
+            (
+                report(900, 90, r#""web":{"total":200,"errors":90}"#),
+                true,
+                "",
+                false,
+            ),
+        ] {
+            let web = &summary(&[("a", Ok(&busy)), ("b", Ok(&quiet))]).services[0];
+            let verdict = (web.failing, &*web.failing_from.concat(), web.recovered);
+            assert_eq!(verdict, (failing, from, recovered), "{quiet}");
+        }
     }
 
     #[test]

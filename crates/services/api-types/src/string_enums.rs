@@ -115,6 +115,7 @@ words! {
         Unchecked = "unchecked",
         Drained = "drained",
         Stopped = "stopped",
+        NotRouted = "not-routed",
     }
     /// Status of an instance, as in [`Status`].
     InstanceStatus {

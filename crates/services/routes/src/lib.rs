@@ -327,6 +327,17 @@ pub enum ExclusionReason {
     SecondCopy(String),
 }
 
+impl ExclusionReason {
+    /// Whether the reason holds on every host, so that no client reaches the port. A second copy of
+    /// data is left out here, since the home of the service decides about it.
+    pub fn is_cluster_wide(&self) -> bool {
+        !matches!(
+            self,
+            Self::OnLoopback(_) | Self::NoKey | Self::NoTunnel | Self::SecondCopy(_)
+        )
+    }
+}
+
 impl fmt::Display for ExclusionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

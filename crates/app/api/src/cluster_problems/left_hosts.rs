@@ -2,11 +2,14 @@
 //! its own check, because in the catalog such instances look as if they were stopped on purpose. No
 //! I/O.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use catalog::{Service, Snapshot};
-use problem::Problem;
+use catalog::Service;
+use problem::{Problem, shell_quote};
+use routes::RoutingView;
 use sys::text::format_list_up_to;
+
+use crate::schema::{ServiceConditionInputs, TrafficSummary};
 
 /// Maximum time between an instance's stop and its host's departure from the cluster for the two to
 /// count as related. Within this time, the instance counts as lost with its host, and not as
@@ -16,49 +19,81 @@ const STOPPED_WITH_HOST_WINDOW: Duration = Duration::from_secs(10);
 const DEPARTED_HOSTS_REPORTED_MAX: usize = 16;
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
-/// Returns one problem for each host that left the cluster while it ran the last instances of a
-/// service. The problem clears when the host returns, when those services run elsewhere, or when
-/// the catalog forgets them.
-pub(super) fn departed_host_problems(catalog: &Snapshot) -> Vec<Problem> {
-    let mut by_name = None;
-    let left = catalog.departed.values().filter(|host| !host.is_dead());
-    let problems = left.filter_map(|host| {
-        let mut lost = Vec::new();
-        for record in catalog.hosts.get(&*host.name)?.services() {
-            if record.updated < host.since.minus(STOPPED_WITH_HOST_WINDOW)
-                || !has_project_or_service_port(record)
-                || lost.contains(&&record.name)
-            {
-                continue;
-            }
-            let instances = by_name
-                .get_or_insert_with(|| catalog.instances_by_service_name())
-                .get(&*record.name);
-            if instances
-                .into_iter()
-                .flatten()
-                .all(|other| other.is_tombstone())
-            {
-                lost.push(&record.name);
-            }
+/// A host that left the cluster while it ran the last instances of some services.
+#[derive(Debug)]
+pub(super) struct LeftHost {
+    name: String,
+    services: BTreeSet<String>,
+    /// Whether a running container of their project may call one of them.
+    has_project_callers: bool,
+}
+
+impl LeftHost {
+    /// Finds such hosts. One is no longer found when it returns or is forgotten, when its services
+    /// run elsewhere, or when the catalog has dropped them.
+    pub(super) fn find_all(view: &RoutingView) -> Vec<Self> {
+        let catalog = &*view.catalog;
+        let (mut by_name, mut inputs) = (None, None);
+        let departed = catalog.departed.values();
+        let left = departed.filter(|host| !host.is_dead() && !host.is_forgotten());
+        let hosts = left.filter_map(|host| {
+            let records = catalog.hosts.get(&*host.name)?.services();
+            let lost = Vec::from_iter(records.filter(|record| {
+                record.updated >= host.since.minus(STOPPED_WITH_HOST_WINDOW)
+                    && has_project_or_service_port(record)
+                    && by_name
+                        .get_or_insert_with(|| catalog.instances_by_service_name())
+                        .get(&*record.name)
+                        .is_none_or(|all| all.iter().all(|other| other.is_tombstone()))
+            }));
+            let has_project_callers = lost.iter().any(|record| {
+                let new = || ServiceConditionInputs::new(catalog, &view.routes, &view.host.homes);
+                inputs
+                    .get_or_insert_with(new)
+                    .has_potential_callers_in_project(record)
+            });
+            (!lost.is_empty()).then(|| Self {
+                name: host.name.clone(),
+                services: lost.iter().map(|record| record.name.clone()).collect(),
+                has_project_callers,
+            })
+        });
+        hosts.take(DEPARTED_HOSTS_REPORTED_MAX).collect()
+    }
+
+    /// Returns a failure if one of the services has callers, and otherwise a warning.
+    pub(super) fn problem(&self, called: &BTreeSet<&str>) -> Problem {
+        let what = format!("the agent of {} has stopped or left", self.name);
+        let services = format_list_up_to(&self.services, SERVICES_IN_MESSAGE_MAX);
+        let cause = format!("it had the last instances of {services}");
+        let problem = Problem::failed("members", what).with_subject(&self.name);
+        if self.has_project_callers || self.services.iter().any(|name| called.contains(&**name)) {
+            problem
+                .with_cause(format!("{cause}, which clients still call"))
+                .with_remedy(format!("start the agent of {} again", self.name))
+        } else {
+            problem
+                .into_warning()
+                .with_cause(cause)
+                .with_remedy("if it is gone for good, run")
+                .with_command(format!(
+                    "sidecar members --forget {}",
+                    shell_quote(&self.name)
+                ))
         }
-        (!lost.is_empty()).then(|| {
-            Problem::failed(
-                "members",
-                format!("the agent of {} has stopped or left", host.name),
-            )
-            .with_subject(&host.name)
-            .with_cause(format!(
-                "it had the last instances of {}",
-                format_list_up_to(lost, SERVICES_IN_MESSAGE_MAX)
-            ))
-            .with_remedy(
-                "run `sidecar doctor` on that host, or start these services on another host",
-            )
-            .with_command("sidecar members")
-        })
-    });
-    problems.take(DEPARTED_HOSTS_REPORTED_MAX).collect()
+    }
+}
+
+/// Returns the services that had calls in the last `minute`. Where refused connections cannot be
+/// seen, the callers of the last `hour` are assumed to keep trying.
+pub(super) fn called_services<'a>(
+    minute: &'a TrafficSummary,
+    hour: &'a TrafficSummary,
+) -> BTreeSet<&'a str> {
+    let unobserved = hour.services.iter().filter(|calls| calls.misses_refusals());
+    let called = minute.services.iter().chain(unobserved);
+    let called = called.filter(|calls| calls.total > 0 || calls.open > 0);
+    called.map(|calls| &*calls.name).collect()
 }
 
 fn has_project_or_service_port(record: &Service) -> bool {

@@ -42,9 +42,11 @@ use tokio::{
     sync::{Mutex, watch},
     time::Instant,
 };
+use traffic::{ClusterTrafficCollector, TrafficQuery};
 
 use self::{
-    host_report::HostProblemsAndDeploysReport, merge::HostReportResponse, releases::ServiceRelease,
+    host_report::HostProblemsAndDeploysReport, left_hosts::LeftHost, merge::HostReportResponse,
+    releases::ServiceRelease,
 };
 use crate::{
     explain::DockerSettings,
@@ -154,24 +156,36 @@ impl ClusterProblemCollector {
     }
 
     /// Returns the JSON of [`ClusterProblems`].
-    pub(crate) async fn cached_problems_json(&self) -> String {
+    pub(crate) async fn cached_problems_json(&self, traffic: &ClusterTrafficCollector) -> String {
         let mut latest = self.latest.lock().await;
         if let Some((document, _)) = latest.as_ref().filter(|(_, end)| Instant::now() < *end) {
             return document.clone();
         }
-        let (mut problems, hosts) = self.collect_and_merge_reports().await;
-        let catalog = self.views_rx.borrow().catalog.clone();
-        problems.problems.extend(
-            left_hosts::departed_host_problems(&catalog)
-                .into_iter()
-                .map(Into::into),
+        let ((mut problems, hosts), left) = tokio::join!(
+            self.collect_and_merge_reports(),
+            self.left_host_problems(traffic)
         );
+        problems.problems.extend(left.into_iter().map(Into::into));
         let document = encode(&problems);
         *latest = Some((
             document.clone(),
             Instant::now() + PROBLEMS_CACHE_TTL_PER_HOST.mul_f64(hosts as f64),
         ));
         document
+    }
+
+    async fn left_host_problems(&self, traffic: &ClusterTrafficCollector) -> Vec<Problem> {
+        let view = self.views_rx.borrow().clone();
+        let hosts = LeftHost::find_all(&view);
+        if hosts.is_empty() {
+            return Vec::new();
+        }
+        let calls = |seconds| {
+            Box::pin(traffic.collect_summary(&view.catalog, TrafficQuery::new(seconds, None)))
+        };
+        let (minute, hour) = tokio::join!(calls(60), calls(3600));
+        let called = left_hosts::called_services(&minute, &hour);
+        hosts.iter().map(|host| host.problem(&called)).collect()
     }
 
     /// Queries all members and merges their reports. Also returns the number of hosts.

@@ -31,7 +31,7 @@ fn problem_collector(api: &Api) -> Option<&ClusterProblemCollector> {
 
 pub(super) async fn cluster_problems_json(api: &Api) -> String {
     match problem_collector(api) {
-        Some(reader) => Box::pin(reader.cached_problems_json()).await,
+        Some(reader) => Box::pin(reader.cached_problems_json(&api.traffic)).await,
         None => encode(&ClusterProblems::default()),
     }
 }

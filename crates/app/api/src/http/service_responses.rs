@@ -45,12 +45,13 @@ fn is_removed_not_lost_with_host(snapshot: &Snapshot, record: &Service) -> bool 
 /// traffic after the catalog has forgotten them.
 pub(super) fn mark_down_services(
     snapshot: &Snapshot,
+    routes: &Routes,
     homes: &Homes,
     services: &mut [ServiceTraffic],
 ) {
     let (by_name, context) = (
         instances_by_service(snapshot),
-        ServiceConditionInputs::new(snapshot, homes),
+        ServiceConditionInputs::new(snapshot, routes, homes),
     );
     for service in services {
         let instances = by_name.get(&*service.name).map_or(&[][..], Vec::as_slice);
@@ -61,12 +62,10 @@ pub(super) fn mark_down_services(
 
 /// `/api/v2/services`: one summary per service.
 pub(super) fn encode_summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> String {
-    let context = ServiceConditionInputs::new(snapshot, homes);
+    let context = ServiceConditionInputs::new(snapshot, routes, homes);
     let services = instances_by_service(snapshot)
         .into_iter()
-        .map(|(name, instances)| {
-            ServiceSummary::from_instances(name, &instances, routes, &context)
-        });
+        .map(|(name, instances)| ServiceSummary::from_instances(name, &instances, &context));
     encode(&Services {
         version: snapshot.changes,
         services: services.collect(),
@@ -249,6 +248,52 @@ mod tests {
     }
 
     #[test]
+    fn verdict_follows_the_routes() {
+        let now = cluster_state::writer::now();
+        let mut state = CatalogState::new("a", "lab");
+        state.mark_member_up("a", RecordExpiryPolicy::Membership, now);
+        let services = [
+            ("hello", "http", &[9500][..]),
+            ("loser", "http", &[9500]),
+            ("partly", "http", &[9500, 9501]),
+            ("odd", "udp", &[9502]),
+            ("late", "http", &[9503]),
+        ];
+        for (second, (name, mode, ports)) in services.into_iter().enumerate() {
+            let port = |port| {
+                format!(r#"{{"Type":"tcp","Port":80,"ServicePort":{port},"IP":"10.0.0.1"}}"#)
+            };
+            let text = format!(
+                r#"{{"ID":"{name}","Name":"{name}","Hostname":"a","Created":"2026-01-01T00:00:0{second}Z",
+                "Updated":"{}","ProxyMode":"{mode}","Status":0,"Ports":[{}]}}"#,
+                now.wall,
+                Vec::from_iter(ports.iter().map(port)).join(",")
+            );
+            let mut record = json::decode_service(text.as_bytes()).unwrap();
+            if name == "late" {
+                record.status = Status::Unhealthy;
+                record.tags.mark_as_late();
+            }
+            state.merge_record(record, RecordAuthor::Own, now).unwrap();
+        }
+        let routes = Routes::from_snapshot(state.snapshot());
+        let document = encode_summaries(state.snapshot(), &routes, &Homes::default());
+        let Services { services, .. } = serde_json::from_str(&document).unwrap();
+        let lines = services.iter().map(|service| {
+            let causes = Vec::from_iter(service.causes.iter().map(|cause| &*cause.text));
+            format!("{} {:?} {causes:?}\n", service.name, service.condition())
+        });
+        expect_test::expect![[r#"
+            hello Up []
+            late Degraded ["1 unhealthy"]
+            loser Down ["not routed, because port 9500 belongs to hello"]
+            odd Down ["not routed, because its ProxyMode \"udp\" is not one of http, tcp, ws"]
+            partly Degraded ["not routed, because port 9500 belongs to hello"]
+        "#]]
+        .assert_eq(&String::from_iter(lines));
+    }
+
+    #[test]
     fn stopped_service_is_down_while_its_calls_fail() {
         for (name, failing, down) in [
             ("stopped", true, true),
@@ -262,7 +307,7 @@ mod tests {
                 failing,
                 ..ServiceTraffic::default()
             }];
-            mark_down_services(&cluster(), &homes(), &mut services);
+            mark_down_services(&cluster(), &Routes::default(), &homes(), &mut services);
             assert_eq!(services[0].down, down, "{name}");
         }
     }

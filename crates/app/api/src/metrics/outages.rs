@@ -62,7 +62,7 @@ fn write_outage_cause_metrics(
             "1 for each reason why a service is down or degraded, with its code in the API.",
         )
         .gauge("sidecar_service_cause");
-    let context = ServiceConditionInputs::new(&view.catalog, &view.host.homes);
+    let context = ServiceConditionInputs::new(&view.catalog, &view.routes, &view.host.homes);
     let faulty = by_name.iter().filter(|(_, instances)| {
         matches!(
             ServiceCondition::from_instances(instances, &context, false),
@@ -70,8 +70,7 @@ fn write_outage_cause_metrics(
         )
     });
     for (name, instances) in faulty.take(SERVICES_IN_METRICS_MAX) {
-        for cause in ServiceSummary::from_instances(name, instances, &view.routes, &context).causes
-        {
+        for cause in ServiceSummary::from_instances(name, instances, &context).causes {
             series.add_sample(
                 format_args!(
                     "service=\"{}\",cause=\"{}\"",

@@ -1,6 +1,7 @@
 //! The reasons why a service is down or degraded, shared by the CLI, the web UI and the metrics. No
 //! I/O.
 
+use routes::{ExclusionReason, RouteExclusion};
 use sys::text::format_list_up_to;
 
 use super::{CauseCode, OutageCause, ServiceSummary};
@@ -13,6 +14,20 @@ impl OutageCause {
     pub const STOPPED_TEXT: &str = "it was stopped or removed, and still has callers";
     /// The cause shown for a service that is known only from its traffic. It may never have run.
     pub const NO_INSTANCE_TEXT: &str = "it has callers, but no instance";
+
+    /// Describes why a healthy instance is left out of a route.
+    pub(super) fn not_routed(exclusion: &RouteExclusion) -> Self {
+        let text = match (&exclusion.reason, exclusion.service_port) {
+            (ExclusionReason::PortOwnedBy(owner), port) => {
+                format!("not routed, because port {port} belongs to {owner}")
+            }
+            (reason, _) => format!("not routed, because {reason}"),
+        };
+        Self {
+            code: CauseCode::NotRouted,
+            text,
+        }
+    }
 }
 
 impl ServiceSummary {
@@ -58,7 +73,7 @@ impl ServiceSummary {
                 add(code, format!("{count} {state}"));
             }
         }
-        if causes.is_empty() && self.is_down() {
+        if causes.is_empty() && self.is_down() && counts.alive == 0 {
             causes.push(OutageCause {
                 code: CauseCode::Stopped,
                 text: OutageCause::STOPPED_TEXT.to_owned(),

@@ -40,11 +40,11 @@ pub enum ServiceState {
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "Condition")]
 pub enum ServiceCondition {
-    /// The service has a healthy instance, and none that fails or is on a dead host.
+    /// The service is served, and no instance fails, is left out of a route or is on a dead host.
     Up,
-    /// The service has a healthy instance, and one that fails or is on a dead host.
+    /// The service is served, but an instance fails, is left out of a route or is on a dead host.
     Degraded,
-    /// No instance is healthy, although the service should run or has callers.
+    /// No instance is both healthy and routed, although the service should run or has callers.
     Down,
     /// No instance is healthy, and none is expected to be.
     Idle,

@@ -6,22 +6,21 @@ use std::{
 };
 
 use catalog::{Protocol, Service, Snapshot};
-use routes::Routes;
 
 use super::{
-    InstanceCounts, ServiceCondition, ServiceConditionInputs, ServiceSummary, proxy_mode_of,
+    InstanceCounts, OutageCause, ServiceCondition, ServiceConditionInputs, ServiceSummary,
+    proxy_mode_of,
 };
 
 impl ServiceSummary {
     /// Summarises a service. `instances` are all its instances, including removed ones and those of
     /// dead hosts.
-    pub(crate) fn from_instances(
+    pub(crate) fn from_instances<'a>(
         name: &str,
-        instances: &[&Arc<Service>],
-        routes: &Routes,
-        context: &ServiceConditionInputs<'_>,
+        instances: &[&'a Arc<Service>],
+        context: &ServiceConditionInputs<'a>,
     ) -> Self {
-        let (snapshot, homes) = (context.snapshot, context.homes);
+        let (snapshot, routes, homes) = (context.snapshot, context.routes, context.homes);
         let existing = || instances.iter().filter(|record| !record.is_tombstone());
         let hosts: BTreeSet<&str> = existing().map(|record| record.hostname.as_str()).collect();
         let down = || {
@@ -94,7 +93,14 @@ impl ServiceSummary {
                 .find_map(|record| record.compose_project_name())
                 .map(str::to_owned),
         };
-        summary.causes = summary.outage_causes();
+        let mut exclusions = instances
+            .iter()
+            .flat_map(|record| context.exclusions_of(record));
+        let not_routed = exclusions.next().copied().map(OutageCause::not_routed);
+        summary.causes = not_routed
+            .into_iter()
+            .chain(summary.outage_causes())
+            .collect();
         summary
     }
 }

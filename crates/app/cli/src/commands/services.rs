@@ -203,6 +203,7 @@ impl ListingPrinter<'_> {
                 agent.fetch_check_failures(&listed),
                 RecentCallFailures::fetch_with_short_timeout(agent)
             );
+            failures.extend(reasons_for_excluded_instances(agent, &listed).await);
             failures.extend(reasons_for_instances_off_home(agent, &listed).await?);
             let table = instances_table(
                 &listed,
@@ -347,6 +348,25 @@ async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Res
     Ok(())
 }
 
+/// Returns a reason for each healthy instance that is left out of a route.
+async fn reasons_for_excluded_instances(
+    agent: &AgentClient,
+    instances: &[&Instance],
+) -> HealthCheckFailures {
+    // The list of instances is complete without the reasons.
+    let mut excluded = agent.fetch_routes().await.unwrap_or_default().excluded;
+    excluded.retain(|lost| {
+        instances
+            .iter()
+            .any(|one| one.id == lost.id && one.is_alive())
+    });
+    let reasons = excluded.into_iter().map(|lost| {
+        let reason = format!("not routed, because {}", lost.explanation);
+        ((lost.hostname, lost.id), reason)
+    });
+    reasons.collect()
+}
+
 /// Returns a reason for each instance that gets no traffic because it is not on its service's home
 /// (the host that holds the data).
 async fn reasons_for_instances_off_home(
@@ -474,10 +494,10 @@ pub(super) fn format_outage_causes(
     check: Option<&String>,
     failing: &RecentCallFailures,
 ) -> String {
-    let has_healthy = service.instances.alive > 0;
+    let has_healthy = service.instances.alive > 0 && !service.is_down();
     let check = check.map_or("its check fails", String::as_str);
     let with_evidence = |cause: OutageCause| match cause.code {
-        CauseCode::Unhealthy if has_healthy => format!("{}: {check}", cause.text),
+        CauseCode::Unhealthy if has_healthy => format!("{}, {check}", cause.text),
         CauseCode::Unhealthy => check.to_owned(),
         _ => cause.text,
     };

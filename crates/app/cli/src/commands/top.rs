@@ -257,7 +257,8 @@ fn failure_and_missing_stats_notes(
     for service in &summary.services {
         let name = &service.name;
         if service.failing {
-            failing.push(format!("{name} ({})", format_percent(service.error_share)));
+            let share = format_percent(traffic::highest_error_share(service));
+            failing.push(format!("{name} ({share})"));
         }
         if service.waiting > 0 {
             waiting.push(format!("{name} ({})", service.waiting));

@@ -40,7 +40,12 @@ impl RequestHandler {
                     .traffic
                     .collect_summary(&view.catalog, traffic_query)
                     .await;
-                mark_down_services(&view.catalog, &view.host.homes, &mut summary.services);
+                mark_down_services(
+                    &view.catalog,
+                    &view.routes,
+                    &view.host.homes,
+                    &mut summary.services,
+                );
                 let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
                 let encoded = CachedEncodings::default();
                 let cached = CachedTrafficSummary {

@@ -143,9 +143,14 @@ async fn failure_and_caller_lines(
     };
     let mut lines = Vec::new();
     let failing = recent.services.iter().filter(|stats| stats.failing);
-    let mut problems = Vec::from_iter(
-        failing.map(|stats| Problem::failed("calls", traffic::describe_failed_calls(stats))),
-    );
+    let mut problems = Vec::from_iter(failing.map(|stats| {
+        let problem = Problem::failed("calls", traffic::describe_failed_calls(stats));
+        if stats.recovered {
+            problem.into_warning()
+        } else {
+            problem
+        }
+    }));
     for (fault, problem) in traffic::outlier_problems(&recent.services, &latest.services) {
         // Leave out an instance that is gone, or that this host's proxy has reported above.
         let is_new = explanation.parts.iter().any(|part| {

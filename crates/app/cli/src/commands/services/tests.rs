@@ -43,7 +43,7 @@ async fn services_are_counted_by_health() {
     expect![[r#"
         SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS        MODE  REASON
         orders-db  1      0          0        0         0     1      10432        tcp   -
-        web        2      1          0        0         0     2      10080,10443  http  1 unhealthy: its check fails
+        web        2      1          0        0         0     2      10080,10443  http  1 unhealthy, its check fails
     "#]]
     .assert_eq(&text);
 }

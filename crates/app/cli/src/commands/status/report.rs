@@ -6,8 +6,8 @@ use std::{
 };
 
 use api::schema::{
-    ClusterProblem, ClusterProblems, Host, HostState, Instance, LocalStatusResponse, OutageCause,
-    Overview, ServiceCondition, ServiceSummary,
+    CauseCode, ClusterProblem, ClusterProblems, Host, HostState, Instance, LocalStatusResponse,
+    OutageCause, Overview, ServiceCondition, ServiceSummary,
 };
 use discovery::SourceName;
 use keys::problems::{INVITE_COMMAND, JOIN_OR_CREATE_HINT};
@@ -48,8 +48,7 @@ impl StatusResponses {
     fn down_services(&self) -> Vec<String> {
         let mut names = self.failing.down_services(&self.services);
         names.retain(|name| {
-            !self.is_being_replaced_by_deploy(name)
-                || self.failing.describe_service_failures(name).is_some()
+            !self.is_being_replaced_by_deploy(name) || self.failing.is_failing_now(name)
         });
         names
     }
@@ -169,15 +168,19 @@ fn suggested_command(ClusterProblem { hosts, problem }: &ClusterProblem) -> Stri
         .any(|start| problem.command.starts_with(start));
     match hosts.first() {
         Some(host) => format!("`sidecar doctor` on {host}"),
+        // Alone, this command would read as the fix, although it only silences the problem.
+        None if problem.command.starts_with("sidecar members --forget") => {
+            format!("{} `{}`", problem.remedy, problem.command)
+        }
         None if says_more => format!("`{}`", problem.command),
-        None if problem.part == "release" => problem.remedy.clone(),
+        None if ["release", "members"].contains(&&*problem.part) => problem.remedy.clone(),
         None => "`sidecar doctor`".to_owned(),
     }
 }
 
 fn prefix_with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> Problem {
     if !hosts.is_empty() {
-        problem.what = format!("on {}: {}", abbreviated_list(&hosts), problem.what);
+        problem.what = format!("on {}, {}", abbreviated_list(&hosts), problem.what);
     }
     problem
 }
@@ -248,7 +251,7 @@ fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem
     let status = &responses.overview.status;
     let unready = (!status.ready).then(|| {
         Problem::failed("agent", "the agent is not ready")
-            .with_cause(format!("it is waiting for: {}", status.awaited.join(", ")))
+            .with_cause(format!("it is waiting for {}", status.awaited.join(", ")))
     });
     // Rank a stale catalog as a failure, so that it is listed before the other problems, which may
     // be based on outdated data.
@@ -258,7 +261,7 @@ fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem
     });
     let mut problems = Vec::from_iter(stale.or(unready));
     let own = responses.local.problems.iter();
-    let own = own.filter(|own| !is_redundant_health_check_warning(own, responses));
+    let own = own.filter(|own| !is_redundant(own, responses));
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
@@ -286,7 +289,24 @@ fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem
 
 fn problems_of_other_members(responses: &StatusResponses) -> impl Iterator<Item = &ClusterProblem> {
     let reported = responses.cluster.problems.iter();
-    reported.filter(|entry| !is_redundant_health_check_warning(&entry.problem, responses))
+    reported.filter(|entry| !is_redundant(&entry.problem, responses))
+}
+
+fn is_redundant(problem: &Problem, responses: &StatusResponses) -> bool {
+    is_redundant_health_check_warning(problem, responses) || is_cause_of_outage(problem, responses)
+}
+
+/// Whether the problem is about an unrouted instance, and its service is listed as down for that.
+fn is_cause_of_outage(problem: &Problem, responses: &StatusResponses) -> bool {
+    let is_unrouted = |name: &str| {
+        let mut services = responses.services.iter();
+        let service = services.find(|service| service.name == name && service.is_down());
+        let mut causes = service.iter().flat_map(|service| &service.causes);
+        causes.any(|cause| cause.code == CauseCode::NotRouted)
+    };
+    let mut instances = responses.instances.iter();
+    problem.part == "route"
+        && instances.any(|instance| instance.id == problem.subject && is_unrouted(&instance.name))
 }
 
 /// Whether a health check warning is redundant, because the report already gives the same cause for
@@ -380,17 +400,23 @@ fn service_problems(responses: &StatusResponses) -> Vec<Problem> {
             Problem::failed("services", format!("{name} is down")).with_cause(cause),
         ));
     }
-    for service in services
-        .iter()
-        .filter(|service| service.instances.alive > 0)
-    {
+    let is_served = |service: &&ServiceSummary| {
+        matches!(
+            service.condition(),
+            ServiceCondition::Up | ServiceCondition::Degraded
+        )
+    };
+    for service in services.iter().filter(is_served) {
         let name = &service.name;
         let problem = match service.condition() {
-            _ if failing.describe_service_failures(name).is_some() => {
+            _ if failing.is_failing_now(name) => {
                 Problem::failed("calls", format!("{name} is failing"))
             }
             ServiceCondition::Degraded if !responses.is_being_replaced_by_deploy(name) => {
                 Problem::warning("services", format!("{name} is degraded"))
+            }
+            _ if failing.describe_service_failures(name).is_some() => {
+                Problem::warning("calls", format!("{name} was failing"))
             }
             _ => continue,
         };

@@ -82,7 +82,7 @@ async fn causes_come_before_their_effects() {
         ✗ forgotten is down: it has callers, but no instance
         ✗ shop0/cache is down: it was stopped or removed, and still has callers
         ✗ shop0/db is down: host db-01 is dead
-        ! shop0/web is degraded: 1 unhealthy: status 503\u{1b}: busy busy busy busy busy
+        ! shop0/web is degraded: 1 unhealthy, status 503\u{1b}: busy busy busy busy busy
           busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy
           busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy
           busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy …
@@ -106,7 +106,7 @@ async fn problem_of_another_member_names_its_host() {
     )
     .await;
     let expected =
-        "! on web-02: api has crashed: exited with code 1\n→ `sidecar doctor` on web-02\n";
+        "! on web-02, api has crashed: exited with code 1\n→ `sidecar doctor` on web-02\n";
     assert!(text.contains(expected), "{text}");
 }
 
@@ -151,7 +151,7 @@ async fn docker_outage_comes_before_other_failures() {
     )
     .await;
     let first = text.lines().find(|line| line.starts_with('✗'));
-    assert_eq!(first, Some("✗ on web-02: Docker is unreachable"), "{text}");
+    assert_eq!(first, Some("✗ on web-02, Docker is unreachable"), "{text}");
     assert!(text.contains("→ `sidecar doctor` on web-02"), "{text}");
 }
 

@@ -20,7 +20,7 @@ pub(crate) enum LatencyOrCallerStats {
 /// covers.
 pub(crate) fn no_calls_message(summary: &TrafficSummary) -> String {
     let hosts = summary.hosts.iter();
-    let known = Vec::from_iter(hosts.filter(|host| has_complete_stats(host)));
+    let known = Vec::from_iter(hosts.filter(|host| has_complete_stats(host) && !host.uncounted));
     let Some(shortest) = known.iter().map(|host| host.seconds).reduce(f64::min) else {
         return "calls are unknown on all hosts".to_owned();
     };
@@ -49,6 +49,11 @@ pub(crate) fn incomplete_host_stats_notes(
             "figures are incomplete: {}",
             host.trouble.as_ref()?
         ))
+    }));
+    lines.extend(group_hosts_by_note(hosts, |host| {
+        let note =
+            "calls are not counted while SIDECAR_PROXY is none and no companion reports them";
+        host.uncounted.then(|| note.to_owned())
     }));
     lines.extend(partial_window_note(summary));
     lines.extend(group_hosts_by_note(hosts, |host| match stats_kind {
@@ -126,12 +131,14 @@ mod tests {
             r#"{"name":"a","seconds":3600},{"name":"b","seconds":2}"#,
             r#"{"name":"a","seconds":3600},{"name":"b","missing":"it is dead"}"#,
             r#"{"name":"a","seconds":3600,"trouble":"HAProxy does not answer"}"#,
+            r#"{"name":"a","seconds":3600},{"name":"b","seconds":3600,"uncounted":true}"#,
         ];
         expect![[r#"
             no calls at service ports in the last 60 min
             no calls at service ports in the last 2 s
             calls are unknown on 1 of 2 hosts; the others had none in the last 60 min
-            calls are unknown on all hosts"#]]
+            calls are unknown on all hosts
+            calls are unknown on 1 of 2 hosts; the others had none in the last 60 min"#]]
         .assert_eq(&hosts.map(|hosts| no_calls_message(&hour(hosts))).join("\n"));
     }
 

@@ -25,9 +25,7 @@ use crate::{
 const OPTIONAL_TRAFFIC_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The traffic window within which failing calls count as a current problem.
 pub(super) const FAILING_CALLS_WINDOW: &str = "1m";
-/// A second, shorter time window for traffic statistics, which reveals an outage sooner. In the
-/// one-minute window, a service counts as failing only once 5 % of its calls have failed. Reaching
-/// that share can take a long time, because clients that are stuck waiting make few calls.
+/// A second, shorter window, which shows whether an instance still fails.
 pub(super) const SHORT_TRAFFIC_WINDOW: &str = "10s";
 
 /// An instance stands out if its error rate is this many times that of its service's other ones.
@@ -68,27 +66,8 @@ impl RecentCallFailures {
         );
         let mut failing = Self::from_response(minute);
         let latest = latest.map(|summary| summary.services).unwrap_or_default();
-        failing.mark_services_failing_in_last_10s(latest.clone());
         failing.outliers = outlier_problems(&failing.services, &latest);
         failing
-    }
-
-    /// Marks more services as failing, based on their traffic in the last 10 s (`latest`). This
-    /// catches services whose calls have only just begun to fail, and services that get few calls
-    /// but fail them repeatedly.
-    fn mark_services_failing_in_last_10s(&mut self, latest: Vec<ServiceTraffic>) {
-        for stats in latest.into_iter().filter(|stats| stats.errors > 0) {
-            let mut services = self.services.iter_mut();
-            if let Some(minute) =
-                services.find(|minute| minute.name == stats.name && !minute.failing)
-                && (stats.failing || (minute.errors > 1 && stats.error_share >= Some(0.5)))
-            {
-                *minute = ServiceTraffic {
-                    failing: true,
-                    ..stats
-                };
-            }
-        }
     }
 
     fn from_response(response: Result<TrafficSummary, Error>) -> Self {
@@ -152,6 +131,12 @@ impl RecentCallFailures {
     pub(super) fn describe_service_failures(&self, name: &str) -> Option<String> {
         let service = self.failing_services().find(|service| service.name == name);
         service.map(describe_failed_calls)
+    }
+
+    /// Whether the calls of a service fail now, and not only earlier in the minute.
+    pub(super) fn is_failing_now(&self, name: &str) -> bool {
+        self.failing_services()
+            .any(|service| service.name == name && !service.recovered)
     }
 
     /// Describes the calls of an instance, if they fail.
@@ -240,7 +225,11 @@ pub(super) fn outlier_problems(
 /// Describes the failing calls of a service. If only some of its instances fail, also names their
 /// hosts.
 pub(super) fn describe_failed_calls(service: &ServiceTraffic) -> String {
-    let mut text = format!("{} of calls fail", format_percent(service.error_share));
+    let share = format_percent(highest_error_share(service));
+    if service.recovered {
+        return format!("{share} of the last minute's calls failed, but none in the last 10 s");
+    }
+    let mut text = format!("{share} of calls fail");
     let mut hosts = Vec::new();
     for instance in service.instances.iter().filter(|instance| instance.failing) {
         if !hosts.contains(&instance.host) {
@@ -250,7 +239,20 @@ pub(super) fn describe_failed_calls(service: &ServiceTraffic) -> String {
     if !hosts.is_empty() && service.instances.iter().any(|instance| !instance.failing) {
         text.push_str(&format!(", at {}", abbreviated_list(&hosts)));
     }
+    if !service.failing_from.is_empty() {
+        let hosts = abbreviated_list(&service.failing_from);
+        text.push_str(&format!(", those of the clients on {hosts}"));
+    }
     text
+}
+
+/// Returns the error share of the window, or that of the last 10 s if it is higher.
+pub(super) fn highest_error_share(service: &ServiceTraffic) -> Option<f64> {
+    let shares = service
+        .error_share
+        .into_iter()
+        .chain(service.latest_error_share);
+    shares.reduce(f64::max)
 }
 
 /// Formats a ratio as a percentage; `None` gives an empty string.
@@ -265,22 +267,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outage_after_a_busy_minute_is_failing_unlike_a_single_error() {
-        let stats = |errors, share| {
-            vec![ServiceTraffic {
-                errors,
-                error_share: Some(share),
-                ..ServiceTraffic::default()
-            }]
-        };
-        for (errors, latest_share, fails) in [(2, 1.0, true), (1, 1.0, false), (2, 0.01, false)] {
-            let mut failing = RecentCallFailures {
-                services: stats(errors, 0.001),
-                ..RecentCallFailures::default()
-            };
-            failing.mark_services_failing_in_last_10s(stats(1, latest_share));
-            assert_eq!(failing.describe_service_failures("").is_some(), fails);
-        }
+    fn description_has_the_higher_share_and_the_affected_hosts() {
+        let texts = [
+            r#""error_share":0.001,"latest_error_share":1"#,
+            r#""error_share":0.3,"latest_error_share":0.25,"failing_from":["b"]"#,
+            r#""error_share":0.3,"latest_error_share":0,"recovered":true"#,
+        ]
+        .map(|keys| describe_failed_calls(&serde_json::from_str(&format!("{{{keys}}}")).unwrap()));
+        expect_test::expect![[r#"
+            100 % of calls fail
+            30 % of calls fail, those of the clients on b
+            30 % of the last minute's calls failed, but none in the last 10 s"#]]
+        .assert_eq(&texts.join("\n"));
     }
 
     #[test]
