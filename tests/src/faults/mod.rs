@@ -20,13 +20,15 @@
 //! | a shutdown ends only the host's ingress and the connections to its instances, and all return at the boot | `shutdown`, `judge` |
 //! | no write to an outdated copy from a host that knows of a newer one | `writes` |
 //! | after each round, right routes and a clean `doctor` on all hosts, and an answer for each client | `cluster`, `run` |
-//! | `status` on each host names a service whose calls have failed for 15 s, and nothing at the start and the end | `status`, `run` |
+//! | `status` on each host names a service whose calls have failed for 15 s, and nothing at the start and the end | `failures`, `run` |
+//! | after each round, no ✗ about reachability remains in `status` on any host | `run` |
 //! | at the end, no leaked process, descriptor, memory, table or BPF program | `leaks` |
 
 mod client;
 mod cluster;
 mod docker;
 mod events;
+mod failures;
 mod glitches;
 mod journal;
 mod judge;
@@ -42,7 +44,6 @@ mod server;
 mod shutdown;
 mod sick;
 mod site;
-mod status;
 mod store;
 mod writes;
 

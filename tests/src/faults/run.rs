@@ -17,14 +17,14 @@ use super::{
     Faults, PATIENCE,
     cluster::{Cluster, command, lock},
     docker::State,
+    failures::Failures,
     judge::{Condition, Flow, Place, Request},
     layout::{HOSTS, Plane, SERVICES, SITE_HOSTS, STEADY_HOST},
     leaks::Usage,
     now,
     schedule::{Event, Random, Round, Schedule, Theme},
-    status::{Failures, Status},
 };
-use crate::{Lab, Process, eventually};
+use crate::{Lab, Process, StatusReport, eventually};
 
 /// Threads that execute events. They live as long as the run, since a [`Process`](crate::Process) ends with its thread.
 const WORKERS: usize = 16;
@@ -181,6 +181,9 @@ impl<'run, 'lab> Run<'run, 'lab> {
             cluster.end(&Condition::ShortOutage);
         });
         let settling = last_event.elapsed();
+        guard(cluster, || {
+            self.await_status("has no ✗ about reachability", StatusReport::judge_served);
+        });
         self.hear_all_flows();
         cluster.judge_writes();
         self.progress(&format!("{theme:?}, settled in {settling:.0?}"));
@@ -232,16 +235,18 @@ impl<'run, 'lab> Run<'run, 'lab> {
 
     /// Failed calls and restarts are problems for a minute or more after their end.
     fn await_quiet_status(&self) {
+        self.await_status("names nothing", StatusReport::judge_quiet);
+    }
+
+    fn await_status(&self, what: &str, judge: fn(&StatusReport) -> Result<(), String>) {
         for (host, name) in HOSTS.iter().enumerate() {
-            eventually(
-                &format!("`status` on {name} names nothing"),
-                PATIENCE,
-                || self.status(host)?.judge_quiet(),
-            );
+            eventually(&format!("`status` on {name} {what}"), PATIENCE, || {
+                judge(&self.status(host)?)
+            });
         }
     }
 
-    fn status(&self, host: usize) -> Result<Status, String> {
+    fn status(&self, host: usize) -> Result<StatusReport, String> {
         let output = command(self.cluster.lab, host, "status --json")?;
         serde_json::from_str(&output).map_err(|error| format!("{error}: {output}"))
     }

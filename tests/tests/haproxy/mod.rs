@@ -2,5 +2,6 @@
 
 pub(crate) mod api;
 pub(crate) mod classic;
+mod companion;
 mod runtime;
 mod succession;

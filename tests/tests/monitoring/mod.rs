@@ -5,3 +5,4 @@ mod cluster_traffic;
 mod failed_calls;
 mod metrics;
 mod traffic_planes;
+mod verdicts;

@@ -12,6 +12,7 @@ use super::{
 use crate::fixtures::{
     check::{ensure, serves, wait},
     source::{assert_parts, has_parts},
+    status::await_named,
 };
 use crate::packaging::site::localhost;
 
@@ -228,6 +229,9 @@ fn agent_and_haproxy_in_two_containers() {
         Restart("restart the companion", Interrupted, &|| {
             engine.cli("stop sidecar-haproxy");
             assert_eq!(engine.inspect("sidecar-haproxy")["State"]["ExitCode"], 0);
+            await_named(cluster.site.host, "web", WEB_PORT);
+            cluster.compose(&COMPANION, RECREATE_AGENT);
+            await_named(cluster.site.host, "web", WEB_PORT);
             engine.cli("start sidecar-haproxy");
         }),
     ];

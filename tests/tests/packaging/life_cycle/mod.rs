@@ -2,6 +2,7 @@
 //!
 //! The host `subject` runs the set-up, and `peer` runs a plain agent. Both have an instance and a client of the service `web`.
 //! No request of the peer may fail. Those of the subject may fail only during a restart for which the manual says so.
+//! `status` names a service whose clients fail, and has no ✗ about reachability once all are served again.
 
 mod compose_files;
 mod daemon_set;
@@ -21,6 +22,7 @@ use crate::{
     fixtures::{
         agent::v2_document,
         check::{ensure, equals, serves, wait},
+        status::{await_named, status},
     },
     keys::join_token::{join_token, private},
 };
@@ -124,6 +126,7 @@ impl<'lab> Cluster<'lab> {
             for service in ADDED {
                 self.await_instances("an added service", service.port, &[service.name]);
             }
+            self.await_no_failure();
             remove();
             self.await_departure();
         });
@@ -160,11 +163,24 @@ impl<'lab> Cluster<'lab> {
                 let mut routes = (0..SAMPLE_REQUESTS).map(|_| host.route(sole.port));
                 equals(routes.find(|route| matches!(route, Route::Answer(_))), None)
             });
+            await_named(host, sole.name, sole.port);
         }
         for name in [web, sole.name] {
             instances.set_healthy(name, true);
         }
         self.await_web(&["peer", web]);
+    }
+
+    fn await_no_failure(&self) {
+        wait("no ✗ about reachability remains", || {
+            for host in self.hosts() {
+                for service in ADDED.iter().chain([&self.web]) {
+                    host.answers(service.port, 1)?;
+                }
+            }
+            let mut hosts = self.hosts().into_iter();
+            hosts.try_for_each(|host| status(host)?.judge_served())
+        });
     }
 
     fn hosts(&self) -> [&Host; 2] {

@@ -1,51 +1,11 @@
-//! The judge of `sidecar status`: it names a service whose calls have failed for 15 s, and nothing in a healthy cluster. Pure.
+//! Decides when `sidecar status` has to name a service: after its calls have failed for 15 s. Pure.
 
 use std::time::Duration;
-
-use serde::Deserialize;
 
 use super::judge::{Outcome, Request};
 
 /// Time after which `status` has to know of failing calls.
 const NAMED_AFTER: Duration = Duration::from_secs(15);
-/// A true warning after each change of the key: the test leaves the first line in the settings.
-const RETIRED_LINE: &str = "the line in SIDECAR_JOIN is no longer valid";
-
-/// The output of `status --json`.
-#[derive(Debug, Deserialize)]
-pub(super) struct Status {
-    problems: Vec<Line>,
-    hints: Vec<Line>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Line {
-    step: String,
-    what: String,
-    cause: Option<String>,
-}
-
-impl Status {
-    pub(super) fn names_outage_of(&self, service: &str) -> bool {
-        let lines = ["down", "failing"].map(|state| format!("{service} is {state}"));
-        self.problems.iter().any(|line| lines.contains(&line.what))
-    }
-
-    /// Whether it says that hosts have not answered in time, as on a busy machine.
-    pub(super) fn admits_gap(&self) -> bool {
-        self.hints.iter().any(|line| line.step == "traffic")
-    }
-
-    pub(super) fn judge_quiet(&self) -> Result<(), String> {
-        let problem = self
-            .problems
-            .iter()
-            .find(|line| !line.what.ends_with(RETIRED_LINE));
-        problem.map_or(Ok(()), |line| {
-            Err(format!("{}: {:?}", line.what, line.cause))
-        })
-    }
-}
 
 /// The failures of a service's requests since its last answer, by the times at which clients saw them.
 #[derive(Debug, Default, Clone, Copy)]
