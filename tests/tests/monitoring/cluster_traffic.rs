@@ -137,8 +137,8 @@ fn lists_idle_callers_and_hosts_without_figures() {
     let explanation = run(&server.host, "explain db").stdout;
     let notes = [
         "db: calls are unknown on 2 of 3 hosts; the others had none in the last",
-        "client: no figures: no answer in time",
-        "go: no figures: its agent does not count traffic",
+        "client: no figures (no answer in time)",
+        "go: no figures (its agent does not count traffic)",
     ];
     assert_contains(&explanation, &notes);
 }

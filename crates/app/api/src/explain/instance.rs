@@ -32,11 +32,12 @@ pub(super) fn explain_instance(
         steps.extend(discovery_steps(instance, context));
         steps.extend(context.discovery_diagnostic_steps(&[&instance.id, &instance.name]));
     }
-    steps.extend(health_check_steps(instance, context));
-    steps.extend([
-        catalog_record_step(instance, context),
-        host_membership_step(instance, context),
-    ]);
+    let checks = health_check_steps(instance, context);
+    // The record would only repeat a failed check, without its cause.
+    let is_repeated = instance.status == InstanceStatus::Unhealthy && has_failed_step(&checks);
+    steps.extend(checks);
+    steps.extend((!is_repeated).then(|| catalog_record_step(instance, context)));
+    steps.push(host_membership_step(instance, context));
     steps.extend(
         context.unreachable_peer_steps(FindingStatus::Failed, |peer| peer == instance.hostname),
     );
@@ -44,12 +45,12 @@ pub(super) fn explain_instance(
         // For a local instance, also warn about every unreachable host: clients there probably
         // cannot reach this instance.
         steps.extend(context.unreachable_peer_steps(FindingStatus::Warning, |_| is_own));
-        let has_fix = steps
-            .iter()
-            .any(|step| step.step == "remark" && step.fix.is_some());
         let ports = service_port_steps(instance, context);
         if ports.is_empty() {
-            steps.push(missing_service_port_step(instance, has_fix, context));
+            match steps.iter_mut().find(|step| corrects_service_port(step)) {
+                Some(mistake) => mistake.state = FindingStatus::Failed,
+                None => steps.push(missing_service_port_step(instance, context)),
+            }
         }
         steps.extend(ports);
     }
@@ -197,7 +198,15 @@ fn health_check_steps(instance: &Instance, context: &ExplainContext) -> Vec<Diag
     }
     let notices = check.notices.iter();
     let notices = notices.filter(|notice| !is_reported && !reported.contains(*notice));
-    steps.extend(notices.map(|notice| Problem::warning("check", notice).into()));
+    // The registered problems have all notices that need action while the check passes.
+    let state = match check.status {
+        Status::Alive => FindingStatus::Ok,
+        _ => FindingStatus::Warning,
+    };
+    steps.extend(notices.map(|notice| DiagnosticStep {
+        state,
+        ..DiagnosticStep::ok("check", notice)
+    }));
     steps
 }
 
@@ -456,18 +465,17 @@ fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Diag
     steps
 }
 
-/// Reports an instance without a service port. `has_fix` is whether an earlier step already corrects
-/// its configuration.
-fn missing_service_port_step(
-    instance: &Instance,
-    has_fix: bool,
-    context: &ExplainContext,
-) -> DiagnosticStep {
+/// Whether the step is a mistake in the instance's configuration, whose fix gives it a service port.
+fn corrects_service_port(step: &DiagnosticStep) -> bool {
+    let names_port = |fix: &String| fix.contains("ServicePort") || fix.contains(r#""Ports""#);
+    step.step == "remark" && step.fix.as_ref().is_some_and(names_port)
+}
+
+fn missing_service_port_step(instance: &Instance, context: &ExplainContext) -> DiagnosticStep {
     let unported = Problem::failed("ports", "it has no service port");
     let entry = "its entry in the static file";
     DiagnosticStep::from(match kubectl_get_command("services", instance) {
         Some(command) => unported.with_command(command),
-        None if has_fix => unported,
         None if !context.is_announced_locally(instance) => refer_to_its_host(instance, unported),
         None if context.is_static(instance) => unported.with_remedy(match instance.ports.first() {
             Some(real) => format!(r#"add "ServicePort" to port {} of {entry}"#, real.port),

@@ -86,12 +86,10 @@ pub(super) fn explain_unknown_subject(
                 "if its project has this service, place it on a host, and deploy again",
             )
         }
-        [] if context.local.sources.is_empty() => record
-            .with_cause("no service has a similar name, and this host has no discovery source")
-            .with_command(DOCTOR_COMMAND),
         [] if !context.watches_docker() && !context.announces_only_pods() => record
             .with_cause("no service has a similar name")
-            .with_remedy("add it to the static file of the host that runs it"),
+            .with_remedy("to see whether its host reports a mistake")
+            .with_command("sidecar status"),
         [] => record
             .with_cause("no service has a similar name")
             .with_remedy("check that the container runs and has the labels of a service")

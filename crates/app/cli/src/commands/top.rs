@@ -395,7 +395,7 @@ mod tests {
             down: mail
             failing calls: shop (12 %)
             requests that wait for over 1 s: web\u{1b} (3)
-            b: no figures: no answer in time
+            b: no figures (no answer in time)
             a: latency is unknown
             * db: errors do not include resets
 

@@ -128,15 +128,24 @@ impl ContainerCorrection {
 /// Describes the changes in words, to complete a sentence about the container.
 impl fmt::Display for ContainerCorrection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let labels = self.labels.iter().map(|(label, value)| match value {
-            Some(value) => format!("with the label {}", quoted_label_assignment(label, value)),
-            None => format!("without the label {}", labels::redacted_excerpt(label)),
+        let (mut added, mut removed) = (Vec::new(), Vec::new());
+        for (label, value) in &self.labels {
+            match value {
+                Some(value) => added.push(quoted_label_assignment(label, value)),
+                None => removed.push(labels::redacted_excerpt(label).to_string()),
+            }
+        }
+        let ports = Vec::from_iter(self.ports.values().map(ToString::to_string));
+        let groups = [
+            ("with the label", added),
+            ("without the label", removed),
+            ("with the published port", ports),
+        ];
+        let phrases = groups.iter().filter_map(|(words, items)| {
+            let plural = if items.len() > 1 { "s" } else { "" };
+            (!items.is_empty()).then(|| format!("{words}{plural} {}", items.join(" ")))
         });
-        let ports = self
-            .ports
-            .values()
-            .map(|port| format!("with the published port {port}"));
-        f.write_str(&labels.chain(ports).collect::<Vec<_>>().join(", "))
+        f.write_str(&Vec::from_iter(phrases).join(" and "))
     }
 }
 

@@ -51,18 +51,22 @@ pub(super) fn diagnose_wrong_check_address(
         .ok()?;
     let error = find_check_address_error(&address, kind, instance, defaults)?;
     let text = format!("the health check connects to {written}, {}", error.reason);
+    // For a container, the remedy of the problem has the corrected labels.
+    let with_fix = |fix: String| match instance.own_network {
+        Some(_) => Diagnostic::new(text.clone()),
+        None => Diagnostic::new(format!("{text}; {fix}")),
+    };
     let diagnostic = match suggest_host_port_template(&error, address.port, instance, defaults) {
         Some(right) => {
             let corrected = [&args[..span.start], &right, &args[span.end..]].concat();
-            Diagnostic::new(format!("{text}; write {right}")).set_label(ARGS_LABEL, corrected)
+            with_fix(format!("write {right}")).set_label(ARGS_LABEL, corrected)
         }
         None => {
             let kind = match kind {
                 CheckKind::Grpc => kind,
                 _ => CheckKind::Tcp,
             };
-            let text = format!("{text}; use {} without arguments", kind.as_str());
-            Diagnostic::new(text)
+            with_fix(format!("use {} without arguments", kind.as_str()))
                 .set_label(KIND_LABEL, kind.as_str())
                 .with_label_removal_fix(ARGS_LABEL)
         }
@@ -140,7 +144,7 @@ fn find_check_address_error<'a>(
     let is_suspect = is_own_port || (is_loopback && kind != CheckKind::External);
     (is_host && is_suspect && !network.published.contains(&number)).then_some(
         WrongCheckAddressReason {
-            reason: "which is a port of this host and not of the container",
+            reason: "which is a port of the host and not of the container",
             meant,
             is_certain: is_plain && is_own_port,
         },

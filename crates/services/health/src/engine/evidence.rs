@@ -24,6 +24,8 @@ pub(super) fn build_check_result_report(
     let (summary, output) = match (&outcome.result, plan.failure_cause(has_answered)) {
         (Ok(success), _) => (success.summary.clone(), success.output.as_str()),
         (Err(failure), None) => (failure.to_string(), failure.output()),
+        // The result of a check at a wrong address says nothing about the instance.
+        (Err(_), Some(cause)) if plan.cause.is_some() => (cause.to_string(), ""),
         (Err(failure), Some(cause)) => (format!("{failure}; {cause}"), failure.output()),
     };
     CheckResultReport {

@@ -89,7 +89,8 @@ impl MonitoredInstance {
             .last
             .as_ref()
             .filter(|_| self.state.status == Status::Unhealthy)?;
-        let state = match self.is_starting() {
+        let is_fault_certain = self.fault.as_ref().is_some_and(|fault| fault.is_certain);
+        let state = match self.is_starting() && !is_fault_certain {
             true => " has just started and does not pass its check yet",
             false => " is unhealthy",
         };
@@ -117,7 +118,10 @@ impl MonitoredInstance {
             && (fault.is_certain || (!has_answered && plan.check.must_connect_to_instance()))
             && !is_explained
         {
-            let problem = problem.with_cause(format!("{cause}; {}", fault.cause));
+            let problem = match fault.is_certain {
+                true => problem.with_cause(&fault.cause),
+                false => problem.with_cause(format!("{cause}; {}", fault.cause)),
+            };
             return Some(problem.with_remedy(&fault.remedy));
         }
         let has_log = !self.guidance.inspect_command.is_empty();

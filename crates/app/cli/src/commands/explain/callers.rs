@@ -77,7 +77,7 @@ mod tests {
               CALLER                 CONNECTIONS  ERRORS  OPEN
               any client of host a   70           1       0
               service shop\u{1b}[2J  0            0       8
-              c, d\u{1b}: no figures: no answer in time
+              c, d\u{1b}: no figures (no answer in time)
               b (4 min): calls from before the start of the agent are unknown
               a: callers are unknown"#]]
         .assert_eq(&caller_lines("db", &summary, 80).join("\n"));

@@ -181,6 +181,10 @@ fn suggested_command(ClusterProblem { hosts, problem }: &ClusterProblem) -> Stri
 fn prefix_with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> Problem {
     if !hosts.is_empty() {
         problem.what = format!("on {}, {}", abbreviated_list(&hosts), problem.what);
+        // A host keeps details to itself that may quote a secret.
+        if problem.cause.is_empty() && problem.command == "sidecar doctor" {
+            problem.what += "; `sidecar doctor` there shows the cause";
+        }
     }
     problem
 }

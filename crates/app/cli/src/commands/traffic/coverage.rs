@@ -42,11 +42,11 @@ pub(crate) fn incomplete_host_stats_notes(
 ) -> Vec<String> {
     let hosts = &summary.hosts;
     let mut lines = group_hosts_by_note(hosts, |host| {
-        Some(format!("no figures: {}", host.missing.as_ref()?))
+        Some(format!("no figures ({})", host.missing.as_ref()?))
     });
     lines.extend(group_hosts_by_note(hosts, |host| {
         Some(format!(
-            "figures are incomplete: {}",
+            "figures are incomplete ({})",
             host.trouble.as_ref()?
         ))
     }));

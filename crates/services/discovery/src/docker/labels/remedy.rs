@@ -122,11 +122,12 @@ pub(super) fn diagnose_unpublished_port_label(
         .clone()
         .find(|listed| listed.host_port() == Some(port))
     {
-        let hint = format!(
-            "{port} is the port on the host, but the label needs the port in the container, which is {}",
-            listed.container_port()
+        let inner = listed.container_port();
+        let text = format!(
+            "label {label} names the port on the host, but needs the port in the container, which is {inner}"
         );
-        moved(hint, listed.container_port(), value)
+        let diagnostic = Diagnostic::new(text).with_label_removal_fix(&label);
+        Some(diagnostic.set_label(&port_label_name(inner), value))
     } else if let [only] = open[..]
         && published.any(|listed| listed.container_port() == only)
     {

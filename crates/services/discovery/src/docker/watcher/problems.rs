@@ -286,7 +286,7 @@ pub(super) fn config_problem(container: &Container, diagnostics: &[Diagnostic]) 
         .collect();
     // The details are confidential: a diagnostic may quote `HealthCheckArgs`, and the remedy
     // repeats the container's whole configuration.
-    let headline = container_warning(container, "its settings are invalid").what;
+    let headline = container_warning(container, "its labels or ports have a mistake").what;
     (!texts.is_empty()).then(|| {
         container_warning(container, &texts.join("; ")).redact_for_unauthorized_readers(&headline)
     })
