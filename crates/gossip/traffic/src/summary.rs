@@ -340,10 +340,19 @@ impl ServiceTraffic {
 
     /// Whether a host cannot count the connections that it refuses at the service's closed port.
     pub fn misses_refusals(&self) -> bool {
-        let refusals = UndetectableErrorKinds::REFUSED_CONNECTIONS.descriptions();
+        self.misses(UndetectableErrorKinds::REFUSED_CONNECTIONS)
+    }
+
+    /// Whether the kernel data plane of a host carries calls, whose errors it cannot see.
+    pub fn has_direct_connections(&self) -> bool {
+        self.misses(UndetectableErrorKinds::ANY_ERROR_IN_KERNEL_PLANE)
+    }
+
+    fn misses(&self, kinds: UndetectableErrorKinds) -> bool {
+        let descriptions = kinds.descriptions();
         self.unseen_errors
             .iter()
-            .any(|kind| refusals.contains(kind))
+            .any(|kind| descriptions.contains(kind))
     }
 
     /// Completes the verdict on the window with what the hosts see now.

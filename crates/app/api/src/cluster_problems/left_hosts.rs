@@ -24,8 +24,8 @@ const SERVICES_IN_MESSAGE_MAX: usize = 4;
 pub(super) struct LeftHost {
     name: String,
     services: BTreeSet<String>,
-    /// Whether a running container of their project may call one of them.
-    has_project_callers: bool,
+    /// Those that a running container of their project may call.
+    called_in_project: BTreeSet<String>,
 }
 
 impl LeftHost {
@@ -46,16 +46,17 @@ impl LeftHost {
                         .get(&*record.name)
                         .is_none_or(|all| all.iter().all(|other| other.is_tombstone()))
             }));
-            let has_project_callers = lost.iter().any(|record| {
+            let called = lost.iter().filter(|record| {
                 let new = || ServiceConditionInputs::new(catalog, &view.routes, &view.host.homes);
                 inputs
                     .get_or_insert_with(new)
                     .has_potential_callers_in_project(record)
             });
+            let called_in_project = called.map(|record| record.name.clone()).collect();
             (!lost.is_empty()).then(|| Self {
                 name: host.name.clone(),
                 services: lost.iter().map(|record| record.name.clone()).collect(),
-                has_project_callers,
+                called_in_project,
             })
         });
         hosts.take(DEPARTED_HOSTS_REPORTED_MAX).collect()
@@ -64,22 +65,28 @@ impl LeftHost {
     /// Returns a failure if one of the services has callers, and otherwise a warning.
     pub(super) fn problem(&self, called: &BTreeSet<&str>) -> Problem {
         let what = format!("the agent of {} has stopped or left", self.name);
-        let services = format_list_up_to(&self.services, SERVICES_IN_MESSAGE_MAX);
-        let cause = format!("it had the last instances of {services}");
+        let cause = |services: Vec<&String>| {
+            let services = format_list_up_to(services, SERVICES_IN_MESSAGE_MAX);
+            format!("it had the last instances of {services}")
+        };
+        let is_called = |name: &&String| {
+            called.contains(name.as_str()) || self.called_in_project.contains(*name)
+        };
+        let (called, idle): (Vec<_>, Vec<_>) = self.services.iter().partition(is_called);
         let problem = Problem::failed("members", what).with_subject(&self.name);
-        if self.has_project_callers || self.services.iter().any(|name| called.contains(&**name)) {
-            problem
-                .with_cause(format!("{cause}, which clients still call"))
-                .with_remedy(format!("start the agent of {} again", self.name))
-        } else {
+        if called.is_empty() {
             problem
                 .into_warning()
-                .with_cause(cause)
+                .with_cause(cause(idle))
                 .with_remedy("if it is gone for good, run")
                 .with_command(format!(
                     "sidecar members --forget {}",
                     shell_quote(&self.name)
                 ))
+        } else {
+            problem
+                .with_cause(format!("{}, which clients still call", cause(called)))
+                .with_remedy(format!("start the agent of {} again", self.name))
         }
     }
 }

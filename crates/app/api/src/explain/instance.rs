@@ -32,12 +32,11 @@ pub(super) fn explain_instance(
         steps.extend(discovery_steps(instance, context));
         steps.extend(context.discovery_diagnostic_steps(&[&instance.id, &instance.name]));
     }
-    let checks = health_check_steps(instance, context);
-    // The record would only repeat a failed check, without its cause.
-    let is_repeated = instance.status == InstanceStatus::Unhealthy && has_failed_step(&checks);
-    steps.extend(checks);
-    steps.extend((!is_repeated).then(|| catalog_record_step(instance, context)));
-    steps.push(host_membership_step(instance, context));
+    steps.extend(health_check_steps(instance, context));
+    steps.extend([
+        catalog_record_step(instance, context),
+        host_membership_step(instance, context),
+    ]);
     steps.extend(
         context.unreachable_peer_steps(FindingStatus::Failed, |peer| peer == instance.hostname),
     );

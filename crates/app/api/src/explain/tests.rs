@@ -315,8 +315,15 @@ fn advice_for_a_missing_service_port_fits_the_instance() {
     let entry = r#"add "ServicePort" to port 8300 of its entry in the static file"#;
     assert_eq!(fix(&world).unwrap(), entry);
     let label = Problem::warning("docker", "a label is wrong").with_subject("cron-1 (eeee1111)");
-    world.local.problems = vec![label.with_remedy("correct it")];
-    assert_eq!(fix(&world), None);
+    world.local.problems = vec![label.with_remedy("add ServicePort_80")];
+    let steps = explain("cron", &world).parts.remove(0).steps;
+    let failed = steps
+        .iter()
+        .filter(|step| step.state == FindingStatus::Failed);
+    assert_eq!(
+        Vec::from_iter(failed.map(|step| &*step.what)),
+        ["a label is wrong"]
+    );
 }
 
 #[test]

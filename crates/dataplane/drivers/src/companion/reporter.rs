@@ -7,7 +7,11 @@ use proxy::{
     calls::{CallCounterReadContext, CallCountsSample},
     plane::{DataPlane as _, DataPlaneRunner, status::companion::CompanionSetup},
 };
-use tokio::{net::UnixStream, sync::mpsc, time::sleep};
+use tokio::{
+    net::UnixStream,
+    sync::mpsc,
+    time::{sleep, timeout},
+};
 
 use super::{
     backlog::Backlog,
@@ -17,6 +21,9 @@ use crate::{frames, haproxy::HaproxyPlane};
 
 /// Interval between attempts to reach the agent, and between checks for new problems.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for HAProxy's counters. It is shorter than the agent's for the reply, so that a slow
+/// HAProxy is not taken for a hung companion.
+const COUNTERS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The parts whose problems the agent cannot find by itself.
 const FORWARDED_PARTS: [&str; 2] = [HaproxyPlane::NAME, "bind-ip"];
 
@@ -101,7 +108,14 @@ impl Reporter {
             routes: &routes,
             has_host_network: false,
         };
-        let (calls, error) = self.planes.reports.take_call_counts(context).await;
+        let reading = timeout(
+            COUNTERS_TIMEOUT,
+            self.planes.reports.take_call_counts(context),
+        );
+        // After a timeout, the next reading has these calls.
+        let Ok((calls, error)) = reading.await else {
+            return CallCountsSample::default();
+        };
         self.counts_calls = error.is_none();
         calls
     }

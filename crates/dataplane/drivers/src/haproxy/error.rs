@@ -72,7 +72,7 @@ pub(super) enum HaproxyError {
     CommandRejected(String),
     /// HAProxy cannot listen on these ServicePorts.
     #[error(
-        "ServicePorts {} cannot be opened: another program listens there, or the file descriptors \
+        "ServicePorts {} cannot be opened, because another program listens there or the file descriptors \
          have run out",
         format_ports(.0)
     )]

@@ -12,7 +12,7 @@ use api::{
 use clap::Args;
 use config::{AgentFlags, read_unquoted_env_vars};
 use net::resolver::Resolver;
-use problem::{CommandExitCode, DiagnosticStep, Error, Problem, shell_quote};
+use problem::{CommandExitCode, DiagnosticStep, Error, FindingStatus, Problem, shell_quote};
 
 use super::{projects, traffic};
 use crate::{
@@ -244,7 +244,14 @@ fn explanation_lines(explanation: &Explanation, output: &Output) -> Vec<String> 
         ));
         // One command may correct several mistakes.
         let mut fixes = BTreeSet::new();
+        let fails =
+            |step: &DiagnosticStep, name| step.step == name && step.state == FindingStatus::Failed;
+        let has_failed_check = part.steps.iter().any(|step| fails(step, "check"));
         for step in &part.steps {
+            // The status of the record only follows from the check.
+            if has_failed_check && fails(step, "record") && step.cause.is_none() {
+                continue;
+            }
             let mut step = step.clone();
             if step.command.is_some() && !fixes.insert(step.fix.clone()) {
                 (step.fix, step.command) = (Some("the same fix as above".to_owned()), None);

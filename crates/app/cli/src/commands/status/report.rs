@@ -126,6 +126,7 @@ impl<'a> StatusReport<'a> {
                 .missing_stats_message()
                 .map(|gap| Problem::warning("traffic", gap)),
         );
+        hints.extend(unseen_failures_hint(responses));
         Self {
             overview,
             address: own.and_then(|host| host.address.as_deref()),
@@ -143,6 +144,34 @@ impl<'a> StatusReport<'a> {
             ),
         }
     }
+}
+
+/// Says so if this host's clients could fail without a trace.
+fn unseen_failures_hint(responses: &StatusResponses) -> Option<Problem> {
+    let local = &responses.local;
+    let hint = |what: String| Some(Problem::warning("errors", what));
+    if local
+        .companion
+        .as_ref()
+        .is_some_and(|one| one.connected && !one.counts_calls)
+    {
+        return hint(
+            "failed calls of this host are not seen, because its HAProxy has no admin socket"
+                .to_owned(),
+        );
+    }
+    let direct = responses
+        .failing
+        .called_services()
+        .filter(|calls| calls.has_direct_connections());
+    let names = Vec::from_iter(direct.map(|calls| calls.name.clone()));
+    if local.kernel.is_none() || names.is_empty() {
+        return None;
+    }
+    hint(format!(
+        "failed connections to {} are not seen, because the kernel makes them directly",
+        abbreviated_list(&names)
+    ))
 }
 
 /// Returns one warning that summarises the problems of the rest of the cluster, which this host's
@@ -278,6 +307,14 @@ fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem
     problems.extend(failures);
     problems.extend(unhealthy_member_problems(responses));
     problems.extend(effects);
+    // Other hosts' problems must not push those of this host's own clients off the screen.
+    let (own_calls, services): (Vec<_>, Vec<_>) = service_problems(responses)
+        .into_iter()
+        .partition(|problem| {
+            let host = &responses.overview.hostname;
+            responses.failing.fails_from(&problem.subject, host)
+        });
+    problems.extend(own_calls);
     let mut problems: Vec<ClusterProblem> = problems.into_iter().map(Into::into).collect();
     let of_members = |severity| {
         problems_of_other_members(responses)
@@ -285,7 +322,7 @@ fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem
             .cloned()
     };
     problems.extend(of_members(Severity::Failed));
-    problems.extend(service_problems(responses).into_iter().map(Into::into));
+    problems.extend(services.into_iter().map(Into::into));
     problems.extend(warnings.into_iter().map(Into::into));
     problems.extend(of_members(Severity::Warning));
     problems

@@ -139,6 +139,17 @@ impl RecentCallFailures {
             .any(|service| service.name == name && !service.recovered)
     }
 
+    /// Whether the calls of `host` to a service fail, while those of other hosts succeed.
+    pub(super) fn fails_from(&self, name: &str, host: &str) -> bool {
+        let service = self.failing_services().find(|service| service.name == name);
+        service.is_some_and(|service| service.failing_from.iter().any(|from| from == host))
+    }
+
+    /// Returns the services that had calls.
+    pub(super) fn called_services(&self) -> impl Iterator<Item = &ServiceTraffic> {
+        self.services.iter().filter(|service| service.total > 0)
+    }
+
     /// Describes the calls of an instance, if they fail.
     pub(super) fn describe_instance_failures(&self, host: &str, id: &str) -> Option<String> {
         let mut instances = self
