@@ -477,7 +477,6 @@ impl CatalogReplica {
             .changes
             .extend(self.state.expire_records_and_tombstones(now));
         self.end_name_conflict_if_expired(now);
-        self.remove_expired_port_claims(now);
         self.reannounce_if_start_time_reached(now);
         self.trigger_go_proxy_reloads(now);
         self.expire_watches(now);

@@ -236,8 +236,9 @@ impl CatalogReplica {
     }
 
     /// Forgets the ServicePorts that were held or awaited by instances that no longer exist, once
-    /// those entries have expired.
-    pub(super) fn remove_expired_port_claims(&mut self, now: WallAndMonotonicTime) {
+    /// those entries have expired. Call this after every input: the sweep has no deadline, so that
+    /// an idle agent does not wake up for it.
+    pub(crate) fn remove_expired_port_claims(&mut self, now: WallAndMonotonicTime) {
         let in_use = || self.instances.values().flat_map(port_claims_of).collect();
         self.local_claims
             .prune_unused_claims_and_reservations(in_use, now.monotonic);

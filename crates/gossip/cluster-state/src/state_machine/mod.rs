@@ -591,6 +591,7 @@ impl ClusterStateMachine {
         self.replica.reevaluate_kept_last_instances(now);
         self.replica.reannounce_on_loopback_change(now);
         self.replica.reevaluate_port_claims(now);
+        self.replica.remove_expired_port_claims(now);
         let effects = std::mem::take(&mut self.replica.effects);
         add_to_counter(&self.counters.records_broadcast, effects.broadcasts.len());
         add_to_counter(&self.counters.changes, effects.changes.len());

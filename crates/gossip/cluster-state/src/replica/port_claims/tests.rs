@@ -600,3 +600,21 @@ proptest! {
         prop_assert_eq!(world.lab.hosts[0].core.snapshot().changes, snapshot.changes);
     }
 }
+
+#[test]
+fn claims_of_removed_services_are_forgotten() {
+    let mut world = PortCluster::new(&[0], 1);
+    let mut stored = BTreeMap::new();
+    for second in 0..600 {
+        let id = format!("preview{second}-1");
+        let mut record = world.container(0, &id, 1, Status::Alive);
+        record.ports.as_mut().unwrap()[0].service_port = 10_000 + second;
+        world.start_container(0, record);
+        world.remove(&id);
+        world.run_steps(8);
+        stored.extend(world.lab.hosts[0].core.take_changed_port_claims());
+    }
+    // A claim survives one sweep, and sweeps are a minute apart.
+    let kept = stored.values().flatten().count();
+    assert!((60..=125).contains(&kept), "{kept}");
+}
