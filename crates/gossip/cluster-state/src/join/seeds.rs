@@ -63,9 +63,9 @@ impl SeedErrorKind {
                 ClusterName | Encryption | Label | OtherCluster | Plaintext | NoResponse | Refused
                 | Reset,
             ) => true,
-            Self::Gossip(Unreachable | Timeout | Stalled | Malformed | Unsupported | Local) => {
-                false
-            }
+            Self::Gossip(
+                Unreachable | Timeout | Stalled | Busy | Malformed | Unsupported | Local,
+            ) => false,
             Self::Unresolved
             | Self::SeedExpelled
             | Self::KeysNotStored
@@ -188,9 +188,14 @@ impl Seeds {
                 "{host} accepts connections, but the exchange timed out; check the load of that \
                  host, and the load and MTU of the network"
             )),
-            // An agent closes connections from outside its SIDECAR_GOSSIP_ALLOW without reading
-            // them.
-            Gossip(Reset) => problem.with_remedy("add this host to SIDECAR_GOSSIP_ALLOW on the seed"),
+            Gossip(Busy) => problem.with_remedy(format!(
+                "wait for the next attempt; if this lasts, check the load of {host}"
+            )),
+            // An agent closes connections without reading them if it has too many, or if they come
+            // from outside its SIDECAR_GOSSIP_ALLOW.
+            Gossip(Reset) => problem.with_remedy(
+                "the seed may be busy; if this lasts, add this host to SIDECAR_GOSSIP_ALLOW on the seed",
+            ),
             Gossip(Label) => problem.with_remedy("set the same SIDECAR_GOSSIP_LABEL on both hosts"),
             Gossip(OtherCluster) => problem.with_remedy(format!(
                 "to move this host to the seed's cluster, list only hosts of that cluster in \
@@ -333,6 +338,19 @@ mod tests {
                 seeds.join_failure_problem(&seeds.list[0], SeedErrorKind::Gossip(kind), "");
             let mentions = ["timed out", "firewall"].map(|text| problem.remedy.contains(text));
             assert_eq!(mentions, expected, "{problem}");
+        }
+    }
+
+    #[test]
+    fn busy_seed_needs_no_other_settings() {
+        let kind = SeedErrorKind::Gossip(PeerRequestErrorKind::Busy);
+        assert!(!kind.is_rejection());
+        for seeds in [None, Some(JoinLineSource::Setting)].map(seeds) {
+            let problem = seeds.join_failure_problem(&seeds.list[0], kind, "");
+            assert_eq!(
+                problem.remedy_with_command(),
+                "wait for the next attempt; if this lasts, check the load of a"
+            );
         }
     }
 

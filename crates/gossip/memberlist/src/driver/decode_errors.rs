@@ -24,6 +24,10 @@ const ERROR_KIND_PLAINTEXT: &str = "plaintext";
 /// peer's input or settings.
 pub(super) const ERROR_KIND_TIMEOUT: &str = "stream_timeout";
 pub(super) const ERROR_KIND_IO: &str = "stream_io";
+/// Error kind for a request that a peer closed without a response.
+pub(super) const ERROR_KIND_NO_RESPONSE: &str = "stream_no_answer";
+/// Error kind for a request that was rejected because of too many others.
+pub(super) const ERROR_KIND_BUSY: &str = "stream_busy";
 
 #[derive(Debug, Default)]
 struct LastErrorTimesByPeer {
@@ -80,8 +84,10 @@ impl ThrottledErrorLog {
                 tracing::warn!(%peer, %reason, remedy = "if this repeats, check the load of the peer and of the network", "a gossip connection timed out");
             }
             ERROR_KIND_IO => tracing::warn!(%peer, %reason, "a gossip connection broke"),
+            ERROR_KIND_BUSY => tracing::debug!(%peer, %reason, "too busy for a request"),
             // The peer rejected a request from this host, so omit the usual advice to set an allow
             // list.
+            ERROR_KIND_NO_RESPONSE => tracing::warn!(%peer, %reason, "a peer did not respond"),
             "stream_refused" => tracing::warn!(%peer, %reason, "a peer refuses this host"),
             _ => {
                 tracing::warn!(%peer, kind, %reason, remedy = "set SIDECAR_GOSSIP_ALLOW to the networks of your hosts", "dropped input of a peer");

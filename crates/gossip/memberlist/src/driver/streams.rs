@@ -45,6 +45,9 @@ pub use self::limits::{
 
 /// Maximum number of concurrent state exchanges initiated by peers.
 const INBOUND_EXCHANGES_MAX: usize = 32;
+/// Maximum number of further state exchanges that wait for their turn. Half of all incoming
+/// connections remain for pings and messages.
+const WAITING_EXCHANGES_MAX: usize = INBOUND_CONNECTIONS_MAX / 2 - INBOUND_EXCHANGES_MAX;
 /// Maximum number of outgoing connections.
 const OUTBOUND_CONNECTIONS_MAX: usize = 64;
 
@@ -57,6 +60,7 @@ pub(super) struct TcpConnectionContext {
     pub(super) security: Arc<SharedLabelAndKeys>,
     inbound: Arc<Semaphore>,
     inbound_exchanges: Semaphore,
+    waiting_exchanges: Semaphore,
     outbound: Semaphore,
     decode_limiter: DecodeLimiter,
     budget: Arc<Semaphore>,
@@ -128,6 +132,7 @@ impl TcpConnectionContext {
             security,
             inbound: Arc::new(Semaphore::new(INBOUND_CONNECTIONS_MAX)),
             inbound_exchanges: Semaphore::new(INBOUND_EXCHANGES_MAX),
+            waiting_exchanges: Semaphore::new(WAITING_EXCHANGES_MAX),
             outbound: Semaphore::new(OUTBOUND_CONNECTIONS_MAX),
             decode_limiter: DecodeLimiter::new(),
             budget: Arc::new(Semaphore::new(RECEIVE_BUDGET_KIB)),

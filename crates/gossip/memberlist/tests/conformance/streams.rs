@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex};
 
+use memberlist::PeerRequestErrorKind;
+
 use crate::support::*;
 
 /// Like [`ask`], but the sender closes its side after the request.
@@ -135,29 +137,56 @@ impl Drop for Opener {
     }
 }
 
-#[tokio::test]
-async fn concurrent_exchanges_are_limited_to_32() {
+/// Starts a member whose 32 concurrent exchanges are blocked until the `Opener` is dropped. That
+/// happens also when the test fails: the runtime cannot stop before the blocked calls return.
+async fn start_busy(tcp_timeout: Duration) -> (Handle, Events, Opener, Vec<TcpStream>) {
     let gate = Arc::new(Gate::default());
-    // Opens the gate also when the test fails: the runtime cannot stop before the blocked calls
-    // return.
     let opener = Opener(gate.clone());
-    let (a, _events_rx) = start_with(loopback("a"), gate.clone()).await;
-    let request = exchange(false, vec![], "");
-    // One address alone may not have this many connections.
-
-    let mut streams = Vec::new();
-    for number in 0..32 {
-        streams.push(open(2 + number / 12, &a, &request).await);
-    }
+    let mut config = loopback("a");
+    config.tcp_timeout = tcp_timeout;
+    let (a, events_rx) = start_with(config, gate.clone()).await;
+    let streams = open_exchanges(&a, 0..32).await;
     let is_full = || gate.waiting.load(Ordering::SeqCst) == 32;
     until("32 open exchanges", is_full).await;
-    assert_eq!(ask(9, &a, &request).await, b"");
+    (a, events_rx, opener, streams)
+}
+
+async fn open_exchanges(to: &Handle, numbers: std::ops::Range<u8>) -> Vec<TcpStream> {
+    let mut streams = Vec::new();
+    for number in numbers {
+        // One address alone may not have this many connections.
+        streams.push(open(2 + number / 12, to, &exchange(false, vec![], "")).await);
+    }
+    streams
+}
+
+#[tokio::test]
+async fn at_most_32_exchanges_run_and_96_wait() {
+    let (a, _events_rx, opener, mut streams) = start_busy(2 * PATIENCE).await;
+    streams.extend(open_exchanges(&a, 32..129).await);
     wait_for_malformed_counts(&a, &[("stream_busy", 1)]).await;
+    assert_eq!(opener.0.waiting.load(Ordering::SeqCst), 32);
+    let (b, _events_rx) = start(loopback("b")).await;
+    let error = join_fails(&b, a.local_addr()).await;
+    assert_eq!(error.kind, PeerRequestErrorKind::Busy);
+    assert!(!error.suggests_key_mismatch());
+    assert!(b.stats().malformed.is_empty());
     drop(opener);
     for stream in &mut streams {
-        read_table(&read_until_closed(stream).await);
+        read_until_closed(stream).await;
     }
-    read_table(&ask(9, &a, &request).await);
+    until("128 exchanges", || a.stats().exchanges_in == 128).await;
+    join(&b, &a).await;
+}
+
+#[tokio::test]
+async fn exchange_that_waits_too_long_is_rejected_as_busy() {
+    let (a, _events_rx, _opener, _streams) = start_busy(Duration::from_secs(4)).await;
+    let mut config = loopback("b");
+    config.tcp_timeout = PATIENCE;
+    let (b, _events_rx) = start(config).await;
+    let error = join_fails(&b, a.local_addr()).await;
+    assert_eq!(error.kind, PeerRequestErrorKind::Busy);
 }
 
 #[tokio::test]

@@ -28,6 +28,8 @@ pub enum PeerRequestErrorKind {
     Timeout,
     /// The peer accepted the connection, but the exchange did not finish in time.
     Stalled,
+    /// The peer has too many requests at the moment.
+    Busy,
     /// The peer closed the connection without responding.
     NoResponse,
     /// The peer responded with an error.
@@ -102,8 +104,11 @@ pub(in crate::driver) enum StreamError {
     Ourselves,
     #[error("stream memory used up")]
     Budget,
+    /// The text is also the error reply by which peers recognise a busy member.
     #[error("too many streams")]
     Busy,
+    #[error("peer is busy")]
+    PeerBusy,
     #[error("no gossip keys")]
     NoKeys,
     #[error("shut down")]
@@ -139,6 +144,7 @@ impl StreamError {
             Self::Connect(_) | Self::Io(_) => PeerRequestErrorKind::Unreachable,
             Self::ConnectTimeout(_) => PeerRequestErrorKind::Timeout,
             Self::Timeout(..) => PeerRequestErrorKind::Stalled,
+            Self::PeerBusy => PeerRequestErrorKind::Busy,
             Self::NoResponse => PeerRequestErrorKind::NoResponse,
             Self::Refused(_) => PeerRequestErrorKind::Refused,
             Self::Wire(WireError::Encryption(EncryptionProblem::Plaintext)) => {
@@ -163,7 +169,7 @@ impl StreamError {
         match self {
             Self::Connect(_) | Self::Io(_) => decode_errors::ERROR_KIND_IO,
             Self::ConnectTimeout(_) | Self::Timeout(..) => decode_errors::ERROR_KIND_TIMEOUT,
-            Self::NoResponse => "stream_no_answer",
+            Self::NoResponse => decode_errors::ERROR_KIND_NO_RESPONSE,
             Self::Wire(error) => decode_errors::error_kind(error),
             Self::Unexpected(_) => "stream_unexpected",
             Self::Refused(_) => "stream_refused",
@@ -172,7 +178,7 @@ impl StreamError {
             Self::OtherCluster(_) => "other_cluster",
             Self::Ourselves => "ourselves",
             Self::Budget => "stream_budget",
-            Self::Busy => "stream_busy",
+            Self::Busy | Self::PeerBusy => decode_errors::ERROR_KIND_BUSY,
             Self::NoKeys => "encryption",
             Self::Stopped => "stopped",
         }

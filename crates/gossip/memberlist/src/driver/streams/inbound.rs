@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::SemaphorePermit;
 
 use super::budget::{MemoryReservation, attach_reservation};
 use super::reading::ReceivedMessage;
@@ -159,6 +160,15 @@ impl TcpConnectionContext {
         Ok(())
     }
 
+    /// Waits until fewer than the maximum of state exchanges run. Gives up if too many are waiting,
+    /// or after half of the timeout, so that the peer still reads the reply.
+    async fn wait_for_exchange_permit(&self) -> Option<SemaphorePermit<'_>> {
+        let _waiting = self.waiting_exchanges.try_acquire().ok()?;
+        let permit = self.inbound_exchanges.acquire();
+        let permit = tokio::time::timeout(self.config.tcp_timeout / 2, permit);
+        permit.await.ok()?.ok()
+    }
+
     async fn handle_push_pull(
         &self,
         stream: &mut TcpStream,
@@ -181,10 +191,12 @@ impl TcpConnectionContext {
         {
             return Ok(());
         }
-        let _permit = self
-            .inbound_exchanges
-            .try_acquire()
-            .map_err(|_| StreamError::Busy)?;
+        let Some(_permit) = self.wait_for_exchange_permit().await else {
+            let reply = StreamMessage::Error(StreamError::Busy.to_string());
+            let reply = self.reply_encoder(&protection)(&reply, StreamSide::Accepting)?;
+            self.write(stream, &reply).await?;
+            return Err(StreamError::Busy);
+        };
         let admit = |core: &mut CoreTask, now| {
             core.node
                 .require_request_from_own_cluster(now, &remote)

@@ -64,9 +64,10 @@ impl TcpConnectionContext {
                 StreamError::Connect(_)
                 | StreamError::ConnectTimeout(_)
                 | StreamError::Timeout(..)
-                | StreamError::Io(_),
+                | StreamError::Io(_)
+                | StreamError::PeerBusy,
             ) => {
-                // Count the failure, but not as malformed input: the peer is probably just down.
+                // Count the failure, but not as malformed input: the peer is down or overloaded.
                 self.stats.update(|stats| stats.streams_failed += 1);
             }
             Err(error) => self.record_stream_failure(to, error),
@@ -195,6 +196,9 @@ impl TcpConnectionContext {
             .await?;
         match reply.message {
             StreamMessage::PushPull(remote) => Ok((remote, reply.reserved)),
+            StreamMessage::Error(reason) if reason == StreamError::Busy.to_string() => {
+                Err(StreamError::PeerBusy)
+            }
             StreamMessage::Error(reason) => Err(StreamError::Refused(reason)),
             StreamMessage::Ping(_) => Err(StreamError::Unexpected("ping")),
             StreamMessage::Ack(_) => Err(StreamError::Unexpected("ack")),
