@@ -6,6 +6,7 @@ mod detachment;
 mod locks_and_homes;
 mod machines;
 mod one_way_paths;
+mod overload;
 mod two_clusters;
 
 use std::{collections::BTreeSet, time::Duration};

@@ -51,8 +51,7 @@ const IHAVE_ROUNDS_PER_MESSAGE_MAX: u32 = 12;
 /// Limit on message IDs sent in one round.
 const IHAVE_IDS_PER_ROUND_MAX: usize = 2048;
 
-/// Minimum time for which a message is remembered as seen; the maximum is twice that. It must
-/// exceed the time for which the message's ID is gossiped.
+/// Minimum time for which a message is remembered after it or its ID last arrived.
 const SEEN_MESSAGE_TTL_MIN: Duration = Duration::from_secs(5);
 /// Maximum number of messages remembered per `SEEN_MESSAGE_TTL_MIN` period. Beyond it, the oldest
 /// are forgotten sooner.
@@ -110,6 +109,23 @@ impl LazyPushState {
 
     fn has_seen(&self, message_id: u32) -> bool {
         self.seen.iter().any(|span| span.contains(&message_id))
+    }
+
+    /// Like `has_seen`, and keeps a seen message in memory for another period.
+    ///
+    /// Overloaded members advertise an ID for much longer than `SEEN_MESSAGE_TTL_MIN`. If this node
+    /// forgot the message meanwhile, it would request it again. Each request restarts the
+    /// advertising, so the cluster would never become idle.
+    fn renew_if_seen(&mut self, message_id: u32) -> bool {
+        let [current, previous] = &mut self.seen;
+        if current.contains(&message_id) {
+            return true;
+        }
+        let is_seen = previous.contains(&message_id);
+        if is_seen && current.len() < SEEN_MESSAGES_MAX {
+            current.insert(message_id);
+        }
+        is_seen
     }
 
     /// Number of messages remembered as seen.
@@ -215,7 +231,7 @@ impl Node {
             let waiting = request.is_some_and(|request| {
                 now.saturating_duration_since(request.sent_at) < retry_after / 4
             });
-            if !waiting && !lazy_push.has_seen(message_id) {
+            if !waiting && !lazy_push.renew_if_seen(message_id) {
                 missing.push(message_id);
             }
         }

@@ -132,6 +132,18 @@ fn missing_messages_are_requested_at_a_limited_rate() {
 }
 
 #[test]
+fn advertised_message_is_never_requested_again() {
+    let mut bench = lazy_push_node(|_| true);
+    bench.receive(&user_message(b"old"));
+    for second in 0..60 {
+        bench.advance(SECOND);
+        bench.receive(&user_message(format!("{second}").as_bytes()));
+        bench.receive(&id_list_message(b'H', &[b"old"]));
+    }
+    assert_eq!(bench.node.counters().messages_wanted, 0);
+}
+
+#[test]
 fn requests_are_repeated_and_replaced_by_a_state_exchange() {
     let mut bench = lazy_push_node(|_| true);
     let ids = id_list_message(b'H', &[b"missed", b"late"]);
