@@ -190,7 +190,9 @@ fn health_check_steps(instance: &Instance, context: &ExplainContext) -> Vec<Diag
             .notices
             .iter()
             .filter(|notice| failure.summary.contains(*notice));
-        reported.contains(&failure.summary) || causes.any(|cause| reported.contains(cause))
+        // A problem with a cause explains the failure, perhaps better than the check's result.
+        steps.iter().any(|step| step.cause.is_some())
+            || causes.any(|cause| reported.contains(cause))
     });
     if steps.is_empty() || !is_reported {
         steps.insert(0, result);
