@@ -18,5 +18,5 @@ pub(crate) fn remedy_for(reason: &str, remedy: &str) -> String {
 
 /// Adapts the `remedy` for a closed path to a connect that timed out.
 pub(crate) fn remedy_after_timeout(remedy: &str) -> String {
-    format!("unless the network is congested, {remedy}")
+    format!("if this lasts, {remedy}")
 }

@@ -135,7 +135,7 @@ fn discovery_steps(instance: &Instance, context: &ExplainContext) -> Vec<Diagnos
     vec![DiagnosticStep::from(
         match kubectl_get_command("pods", instance) {
             Some(command) => unlisted
-                .with_cause("its pod has ended")
+                .with_cause("its pod has terminated")
                 .with_command(command),
             None if context.is_static(instance) || !context.watches_docker() => unlisted
                 .with_cause("its entry in the static file was removed or changed")

@@ -635,7 +635,7 @@ fn pods_are_explained_in_kubernetes_terms() {
 .assert_eq(&explained("mail", &world));
     expect![[r#"
         old 83b312a9-0dc7-4255-acdc-000000000003 at web-01: not routed on web-01
-          ✗ source   the agent no longer finds this instance: its pod has ended → kubectl get pods --all-namespaces --selector ServiceName=old
+          ✗ source   the agent no longer finds this instance: its pod has terminated → kubectl get pods --all-namespaces --selector ServiceName=old
           ✗ record   its status is Gone, updated 60 s ago: it was stopped or removed; it stays listed for 3 h
           ✓ host     web-01 at 10.0.0.1 is alive"#]]
 .assert_eq(&explained("old", &world));

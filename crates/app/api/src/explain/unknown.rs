@@ -87,9 +87,8 @@ pub(super) fn explain_unknown_subject(
             )
         }
         [] if !context.watches_docker() && !context.announces_only_pods() => record
-            .with_cause("no service has a similar name")
-            .with_remedy("to see whether its host reports a mistake")
-            .with_command("sidecar status"),
+            .with_remedy("on the host that should announce it, run")
+            .with_command(DOCTOR_COMMAND),
         [] => record
             .with_cause("no service has a similar name")
             .with_remedy("check that the container runs and has the labels of a service")

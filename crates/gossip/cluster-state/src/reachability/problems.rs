@@ -147,16 +147,16 @@ fn unreachable_instance_problem(instance: &UnreachableInstance) -> Problem {
         true => {
             format!("make its program listen on {endpoint}, with the port open in the firewall")
         }
-        false => format!("allow TCP port {port} in the firewall"),
+        false => format!("allow TCP port {port} in the firewall of this host"),
     };
     let summary = format!("other hosts cannot connect to {service} {id} at {endpoint}");
     Problem::failed("services", summary)
         .with_subject(id)
-        .with_cause(format!("{reason}, as tested from {peer}"))
+        .with_cause(format!("{reason} in the last test from {peer}"))
         .with_remedy(remedy_for(
             reason,
             &format!(
-                "{remedy}; this problem then clears within two minutes; to test it, run on {peer}"
+                "{remedy} (the next test is within two minutes); to test it now, run on {peer}"
             ),
         ))
         .with_command(format!("nc -vz {ip} {port}"))

@@ -91,7 +91,7 @@ impl MonitoredInstance {
             .filter(|_| self.state.status == Status::Unhealthy)?;
         let is_fault_certain = self.fault.as_ref().is_some_and(|fault| fault.is_certain);
         let state = match self.is_starting() && !is_fault_certain {
-            true => " has just started and does not pass its check yet",
+            true => " has not passed its check since it started",
             false => " is unhealthy",
         };
         let (plan, problem) = (&self.plan, self.warning_with_instance_name(state));
@@ -139,9 +139,10 @@ impl MonitoredInstance {
         Some(match &plan.check {
             _ if is_explained => self.with_fix_from_discovery(problem),
             Check::HttpGet { .. } if has_answered || !has_log => problem
-                .with_remedy(match has_answered {
-                    true => "check that this is the program's health URL; to see the response",
-                    false => "make its program listen on this address; to test it",
+                .with_remedy(match (has_answered, has_log) {
+                    (true, true) => "check that the label HealthCheckArgs has the program's health URL; to see the response",
+                    (true, false) => "check that this is the program's health URL; to see the response",
+                    (false, _) => "make its program listen on this address; to test it",
                 })
                 .with_command(format!("curl -i {}", shell_quote(&plan.check.to_string()))),
             Check::Tcp { address, .. } if !has_log => problem

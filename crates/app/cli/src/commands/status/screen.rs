@@ -40,6 +40,9 @@ pub(super) fn screen_lines(report: &StatusReport<'_>, output: &Output) -> Vec<St
         .map(|problem| problem_line(problem, output, width));
     let mut problems = Vec::from_iter(problems);
     let advice = match &report.next_step {
+        Some(step) if report.problems.len() > 1 => {
+            format!("→ {} (for the first problem)", escape_for_terminal(step))
+        }
         Some(step) => format!("→ {}", escape_for_terminal(step)),
         None => output.paint(Colour::Green, "no problems found"),
     };

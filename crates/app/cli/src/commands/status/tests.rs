@@ -86,7 +86,7 @@ async fn causes_come_before_their_effects() {
           busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy
           busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy
           busy busy busy busy busy busy busy busy busy busy busy busy busy busy busy …
-        → `sidecar members`
+        → `sidecar members` (for the first problem)
         HTTP errors of api (shop0) are not measured; to measure them, set `http: true`
           in sidecar.yaml, or add `--http api` to your deploy on each of its hosts
     "#]]

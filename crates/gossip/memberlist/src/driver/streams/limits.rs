@@ -129,7 +129,7 @@ pub(in crate::driver) async fn run_accept_loop(
     }
 }
 
-/// Peeks at a connection's first byte; returns 0 if the connection has ended.
+/// Peeks at a connection's first byte; returns 0 if the connection is closed.
 async fn peek_first_byte(stream: &TcpStream) -> u8 {
     let mut first = [0];
     // Ignore an error here: the next read reports it again.

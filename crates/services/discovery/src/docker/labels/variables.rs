@@ -104,7 +104,7 @@ fn diagnose_sidecar_variables(
         .iter()
         .map(|(name, _, value)| format!("{name}={}", redacted_excerpt(value)));
     let diagnostic = Diagnostic::new(format!(
-        "the variables (-e) {} have no effect, because the agent reads labels (-l)",
+        "the agent reads labels (-l), not the variables (-e) {}",
         Vec::from_iter(texts).join(" ")
     ));
     let labels = unlabelled.iter();
