@@ -17,7 +17,7 @@ use super::{
 /// even in a wider terminal.
 const SINGLE_LINE_FINDING_WIDTH_MAX: usize = 100;
 /// Maximum width to which a fix or command may extend a line in a pipe.
-const PIPED_LINE_WIDTH_MAX: usize = 160;
+const PIPED_LINE_WIDTH_MAX: usize = 200;
 /// Maximum width of a command that shares its line in a pipe.
 const INLINE_COMMAND_WIDTH_MAX: usize = 60;
 /// Start of a continuation line in a pipe. It is indented further than the steps of `explain`.
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn long_fix_and_long_command_get_indented_lines_in_a_pipe() {
         let problem = Problem::failed("port", "closed").with_cause("in use");
-        let (words, command) = ("word ".repeat(29) + "end", "x".repeat(61));
+        let (words, command) = ("word ".repeat(37) + "end", "x".repeat(61));
         for (remedy, command, rest) in [
             ("stop it", &*command, format!(" → stop it:\n    {command}")),
             ("", &command, format!(" → run:\n    {command}")),
