@@ -93,7 +93,7 @@ fn invitation_admits_one_host_which_keeps_the_line() {
     let mut second = private(&lab, 2, &line).start();
     await_problem(
         &second,
-        &["is used up: it has admitted invited", "sudo sidecar invite"],
+        &["is used up; it has admitted invited", "sudo sidecar invite"],
     );
     stop(&mut second, Signal::TERM);
     second.set("SIDECAR_JOIN", &short);
