@@ -477,7 +477,10 @@ fn missing_service_port_step(instance: &Instance, context: &ExplainContext) -> D
     let entry = "its entry in the static file";
     DiagnosticStep::from(match kubectl_get_command("services", instance) {
         Some(command) => unported.with_command(command),
-        None if !context.is_announced_locally(instance) => refer_to_its_host(instance, unported),
+        None if !context.is_announced_locally(instance) => {
+            let cause = "no ServicePort matches one of its ports, so clients cannot reach it";
+            refer_to_its_host(instance, unported.with_cause(cause))
+        }
         None if context.is_static(instance) => unported.with_remedy(match instance.ports.first() {
             Some(real) => format!(r#"add "ServicePort" to port {} of {entry}"#, real.port),
             None => format!(r#"add "Ports", with a "Port" and a "ServicePort", to {entry}"#),

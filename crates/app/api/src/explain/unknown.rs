@@ -87,8 +87,9 @@ pub(super) fn explain_unknown_subject(
             )
         }
         [] if !context.watches_docker() && !context.announces_only_pods() => record
-            .with_remedy("on the host that should announce it, run")
-            .with_command(DOCTOR_COMMAND),
+            .with_cause("no service has this name")
+            .with_remedy("if it runs on another host, run this there to see why")
+            .with_command(format!("sidecar explain {}", shell_quote(subject))),
         [] => record
             .with_cause("no service has a similar name")
             .with_remedy("check that the container runs and has the labels of a service")

@@ -212,7 +212,7 @@ fn prefix_with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> P
         problem.what = format!("on {}, {}", abbreviated_list(&hosts), problem.what);
         // A host keeps details to itself that may quote a secret.
         if problem.cause.is_empty() && problem.command == "sidecar doctor" {
-            problem.what += "; `sidecar doctor` there shows the cause";
+            problem.what += "; `sidecar doctor` there shows the details and the fix";
         }
     }
     problem

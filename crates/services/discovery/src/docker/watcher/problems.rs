@@ -5,6 +5,7 @@
 //! 90 s.
 
 use std::{
+    collections::BTreeSet,
     net::IpAddr,
     time::{Duration, SystemTime},
 };
@@ -12,6 +13,7 @@ use std::{
 use catalog::Timestamp;
 use docker::{Container, ContainerListing, EngineError, short_id};
 use problem::{Problem, shell_quote};
+use sys::text::format_list;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -23,7 +25,7 @@ use super::{
     },
     DockerWatcher,
 };
-use crate::{Diagnostic, describe_exit};
+use crate::{ContainerEdit, Diagnostic, describe_exit};
 
 /// How long a container must run for its restart loop to count as over. This is Docker's maximum
 /// restart delay.
@@ -286,10 +288,39 @@ pub(super) fn config_problem(container: &Container, diagnostics: &[Diagnostic]) 
         .collect();
     // The details are confidential: a diagnostic may quote `HealthCheckArgs`, and the remedy
     // repeats the container's whole configuration.
-    let headline = container_warning(container, "its labels or ports have a mistake").what;
+    let headline = container_warning(container, &public_summary(container, diagnostics)).what;
     (!texts.is_empty()).then(|| {
         container_warning(container, &texts.join("; ")).redact_for_unauthorized_readers(&headline)
     })
+}
+
+/// Names the labels and ports that the diagnostics would change. It quotes no value, so any reader
+/// may see it.
+fn public_summary(container: &Container, diagnostics: &[Diagnostic]) -> String {
+    let [mut wrong, mut missing, mut unpublished] = [const { BTreeSet::new() }; 3];
+    for edit in diagnostics.iter().flat_map(|diagnostic| &diagnostic.edits) {
+        match edit {
+            ContainerEdit::Label(name, _) if container.label(name).is_some() => {
+                wrong.insert(name.clone())
+            }
+            ContainerEdit::Label(name, _) => missing.insert(name.clone()),
+            ContainerEdit::Publish(port, _) => unpublished.insert(port.to_string()),
+        };
+    }
+    let faults = [
+        ("has the wrong label", wrong),
+        ("lacks the label", missing),
+        ("does not publish the port", unpublished),
+    ];
+    let faults = faults.iter().filter(|(_, names)| !names.is_empty());
+    let faults = Vec::from_iter(faults.map(|(fault, names)| {
+        let plural = if names.len() == 1 { "" } else { "s" };
+        format!("{fault}{plural} {}", format_list(names))
+    }));
+    match faults.is_empty() {
+        true => "its labels or ports have a mistake".to_owned(),
+        false => format!("it {}", faults.join(" and ")),
+    }
 }
 
 /// Builds the problem for a port that Docker cannot publish on this host's address
@@ -310,4 +341,42 @@ pub(super) fn unpublishable_without_tunnel_problem(
 /// The command that shows the log of a container.
 pub(super) fn logs_command(container: &Container) -> String {
     format!("docker logs {}", shell_quote(container.display_name()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::docker::fixtures::parse;
+
+    #[test]
+    fn other_hosts_see_the_names_of_wrong_labels_but_no_value() {
+        let labels = json!({"HealthCheckArgs": "secret", "ServicePort_8080": "9501"});
+        let container = parse(json!({"Id": "a1", "Names": ["/shop"], "Labels": labels}));
+        let found = || Diagnostic::new("secret");
+        for (diagnostic, expected) in [
+            (found(), "its labels or ports have a mistake"),
+            (
+                found().set_label("HealthCheckArgs", "secret"),
+                "it has the wrong label HealthCheckArgs",
+            ),
+            (
+                found()
+                    .with_label_removal_fix("ServicePort_8080")
+                    .set_label("ServicePort_80", 9501),
+                "it has the wrong label ServicePort_8080 and lacks the label ServicePort_80",
+            ),
+            (
+                found()
+                    .with_edit(ContainerEdit::Publish(80, "80".into()))
+                    .with_edit(ContainerEdit::Publish(81, "81".into())),
+                "it does not publish the ports 80, 81",
+            ),
+        ] {
+            let problem = config_problem(&container, &[diagnostic]).unwrap();
+            let headline = format!("container shop (a1): {expected}");
+            assert_eq!(problem.headline.as_deref(), Some(&*headline));
+        }
+    }
 }
