@@ -58,7 +58,8 @@ pub(super) fn keeps_its_port(plane: Plane, lab: &Lab, agent: &mut Agent) {
     wait_ports(plane, agent, Some(later), false);
     let log = agent.log();
     for (.., younger) in CLAIMED {
-        let is_warning = |line: &&str| line.contains(" is not routed at ");
+        let is_warning =
+            |line: &&str| line.contains("level=warning") && line.contains(" is not routed at ");
         let warnings = log.lines().filter(is_warning);
         let count = warnings.filter(|line| line.contains(younger)).count();
         assert_eq!(count, 1, "{plane:?}: {younger}");
