@@ -58,6 +58,8 @@ fn start(lab: &Lab) -> (Vec<Agent>, Vec<Proxy<'_>>, [Responder; 2]) {
     let agents = Vec::from_iter(proxies.iter().enumerate().map(|(host, proxy)| {
         proxy
             .agent(services.get(host).map_or(&[], Vec::as_slice))
+            // Only at this level does the proxy log why it resets a client.
+            .env("SIDECAR_LOGGING_LEVEL", "debug")
             .env("SIDECAR_GOSSIP_KEY", "MDEyMzQ1Njc4OWFiY2RlZg==")
             .env("SIDECAR_PRIVATE", &(HOSTS[host] == "private").to_string())
             .start()
@@ -119,8 +121,13 @@ fn requests_for_away(host: &Host) -> [(u16, String); 4] {
 fn survives(lab: &Lab, set_silent: impl Fn(bool)) {
     let requests = requests_for_away(lab.host(1));
     let clients = &lab.hosts()[1..];
-    let open = |host: &Host| [ECHO, CLOSING].map(|port| connect_echo(host, port).unwrap());
-    let mut connections = Vec::from_iter(clients.iter().flat_map(|host| open(host)));
+    let mut connections = Vec::new();
+    for host in clients {
+        for port in [ECHO, CLOSING] {
+            let origin = format!("{} to {port} before the outage", host.name);
+            connections.push((connect_echo(host, port).unwrap(), origin));
+        }
+    }
     let mut sent = Vec::new();
     thread::scope(|scope| {
         set_silent(true);
@@ -134,7 +141,8 @@ fn survives(lab: &Lab, set_silent: impl Fn(bool)) {
                             (&*host.name, *port, second),
                         ));
                     }
-                    connections.push(host.connect(proxied(CLOSING)).unwrap());
+                    let origin = format!("{} to {CLOSING} in second {second}", host.name);
+                    connections.push((host.connect(proxied(CLOSING)).unwrap(), origin));
                 }
                 let stream = send(lab.host(0), BACKUP_AWAY, "user: 0");
                 sent.push((stream, "kernel", ("away", BACKUP_AWAY, second)));
@@ -149,10 +157,11 @@ fn survives(lab: &Lab, set_silent: impl Fn(bool)) {
         let answer = response(&stream);
         assert!(answer.ends_with(instance), "{request:?}: {answer}");
     }
-    for (number, connection) in connections.iter().enumerate() {
+    let broken = Vec::from_iter(connections.iter().filter_map(|(connection, origin)| {
         connection.set_read_timeout(Some(SETTLED)).unwrap();
-        assert_eq!(ping(connection), Ok(()), "connection {number}");
-    }
+        Some(format!("{origin}: {}", ping(connection).err()?))
+    }));
+    assert!(broken.is_empty(), "{broken:#?}");
 }
 
 #[test]
