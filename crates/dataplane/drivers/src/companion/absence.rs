@@ -7,7 +7,7 @@ use proxy::plane::status::companion::{COMPANION_NAME, CompanionSetup};
 use routes::Routes;
 use sys::text::format_list_up_to;
 
-const SERVICES_IN_MESSAGE_MAX: usize = 4;
+const SERVICES_IN_MESSAGE_MAX: usize = 8;
 
 /// The consequence of a missing companion.
 #[derive(Debug, PartialEq, Eq)]
