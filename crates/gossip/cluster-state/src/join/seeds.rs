@@ -330,13 +330,14 @@ mod tests {
         use PeerRequestErrorKind::{Stalled, Timeout, Unreachable};
         let seeds = seeds(None);
         for (kind, expected) in [
-            (Unreachable, [false, true]),
-            (Timeout, [true, true]),
-            (Stalled, [true, false]),
+            (Unreachable, [false, true, false]),
+            (Timeout, [true, true, false]),
+            (Stalled, [false, false, true]),
         ] {
             let problem =
                 seeds.join_failure_problem(&seeds.list[0], SeedErrorKind::Gossip(kind), "");
-            let mentions = ["timed out", "firewall"].map(|text| problem.remedy.contains(text));
+            let mentions = ["if this lasts", "firewall", "check the load"]
+                .map(|text| problem.remedy.contains(text));
             assert_eq!(mentions, expected, "{problem}");
         }
     }

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn timeout_is_named_before_the_advice_for_a_firewall() {
+    fn advice_for_a_firewall_is_conditional_after_a_timeout() {
         let (peer, address) = ("far".to_owned(), "127.0.0.1:7946".parse().unwrap());
         for (reason, is_timeout) in [
             ("no answer within 2.5s", true),
@@ -212,8 +212,8 @@ mod tests {
                 cannot_reach_peer_problem("here", &path),
                 unreachable_instance_problem(&instance),
             ] {
-                let names_timeout = problem.remedy.starts_with("the connection timed out");
-                assert_eq!(names_timeout, is_timeout, "{problem}");
+                let is_conditional = problem.remedy.starts_with("if this lasts");
+                assert_eq!(is_conditional, is_timeout, "{problem}");
                 assert!(problem.remedy.contains("firewall"), "{problem}");
             }
         }
