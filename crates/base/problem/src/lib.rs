@@ -55,6 +55,8 @@ pub enum ProblemCode {
     AgentUnreachable,
     /// Compose could not build an image.
     BuildFailed,
+    /// Something is missing. If it is gone for good, the problem's command forgets it.
+    Forgettable,
     /// An unknown code, sent by a newer version.
     #[serde(other)]
     Other,
@@ -140,6 +142,13 @@ impl Problem {
     pub fn with_command(mut self, command: impl Into<String>) -> Self {
         self.command = command.into();
         self
+    }
+
+    /// Sets the command that forgets the missing host or companion `name`.
+    #[must_use]
+    pub fn with_command_to_forget(self, name: &str) -> Self {
+        self.with_command(format!("sidecar members --forget {}", shell_quote(name)))
+            .with_code(ProblemCode::Forgettable)
     }
 
     /// Sets the machine-readable code.

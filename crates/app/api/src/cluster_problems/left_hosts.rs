@@ -5,7 +5,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use catalog::Service;
-use problem::{Problem, shell_quote};
+use problem::Problem;
 use routes::RoutingView;
 use sys::text::format_list_up_to;
 
@@ -79,10 +79,7 @@ impl LeftHost {
                 .into_warning()
                 .with_cause(cause(idle))
                 .with_remedy("if it is gone for good, run")
-                .with_command(format!(
-                    "sidecar members --forget {}",
-                    shell_quote(&self.name)
-                ))
+                .with_command_to_forget(&self.name)
         } else {
             problem
                 .with_cause(format!("{}, which clients still call", cause(called)))

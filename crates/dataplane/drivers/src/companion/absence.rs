@@ -59,7 +59,7 @@ impl Absence {
         Some(
             problem
                 .with_remedy("start it again. If you have retired it, run")
-                .with_command(format!("sidecar members --forget {COMPANION_NAME}")),
+                .with_command_to_forget(COMPANION_NAME),
         )
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use catalog::Snapshot;
-use problem::{Problem, shell_quote};
+use problem::Problem;
 use sys::text::format_list_up_to;
 
 use super::{grantor::LOCKS_FILE, grantor_selection::LockSupportByMember};
@@ -68,7 +68,7 @@ pub(super) fn waiting_for_lock_problem(
             .with_remedy(format!(
                 "start the agent on {holder}; or, if the {work} is no longer running"
             ))
-            .with_command(format!("sidecar members --forget {}", shell_quote(holder))),
+            .with_command_to_forget(holder),
         Some(_) => problem
             .with_cause("that host left the cluster while holding the lock")
             .with_remedy("wait until the lock expires"),

@@ -198,7 +198,7 @@ fn suggested_command(ClusterProblem { hosts, problem }: &ClusterProblem) -> Stri
     match hosts.first() {
         Some(host) => format!("`sidecar doctor` on {host}"),
         // Alone, this command would read as the fix, although it only silences the problem.
-        None if problem.command.starts_with("sidecar members --forget") => {
+        None if problem.code == Some(ProblemCode::Forgettable) => {
             format!("{} `{}`", problem.remedy, problem.command)
         }
         None if says_more => format!("`{}`", problem.command),
