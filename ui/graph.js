@@ -130,8 +130,9 @@ export class Graph {
     const figures = isService ? calls.services.get(name) : null;
     const health = isService ? store.services.get(name)?.summary() : null;
     const isDown = isService && this.app.isDown(name);
-    const sign = isDown || figures?.failing && !figures.recovered ? "unhealthy" : isService && store.services.get(name)?.condition === "degraded" ? "suspect" : "";
-    const facts = !isService ? KINDS[kind] || kind : isDown ? "down" : figures?.failing && !figures.recovered ? "calls fail"
+    const isFailing = isService && calls.isFailing(name);
+    const sign = isDown || isFailing ? "unhealthy" : isService && store.services.get(name)?.condition === "degraded" ? "suspect" : "";
+    const facts = !isService ? KINDS[kind] || kind : isDown ? "down" : isFailing ? "calls fail"
       : figures?.total ? rate(figures.per_second, figures.unit) : figures?.open ? `${whole(figures.open)} open` : "service";
     const words = [isService ? facts : DESCRIPTIONS[kind]];
     if (figures?.total) words.push(figures.error_share === null ? "errors unknown" : `errors: ${errorText(figures)}`);

@@ -156,7 +156,7 @@ export class Store {
   reasons = new Map();
   events = [];
   // One number for each part; views compare it to redraw only changed parts.
-  revision = { overview: 0, local: 0, cluster: 0, hosts: 0, instances: 0, routes: 0, changes: 0, admissions: 0, containers: 0 };
+  revision = { overview: 0, local: 0, cluster: 0, hosts: 0, instances: 0, routes: 0, changes: 0, admissions: 0 };
   names = null;
 
   setOverview(document) {
@@ -307,7 +307,6 @@ export class Store {
     for (const it of this.instances.values()) if (changed.has(it.id)) this.put(it);
     for (const it of this.changes) if (changed.has(it.instance.id)) it.instance = indexed(it.instance, it.status, this.containers);
     this.revision.instances++;
-    this.revision.containers++;
   }
 
   // The name of an instance's container, or else its ID.

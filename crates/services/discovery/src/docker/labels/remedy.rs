@@ -111,13 +111,13 @@ pub(super) fn diagnose_unpublished_port_label(
         return None;
     }
     let open = unlabelled_ports(container);
-    let moved = |hint: String, to, value: &str| {
-        let diagnostic = diagnostic("exposed", &hint).with_label_removal_fix(&label);
+    let moved = |diagnostic: Diagnostic, to, value: &str| {
+        let diagnostic = diagnostic.with_label_removal_fix(&label);
         Some(diagnostic.set_label(&port_label_name(to), value))
     };
     if let Some(inner) = value.parse().ok().filter(|inner| open.contains(inner)) {
         let hint = format!("the container exposes {inner}, so name and value seem to be swapped");
-        moved(hint, inner, &port.to_string())
+        moved(diagnostic("exposed", &hint), inner, &port.to_string())
     } else if let Some(listed) = published
         .clone()
         .find(|listed| listed.host_port() == Some(port))
@@ -126,15 +126,14 @@ pub(super) fn diagnose_unpublished_port_label(
         let text = format!(
             "label {label} names the port on the host, but needs the port in the container, which is {inner}"
         );
-        let diagnostic = Diagnostic::new(text).with_label_removal_fix(&label);
-        Some(diagnostic.set_label(&port_label_name(inner), value))
+        moved(Diagnostic::new(text), inner, value)
     } else if let [only] = open[..]
         && published.any(|listed| listed.container_port() == only)
     {
         let hint = format!(
             "the container publishes port {only}, so its program probably listens on {only}"
         );
-        moved(hint, only, value)
+        moved(diagnostic("exposed", &hint), only, value)
     } else {
         None
     }
