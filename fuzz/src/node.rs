@@ -234,7 +234,7 @@ impl Bench {
                 StreamRequest::PushPull { .. } => {}
                 // The target may also be another address that announces the node's own name.
                 StreamRequest::Ping { deadline, .. } => assert!(deadline > self.now),
-                StreamRequest::User { payload, .. } => {
+                StreamRequest::User { payload, .. } | StreamRequest::Fetch { payload, .. } => {
                     assert!(payload.len() <= STREAM_USER_MESSAGE_BYTES_MAX);
                 }
             }

@@ -28,6 +28,8 @@ pub(super) const ERROR_KIND_IO: &str = "stream_io";
 pub(super) const ERROR_KIND_NO_RESPONSE: &str = "stream_no_answer";
 /// Error kind for a request that was rejected because of too many others.
 pub(super) const ERROR_KIND_BUSY: &str = "stream_busy";
+/// Error kind for a message that found the memory of all streams in use.
+pub(super) const ERROR_KIND_BUDGET: &str = "stream_budget";
 
 #[derive(Debug, Default)]
 struct LastErrorTimesByPeer {
@@ -85,6 +87,9 @@ impl ThrottledErrorLog {
             }
             ERROR_KIND_IO => tracing::warn!(%peer, %reason, "a gossip connection broke"),
             ERROR_KIND_BUSY => tracing::debug!(%peer, %reason, "too busy for a request"),
+            ERROR_KIND_BUDGET => {
+                tracing::warn!(%peer, %reason, remedy = "if this repeats, check the load of this host", "too busy for a message of a peer");
+            }
             // The peer rejected a request from this host, so omit the usual advice to set an allow
             // list.
             ERROR_KIND_NO_RESPONSE => tracing::warn!(%peer, %reason, "a peer did not respond"),

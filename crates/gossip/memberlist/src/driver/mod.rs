@@ -500,6 +500,12 @@ impl Handle {
         self.spawn_stream_requests(messages.collect());
     }
 
+    /// Like [`Handle::query`], but runs in the background. The response arrives as an
+    /// [`Event::RemoteState`]; a failure is not reported.
+    pub fn start_fetch(&self, to: SocketAddr, payload: Bytes) {
+        self.spawn_stream_requests(vec![StreamRequest::Fetch { to, payload }]);
+    }
+
     /// Carries out requests sequentially in the background, until shutdown.
     fn spawn_stream_requests(&self, requests: Vec<StreamRequest>) {
         let (streams, cancel) = (self.inner.streams.clone(), self.inner.cancel.clone());

@@ -16,6 +16,9 @@ use crate::wire::{ClusterNameFilter, Envelope, Keyring, LABEL_BYTES_MAX};
 /// Longest metadata of a member, in bytes. Go rejects longer metadata at the sender.
 pub const META_BYTES_MAX: usize = 512;
 
+/// Default of [`Config::members_max`].
+pub const MEMBERS_MAX: usize = 16_384;
+
 /// Longest name of a member, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 
@@ -255,7 +258,7 @@ impl Config {
             udp_buffer_size: 1400,
             compression: true,
             tcp_timeout: Duration::from_secs(10),
-            members_max: 16_384,
+            members_max: MEMBERS_MAX,
             broadcasts_max: 8192,
             handoff_queue_depth: 1024,
             seed: 0,

@@ -6,14 +6,19 @@ use super::Node;
 use super::queue::transmit_limit;
 use crate::wire::message::{FailureReport, MessageRef, NodeState, socket_addr};
 
+/// Number of datagrams that the queued membership messages must fill before duplicates count as
+/// transmits. That is about ten alive messages.
+const LONG_QUEUE_DATAGRAMS: usize = 2;
+
 impl Node {
     /// If a received message is also in the local broadcast queue, counts it as one transmit of the
-    /// queued copy, so that the queue drains faster. This applies only while the queue holds more
-    /// than one gossip round can send. Go memberlist has no such rule, so many simultaneous joins
-    /// in a large cluster fill all its queues for minutes.
+    /// queued copy, so that the queue drains faster. A member then receives about nine copies
+    /// instead of 36, and more if the network loses some.
+    ///
+    /// This applies only while the queue is long. Go memberlist has no such rule, so many
+    /// simultaneous joins in a large cluster fill all its queues for minutes.
     pub(super) fn count_duplicate_as_transmit(&mut self, message: &MessageRef<'_>) {
-        let round = self.config.gossip_messages * self.packet_budget;
-        if self.membership.total_bytes() <= round {
+        if self.membership.total_bytes() <= LONG_QUEUE_DATAGRAMS * self.packet_budget {
             return;
         }
         let (name, incarnation) = match message {

@@ -43,9 +43,12 @@ const IWANT: u8 = b'W';
 const LAZY_PUSH_HEADER_BYTES: usize = 2;
 const MESSAGE_ID_BYTES: usize = size_of::<u32>();
 
-/// Maximum number of gossip rounds that advertise a message's ID. The count restarts when a member
-/// requests the message. With twelve rounds, each member receives the ID about 36 times. That
-/// reaches all of several thousand members even if a third of all datagrams is lost.
+/// Maximum number of gossip rounds that advertise a message's ID. With twelve rounds, each member
+/// receives the ID about 36 times. That reaches all of several thousand members even if a third of
+/// all datagrams is lost.
+///
+/// A request within these rounds restarts the count. A later one does not: members that have the
+/// content from a state exchange request it too, and each new member would prolong the advertising.
 const IHAVE_ROUNDS_PER_MESSAGE_MAX: u32 = 12;
 
 /// Limit on message IDs sent in one round.
@@ -114,8 +117,8 @@ impl LazyPushState {
     /// Like `has_seen`, and keeps a seen message in memory for another period.
     ///
     /// Overloaded members advertise an ID for much longer than `SEEN_MESSAGE_TTL_MIN`. If this node
-    /// forgot the message meanwhile, it would request it again. Each request restarts the
-    /// advertising, so the cluster would never become idle.
+    /// forgot the message meanwhile, it would request it again. Each request also prolongs the
+    /// advertising.
     fn renew_if_seen(&mut self, message_id: u32) -> bool {
         let [current, previous] = &mut self.seen;
         if current.contains(&message_id) {
@@ -171,9 +174,10 @@ impl Node {
 
     /// Whether a member supports lazy push.
     pub(super) fn supports_lazy_push(&self, entry: &MemberEntry) -> bool {
-        // Fast path: most members have the same metadata as this node.
         self.config.lazy_push.is_some_and(|supports_lazy_push| {
-            entry.meta == self.config.meta || supports_lazy_push(&entry.meta)
+            *entry
+                .supports_lazy_push
+                .get_or_init(|| supports_lazy_push(&entry.meta))
         })
     }
 
@@ -221,15 +225,16 @@ impl Node {
     }
 
     /// Handles an *IHAVE* message: requests the listed messages that this node has not seen.
-    /// Messages that were requested within the last quarter of a gossip interval are skipped.
+    /// Messages that were requested within the last quarter of a gossip interval are skipped, or
+    /// within a longer time while members lag.
     fn handle_ihave(&mut self, now: Instant, from: SocketAddr, ids: impl Iterator<Item = u32>) {
-        let retry_after = self.config.gossip_interval;
+        let retry_after = self.config.gossip_interval / 4 + self.lag.allowance();
         let lazy_push = &mut self.lazy_push;
         let mut missing = Vec::new();
         for message_id in ids {
             let request = lazy_push.requested.get(&message_id);
             let waiting = request.is_some_and(|request| {
-                now.saturating_duration_since(request.sent_at) < retry_after / 4
+                now.saturating_duration_since(request.sent_at) < retry_after
             });
             if !waiting && !lazy_push.renew_if_seen(message_id) {
                 missing.push(message_id);
@@ -286,7 +291,7 @@ impl Node {
     /// Requests are repeated only to members, so that one forged datagram cannot trigger many
     /// datagrams to a foreign address.
     pub(super) fn retry_missing_message_requests(&mut self, now: Instant) {
-        let retry_after = self.config.gossip_interval;
+        let retry_after = self.config.gossip_interval + self.lag.allowance();
         let mut late: BTreeMap<SocketAddr, Vec<u32>> = BTreeMap::new();
         let mut failed_peer = None;
         self.lazy_push.requested.retain(|&message_id, request| {
@@ -341,7 +346,9 @@ impl Node {
             return;
         }
         let budget = self.config.eager_bytes_per_interval;
-        let contents = self.user.reset_transmits_and_get_messages(&requested);
+        let contents = self
+            .user
+            .reset_transmits_and_get_messages(&requested, IHAVE_ROUNDS_PER_MESSAGE_MAX);
         for content in contents {
             let size = COMPOUND_HEADER_BYTES + COMPOUND_PART_OVERHEAD_BYTES + content.len();
             if self.lazy_push.bytes_served + size > budget {

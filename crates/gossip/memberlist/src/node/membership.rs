@@ -330,7 +330,7 @@ impl Node {
             self.config.suspicion_mult,
             self.config.suspicion_max_timeout_mult,
             members,
-            self.config.probe_interval,
+            self.config.probe_interval + self.lag.current(),
         );
         let timeouts = timeouts
             .cap_confirmations_at_live_members(self.table.iter().filter(|entry| entry.is_live()));
@@ -368,7 +368,8 @@ impl Node {
     }
 
     /// Whether a suspect with an unresponsive host may be declared dead before its regular timeout.
-    /// That is allowed only while few members are unresponsive at once.
+    /// That is allowed only while few members are unresponsive at once, and while this node is
+    /// prompt enough to tell.
     fn is_early_death_allowed(&self, now: Instant) -> bool {
         let lately = |entry: &MemberEntry| {
             now.saturating_duration_since(entry.state_change) < RECENTLY_DEAD_AS_UNRESPONSIVE_WINDOW
@@ -378,7 +379,8 @@ impl Node {
             NodeState::Dead => lately(entry),
             NodeState::Alive | NodeState::Left => false,
         });
-        silent.count() <= (self.table.len() / EARLY_DEATH_LIMIT_DIVISOR).max(1)
+        self.lag.allowance() < self.config.probe_interval
+            && silent.count() <= (self.table.len() / EARLY_DEATH_LIMIT_DIVISOR).max(1)
     }
 
     pub(super) fn cancel_suspicion(&mut self, name: &str) {

@@ -18,6 +18,7 @@
 //! | `conflict` | address conflicts: moved nodes, and two nodes of one name |
 //! | `probe` | failure detection, and responses to the probes of others |
 //! | `suspicion`, `awareness` | suspicion timeouts and local health |
+//! | `lag` | longer timeouts while members lack CPU time |
 //! | `gossip`, `queue` | choice of receivers, and transmit counts of broadcasts |
 //! | `datagram` | sizes, receivers and sending of datagrams |
 //! | `lazy_push` | lazy push: message IDs by gossip, contents on request |
@@ -43,6 +44,7 @@ mod detachment;
 mod digest;
 mod gossip;
 mod identity;
+mod lag;
 mod lazy_push;
 mod membership;
 mod name_index;
@@ -77,8 +79,8 @@ use rand_pcg::Pcg64Mcg;
 pub use self::admission::OtherClusterError;
 pub use self::cluster_id::{ClusterId, ClusterIdAndSeedHash, ClusterIdCodec};
 pub use self::config::{
-    CLUSTER_NAME_BYTES_MAX, Config, ConfigError, META_BYTES_MAX, MemberlistVariant, NAME_BYTES_MAX,
-    STREAM_USER_MESSAGE_BYTES_MAX,
+    CLUSTER_NAME_BYTES_MAX, Config, ConfigError, MEMBERS_MAX, META_BYTES_MAX, MemberlistVariant,
+    NAME_BYTES_MAX, STREAM_USER_MESSAGE_BYTES_MAX,
 };
 pub use self::counters::Counters;
 pub use self::queue::BroadcastPriority;
@@ -96,6 +98,7 @@ use self::awareness::LocalHealth;
 use self::conflict::AddressConflict;
 use self::conflict_check::MemberStateConflictTracker;
 use self::gossip::ImmediateBroadcast;
+use self::lag::Lag;
 use self::lazy_push::LazyPushState;
 use self::membership::FailureReportSource;
 use self::neighbours::RingNeighbours;
@@ -160,6 +163,14 @@ pub enum StreamRequest {
         /// Address of the receiver.
         to: SocketAddr,
         /// Content of the application's message.
+        payload: Bytes,
+    },
+    /// Send application state without a member table, as for a query. The state in the reply
+    /// becomes an [`Event::RemoteState`]. The driver reports no failure.
+    Fetch {
+        /// Address of the receiver.
+        to: SocketAddr,
+        /// The application's request.
         payload: Bytes,
     },
 }
@@ -254,6 +265,7 @@ pub struct Node {
     is_detached: bool,
 
     awareness: LocalHealth,
+    lag: Lag,
     seq_no: u32,
     probe: Option<Probe>,
     probe_tick_pending: bool,
@@ -323,6 +335,7 @@ impl Node {
             leaving: false,
             is_detached: false,
             awareness: LocalHealth::new(config.awareness_max_multiplier),
+            lag: Lag::default(),
             // Start at a random sequence number, so that an attacker who cannot see the pings has
             // trouble forging acks.
             seq_no: rng.next_u32(),
@@ -456,6 +469,7 @@ impl Node {
         self.advance_clock(now);
         if let Some(due) = self.timers.next_deadline_except(&Timer::Gossip) {
             let late = now.saturating_duration_since(due);
+            self.lag.record_timer_delay(late);
             if late > self.config.probe_interval.max(Duration::from_secs(1)) {
                 self.recover_from_stall(now, late);
             }
@@ -473,6 +487,7 @@ impl Node {
             Timer::ProbeTick => {
                 self.rearm_periodic_timer(now, due, Timer::ProbeTick, self.config.probe_interval);
                 self.start_regular_probe(now);
+                self.lag.start_probe_interval();
                 if self.config.watch_neighbour {
                     self.send_heartbeat();
                 }
@@ -556,7 +571,8 @@ impl Node {
         let passed = self.clock.saturating_duration_since(self.gossip_phase);
         let into_interval = passed.as_nanos() % interval.as_nanos().max(1);
         let whole = passed.saturating_sub(Duration::from_nanos(into_interval as u64));
-        let next = self.gossip_phase + whole + interval;
+        // Members that lag get fewer and fuller datagrams.
+        let next = self.gossip_phase + whole + interval + self.lag.current();
         self.timers.arm(Timer::Gossip, next);
     }
 

@@ -153,10 +153,11 @@ impl Node {
         };
         let (addr, incarnation, state) = (entry.addr(), entry.incarnation, entry.state);
         let seq_no = self.next_seq_no();
-        let deadline = now
-            + self
-                .awareness
-                .scale_probe_interval(self.config.probe_interval);
+        let allowance = self.lag.allowance();
+        let interval = self
+            .awareness
+            .scale_probe_interval(self.config.probe_interval);
+        let deadline = now + interval + 2 * allowance;
         self.counters.probes_stretched += u64::from(self.awareness.score() > 0);
         self.timers.arm(Timer::ProbeDeadline, deadline);
         // If the member is only reachable by TCP, do not wait for a direct ack.
@@ -164,7 +165,7 @@ impl Node {
         let direct_ack_timeout = if is_udp_closed {
             Duration::ZERO
         } else {
-            self.config.probe_timeout
+            self.config.probe_timeout + allowance
         };
         let timeout = now + direct_ack_timeout;
         if timeout < deadline {
@@ -214,7 +215,8 @@ impl Node {
     }
 
     fn arm_ping_retry(&mut self, now: Instant) {
-        let at = now + self.config.probe_timeout / PINGS_BEFORE_INDIRECT_PROBE;
+        let at =
+            now + self.config.probe_timeout / PINGS_BEFORE_INDIRECT_PROBE + self.lag.allowance();
         self.timers.arm(Timer::PingRetry, at);
     }
 
@@ -511,6 +513,8 @@ impl Node {
                 self.relay_only_ack = Some((probe.seq_no, probe.target.clone(), probe.addr));
             }
             self.counters.probes_succeeded += 1;
+            self.lag
+                .record_round_trip(now.saturating_duration_since(probe.started));
             self.record_probe_duration(&probe, now);
             self.start_next_queued_probe(now, probe.is_extra);
         } else if let Some(relay) = self.relays.remove(&ack.seq_no) {
@@ -584,7 +588,7 @@ impl Node {
                 seq_no: request.seq_no,
             },
         );
-        let timeout = self.config.probe_timeout;
+        let timeout = self.config.probe_timeout + self.lag.allowance();
         if request.nack {
             let nack_at = now + timeout.mul_f64(NACK_TIMEOUT_FRACTION);
             self.timers.arm(Timer::RelayNack(seq_no), nack_at);

@@ -55,6 +55,8 @@ struct QueuedBroadcast<K> {
     /// messages.
     message_id: u32,
     lazy_push_only: bool,
+    /// Number of times it was sent. Unlike the transmit count, this is never reset.
+    sends: u32,
 }
 
 /// Broadcasts in the order in which they are sent. Keys are unique.
@@ -93,6 +95,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             source: None,
             message_id: 0,
             lazy_push_only: false,
+            sends: 0,
         };
         self.insert(entry, (0, 0, false));
     }
@@ -122,6 +125,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             source: Some(source),
             message_id,
             lazy_push_only,
+            sends: 0,
         };
         self.insert(entry, (0, slot, !priority.urgent));
     }
@@ -140,6 +144,12 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         {
             self.bytes -= entry.bytes.len();
             self.decrement_queued_count_for_source(&entry, rank.0);
+        }
+    }
+
+    pub(super) fn retain(&mut self, keeps: impl Fn(&K) -> bool) {
+        for key in Vec::from_iter(self.ranks.keys().filter(|key| !keeps(key)).cloned()) {
+            self.remove(&key);
         }
     }
 
@@ -246,10 +256,12 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         self.taken.iter().map(|(_, entry)| entry.message_id)
     }
 
-    /// Returns the entries with these IDs, and resets their transmit counts to zero.
+    /// Returns the entries with these IDs, and resets the transmit counts of those that were sent
+    /// fewer than `sends_max` times.
     pub(super) fn reset_transmits_and_get_messages(
         &mut self,
         message_ids: &HashSet<u32>,
+        sends_max: u32,
     ) -> Vec<Bytes> {
         let matching: Vec<BroadcastSortKey> = self
             .entries
@@ -261,10 +273,19 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             .into_iter()
             .filter_map(|rank| {
                 let entry = self.entries.remove(&rank)?;
-                let ((_, slot, is_non_urgent), length, id) = rank;
+                let ((transmits, slot, is_non_urgent), length, id) = rank;
+                let transmits = if entry.sends < sends_max {
+                    0
+                } else {
+                    transmits
+                };
                 let bytes = entry.bytes.clone();
                 self.bytes -= bytes.len();
-                self.requeue(((0, slot, is_non_urgent), length, id), entry, u32::MAX);
+                self.requeue(
+                    ((transmits, slot, is_non_urgent), length, id),
+                    entry,
+                    u32::MAX,
+                );
                 Some(bytes)
             })
             .collect()
@@ -308,7 +329,8 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     /// Returns each taken entry to the queue, with its transmit count increased by one. Entries
     /// whose count reaches `limit` are dropped instead.
     pub(super) fn requeue_taken_entries(&mut self, limit: u32) {
-        for ((class, length, id), entry) in std::mem::take(&mut self.taken) {
+        for ((class, length, id), mut entry) in std::mem::take(&mut self.taken) {
+            entry.sends += 1;
             let (transmits, slot, is_non_urgent) = class;
             self.requeue(
                 ((transmits + 1, slot, is_non_urgent), length, id),

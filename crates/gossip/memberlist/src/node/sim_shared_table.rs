@@ -178,6 +178,7 @@ impl Node {
     ) {
         self.advance_clock(now);
         self.counters.merges += 1;
+        let known = self.table.len();
         for row in rows {
             let name = &row.announcement.name;
             let old = row.state == NodeState::Alive
@@ -200,6 +201,7 @@ impl Node {
                 self.merge_peer_table_entry(now, node);
             }
         }
+        self.drop_broadcasts_if_newcomer(known);
         self.verify_sampled_conflicting_rows(now);
         if !state.is_empty() {
             self.events.push_back(Event::RemoteState { state, join });

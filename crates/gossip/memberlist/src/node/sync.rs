@@ -23,6 +23,12 @@ const UNSCALED_PUSH_PULL_MEMBERS_MAX: usize = 32;
 /// tables, which makes the repetition unnecessary.
 const SELF_REANNOUNCE_WINDOW: Duration = Duration::from_secs(300);
 
+/// A node that joins a cluster of up to this size gossips its members, in case it is the only link
+/// between two groups. In a larger one, repeated state exchanges do that at a fraction of the cost.
+const GOSSIPED_MEMBERS_PER_JOIN_MAX: usize = 32;
+/// A node counts as a newcomer if one merge brings this many times more members than it knew.
+const NEWCOMER_GROWTH_FACTOR: usize = 4;
+
 /// Error for a state exchange in which one node speaks a protocol version that another does not
 /// support. The peer's state was not merged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -107,9 +113,11 @@ impl Node {
             return Err(error);
         }
         self.counters.merges += 1;
+        let known = self.table.len();
         for node in remote.nodes {
             self.merge_peer_table_entry(now, node);
         }
+        self.drop_broadcasts_if_newcomer(known);
         self.verify_sampled_conflicting_rows(now);
         if !remote.user_state.is_empty() {
             self.events.push_back(Event::RemoteState {
@@ -118,6 +126,16 @@ impl Node {
             });
         }
         Ok(())
+    }
+
+    /// Does not gossip the members of a merged table if this node has just entered their cluster,
+    /// since they know each other. `known` is the size of the local table before the merge.
+    pub(super) fn drop_broadcasts_if_newcomer(&mut self, known: usize) {
+        let learnt = self.table.len().saturating_sub(known);
+        if learnt > GOSSIPED_MEMBERS_PER_JOIN_MAX.max(NEWCOMER_GROWTH_FACTOR * known) {
+            let us = &self.config.name;
+            self.membership.retain(|name| name == us);
+        }
     }
 
     pub(super) fn merge_peer_table_entry(&mut self, now: Instant, mut node: PushPullEntry) {

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -48,6 +48,9 @@ pub(super) struct AliveMessageContent {
     pub(super) versions: ProtocolVersions,
     /// Hash of the other fields, used for the member table's digest.
     pub(super) hash: u64,
+    /// Result of [`Config::lazy_push`](super::Config::lazy_push) for `meta`. It is cached because
+    /// each change of the table needs it for all members.
+    pub(super) supports_lazy_push: OnceLock<bool>,
 }
 
 /// One row of the member table. Kept small, because a simulated cluster has a row for each pair of
@@ -166,6 +169,7 @@ fn announcement_from_alive(alive: Alive) -> AliveMessageContent {
         port: alive.port,
         meta: alive.meta,
         versions: alive.versions,
+        supports_lazy_push: OnceLock::new(),
     }
 }
 

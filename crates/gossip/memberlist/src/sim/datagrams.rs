@@ -15,7 +15,8 @@ const NAT_FLIPPED_PORT_BIT: u16 = 1 << 15;
 impl<A: Application> Network<A> {
     pub(super) fn send_datagram(&mut self, id: HostId, transmit: Transmit) {
         let Transmit { to, bytes } = transmit;
-        self.hosts[id].traffic.record_datagram(bytes.len());
+        let length = self.compression.of_datagram(&bytes);
+        self.hosts[id].traffic.record_datagram(length);
         self.mix_into_trace_hash(&[4, id as u64, u64::from(crc32fast::hash(&bytes))]);
         let behind_nat = || self.host_at((to.ip(), to.port() ^ NAT_FLIPPED_PORT_BIT).into());
         let Some(peer) = self.host_at(to).or_else(behind_nat) else {

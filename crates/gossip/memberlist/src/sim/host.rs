@@ -86,8 +86,8 @@ pub struct SentTraffic {
     pub streams: u64,
     /// Bytes sent on connections, whichever side opened them. Includes 40 bytes of IP and TCP
     /// headers per 1,448 bytes of payload, and 240 bytes per connection (both sides together) for
-    /// opening and closing it. State exchanges that skip encoding are counted at their estimated
-    /// uncompressed size.
+    /// opening and closing it. State exchanges that skip encoding are counted at an estimated
+    /// size, which is uncompressed without [`Network::estimate_compression`](super::Network::estimate_compression).
     pub stream_bytes: u64,
 }
 

@@ -14,6 +14,7 @@
 //! | `network` | event scheduler |
 //! | `faults`, `clock`, `host` | faults of links, clocks and machines |
 //! | `streams`, `digest_exchange` | connections and state exchanges |
+//! | `compression` | sizes of messages that skip their compression |
 //! | `application`, `record_app` | applications on top of the nodes |
 //! | `checker`, `go_sidecar` | invariants after every step |
 //!
@@ -48,6 +49,7 @@
 mod application;
 mod checker;
 mod clock;
+mod compression;
 mod datagrams;
 mod digest_exchange;
 mod faults;

@@ -13,6 +13,7 @@ use super::HostId;
 use super::application::Application;
 use super::checker::{InvariantChecker, NodeStepInput};
 use super::clock::Clock;
+use super::compression::CompressionEstimate;
 use super::faults::{Firewall, LinkFaults, LinkFaultsAndPartition, NetworkFaults};
 use super::host::{DATAGRAMS_BEFORE_TIMERS_MAX, Host, InFlightMessage, SentTraffic};
 use super::record_app::VersionedRecordApp;
@@ -44,6 +45,7 @@ pub struct Network<A = VersionedRecordApp> {
     pub(super) tally: SimEventCounts,
     pub(super) record_events: bool,
     pub(super) skips_table_encoding: bool,
+    pub(super) compression: CompressionEstimate,
     /// Whether two hosts omit their member tables from a state exchange as long as the tables'
     /// digests match.
     pub(super) omits_tables: bool,
@@ -93,6 +95,7 @@ impl<A: Application> Network<A> {
             tally: SimEventCounts::default(),
             record_events: true,
             skips_table_encoding: false,
+            compression: CompressionEstimate::default(),
             omits_tables: false,
             trace: 0xcbf2_9ce4_8422_2325,
             checker: None,
@@ -324,6 +327,12 @@ impl<A: Application> Network<A> {
     pub fn set_skip_table_encoding(&mut self, skip: bool) {
         self.skips_table_encoding = skip;
         self.omits_tables = skip;
+    }
+
+    /// Counts the traffic of hosts that do not compress it as if they did. Compression does not
+    /// affect which messages arrive, and would take most of the time in a large cluster.
+    pub fn estimate_compression(&mut self) {
+        self.compression.enable();
     }
 
     /// Sets whether members omit their tables from state exchanges while the digests match, as

@@ -30,13 +30,19 @@ impl<A: Application> Network<A> {
                 self.send_tcp_ping(id, to, &ping, deadline);
             }
             StreamRequest::User { to, payload } => {
-                self.hosts[id].traffic.record_stream(payload.len(), true);
+                let length = self
+                    .compression
+                    .of_stream(payload.len(), || StreamMessage::User(payload.clone()));
+                self.hosts[id].traffic.record_stream(length, true);
                 if let Some(peer) = self.try_connect(id, to)
                     && !self.rejects_stream(peer, id)
                 {
                     let delay = self.sample_connection_delay();
                     self.schedule_delivery(delay, peer, InFlightMessage::User { payload });
                 }
+            }
+            StreamRequest::Fetch { to, payload } => {
+                self.send_exchange_request(id, to, ExchangeRole::Fetcher(&payload), false);
             }
         }
     }
@@ -114,7 +120,16 @@ impl<A: Application> Network<A> {
         join: bool,
         full: bool,
     ) {
-        let role = ExchangeRole::Initiator { to, full };
+        self.send_exchange_request(id, to, ExchangeRole::Initiator { to, full }, join);
+    }
+
+    fn send_exchange_request(
+        &mut self,
+        id: HostId,
+        to: SocketAddr,
+        role: ExchangeRole<'_>,
+        join: bool,
+    ) {
         let Some(side) = self.build_exchange_message(id, role, join) else {
             return;
         };
@@ -162,7 +177,7 @@ impl<A: Application> Network<A> {
         if is_detached && !join {
             return None;
         }
-        let opened = matches!(role, ExchangeRole::Initiator { .. });
+        let opened = !matches!(role, ExchangeRole::Responder { .. });
         let now = self.hosts[id].clock.local_time_at(self.now);
         let brief = if join {
             None
@@ -189,6 +204,12 @@ impl<A: Application> Network<A> {
                 .map(SharedMemberRow::estimated_wire_bytes)
                 .sum::<usize>()
                 + user_state.len();
+            let length = self.compression.of_stream(length, || {
+                let mut table = node.local_push_pull_state(join);
+                table.nodes.truncate(rows.len());
+                table.user_state = user_state.clone();
+                StreamMessage::PushPull(table)
+            });
             host.traffic.record_stream(length, opened);
             return Some(InFlightPushPull::Rows(rows, user_state));
         }
@@ -220,6 +241,7 @@ impl<A: Application> Network<A> {
         match role {
             ExchangeRole::Initiator { full: true, .. }
             | ExchangeRole::Responder { brief: false, .. } => None,
+            ExchangeRole::Fetcher(request) => Some(request.clone()),
             ExchangeRole::Initiator { to, .. } => {
                 let peer = node.member_at(to)?;
                 let members = node.table_digest();
@@ -445,6 +467,8 @@ enum ExchangeRole<'a> {
     /// The host opens the exchange with the node at `to`. With `full`, both sides send their member
     /// tables.
     Initiator { to: SocketAddr, full: bool },
+    /// The host opens the exchange with this request, and without its member table.
+    Fetcher(&'a Bytes),
     /// The host replies to the peer's application state `theirs`. `brief` means that the state
     /// arrived without a member table.
     Responder { theirs: &'a Bytes, brief: bool },
@@ -468,6 +492,7 @@ impl<A: Application> Host<A> {
         join: bool,
     ) -> Bytes {
         match (&self.application, role) {
+            (_, ExchangeRole::Fetcher(request)) => request.clone(),
             (None, _) => self.state.clone(),
             (Some(application), ExchangeRole::Initiator { to, .. }) => {
                 let peer = self

@@ -177,7 +177,7 @@ impl StreamError {
             Self::Merge(_) => "merge",
             Self::OtherCluster(_) => "other_cluster",
             Self::Ourselves => "ourselves",
-            Self::Budget => "stream_budget",
+            Self::Budget => decode_errors::ERROR_KIND_BUDGET,
             Self::Busy | Self::PeerBusy => decode_errors::ERROR_KIND_BUSY,
             Self::NoKeys => "encryption",
             Self::Stopped => "stopped",

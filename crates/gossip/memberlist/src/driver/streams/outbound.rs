@@ -11,7 +11,7 @@ use super::{ExchangeRole, OutgoingPushPullParams, StreamError, TcpConnectionCont
 use crate::driver::core::CoreTask;
 use crate::driver::sockets;
 use crate::driver::stats::micros;
-use crate::node::{StreamRequest, TcpPingOutcome};
+use crate::node::{Event, StreamRequest, TcpPingOutcome};
 use crate::wire::message::{Ping, PushPull, StreamMessage};
 use crate::wire::{Envelope, StreamEncryption, StreamSide};
 
@@ -36,6 +36,11 @@ impl TcpConnectionContext {
             StreamRequest::User { to, payload } => {
                 if let Err(error) = self.send_user_message(to, payload).await {
                     tracing::debug!(%to, %error, "sending a message by stream");
+                }
+            }
+            StreamRequest::Fetch { to, payload } => {
+                if let Err(error) = self.fetch_for_application(to, payload).await {
+                    tracing::debug!(%to, %error, "fetching state");
                 }
             }
         }
@@ -141,6 +146,14 @@ impl TcpConnectionContext {
             .push_pull_without_member_table(stream, query, envelope)
             .await?;
         Ok(attach_reservation(remote.user_state, reserved))
+    }
+
+    /// Sends a query, and delivers the response as an event.
+    async fn fetch_for_application(&self, to: SocketAddr, query: Bytes) -> Result<(), StreamError> {
+        let state = self.query(to, query, false).await?;
+        let event = Event::RemoteState { state, join: false };
+        let deliver = |core: &mut CoreTask, _| core.deliver_event(event);
+        self.core.send(deliver).await
     }
 
     /// Fetches a peer's state; see [`Handle::fetch_state`](crate::Handle::fetch_state).

@@ -278,3 +278,16 @@ fn burst_is_advertised_and_fetched_within_the_budget() {
         "{answered} bytes"
     );
 }
+
+#[test]
+fn endless_requests_do_not_advertise_a_message_forever() {
+    let mut bench = lazy_push_node(|_| true);
+    bench.broadcast("news");
+    let want = encode_for_default_cluster(&id_list_message(b'W', &[b"news"]));
+    for _ in 0..24 {
+        round(&mut bench);
+        bench.receive_from(numbered_node_address(5), &want);
+    }
+    assert!(bench.node.counters().messages_fetched >= 12);
+    assert_eq!(bench.node.queued_user_broadcast_count(), 0);
+}

@@ -498,3 +498,22 @@ fn pings_by_stream_go_only_to_peers_that_support_them() {
         assert_eq!(bench.requests().len(), pings, "{version} {enabled}");
     }
 }
+
+#[test]
+fn starved_node_waits_longer_for_an_ack_but_still_suspects() {
+    let time_to_suspicion = |timer_delay| {
+        let mut bench = probing(5);
+        for _ in 0..2 {
+            bench.node.lag.record_timer_delay(timer_delay);
+            bench.node.lag.start_probe_interval();
+        }
+        bench.next_ping();
+        let began = bench.now;
+        while bench.node.counters().suspicions == 0 {
+            bench.step();
+        }
+        bench.now - began
+    };
+    assert_eq!(time_to_suspicion(MS * 50), SECOND);
+    assert_eq!(time_to_suspicion(MS * 600), SECOND * 5);
+}

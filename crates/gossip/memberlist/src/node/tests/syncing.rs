@@ -238,3 +238,16 @@ fn partner_of_an_exchange_is_found_by_its_address() {
         .expect("remembered");
     assert_eq!((member.name, member.state), (last, NodeState::Dead));
 }
+
+#[test]
+fn newcomer_does_not_gossip_the_members_of_a_large_cluster() {
+    for (known, size, is_gossiped) in [(1, 20, true), (1, 100, false), (50, 100, true)] {
+        let mut bench = TestNode::quiet();
+        bench.fill(known);
+        let table = (2..=size).map(|id| push_node(id, 1, NodeState::Alive));
+        bench.merge(table.collect());
+        let last = format!("n{size}");
+        assert_eq!(bench.queued(&last), is_gossiped, "{known} of {size}");
+        assert!(bench.queued("us"));
+    }
+}
