@@ -13,9 +13,11 @@ use crate::{
     detached::change_feed::ChangeFeed,
     member_meta,
     peer_query::{QueryResponder, QueryTopic},
+    readiness,
     sync::{
         anti_entropy,
         message::{ChangeFeedPosition, Message},
+        pages,
     },
     writer::suspend::SuspendDetector,
 };
@@ -43,28 +45,26 @@ impl memberlist::Delegate for CatalogDelegate {
     }
 
     fn initial_state(&self, peer: Option<&Member>, join: bool) -> Bytes {
-        let snapshot = self.view_rx.borrow().catalog.clone();
-        let clock = SystemTime::now().into();
-        match peer {
-            Some(peer) if member_meta::is_agent(&peer.meta) => {
-                anti_entropy::encode_root_hash_message(&snapshot, clock, None)
-            }
-            None if !self.suspend_detector.was_suspended_too_long() => {
-                anti_entropy::hello_message(&snapshot, clock)
-            }
-            _ => self.local_state(join),
+        if peer.is_none() && self.suspend_detector.was_suspended_too_long() {
+            return Bytes::new();
         }
+        let view = self.view_rx.borrow().clone();
+        let is_starting = join && readiness::is_first_join_pending(&view);
+        anti_entropy::opening_message(&view.catalog, peer, is_starting, SystemTime::now().into())
+            .unwrap_or_else(|| self.local_state(join))
     }
 
-    fn app_state_for_push_pull_reply(&self, theirs: &Bytes, join: bool) -> Bytes {
+    fn app_state_for_push_pull_reply(&self, theirs: &Bytes, _join: bool) -> Bytes {
         if let Some(position) = ChangeFeedPosition::from_request(theirs) {
             return self
                 .feed
                 .encode_reply_for_position(position)
                 .unwrap_or_default();
         }
-        if !Message::starts_with_magic_byte(theirs) {
-            return self.local_state(join);
+        if !Message::starts_with_magic_byte(theirs)
+            && self.suspend_detector.was_suspended_too_long()
+        {
+            return Bytes::new();
         }
         let snapshot = self.view_rx.borrow().catalog.clone();
         anti_entropy::reply_to_opening_message(&snapshot, theirs, SystemTime::now().into())
@@ -95,15 +95,12 @@ impl memberlist::Delegate for CatalogDelegate {
             return (position.members == members)
                 .then(|| self.feed.encode_reply_for_position(position))?;
         }
-        let snapshot = self.view_rx.borrow().catalog.clone();
-        let reply = self.responder.reply(&snapshot, theirs);
-        reply.or_else(|| {
-            anti_entropy::reply_to_member_hash_opening(
-                &snapshot,
-                theirs,
-                SystemTime::now().into(),
-                members,
-            )
-        })
+        let view = self.view_rx.borrow().clone();
+        let (ours, clock) = (&view.catalog, SystemTime::now().into());
+        let is_complete = !readiness::is_first_join_pending(&view)
+            && !self.suspend_detector.was_suspended_too_long();
+        (self.responder.reply(ours, theirs))
+            .or_else(|| pages::reply_to_page_request(ours, theirs, is_complete, clock))
+            .or_else(|| anti_entropy::reply_to_member_hash_opening(ours, theirs, clock, members))
     }
 }

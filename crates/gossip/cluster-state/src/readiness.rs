@@ -61,19 +61,22 @@ pub(crate) fn pending_homes_sync_condition(
         .then_some(AWAITING_HOMES_SYNC_CONDITION)
 }
 
+/// Whether the agent still waits for its first join, or for restarting peers.
+pub(crate) fn is_first_join_pending(view: &RoutingView) -> bool {
+    view.pending_steps.iter().any(|part| {
+        [
+            RoutingView::PENDING_STEP_AGENT_START,
+            AWAITING_FIRST_JOIN_CONDITION,
+            AWAITING_RESTARTING_PEERS_CONDITION,
+        ]
+        .contains(part)
+    })
+}
+
 /// Waits until the first join was attempted and restarting peers have had time to return. Returns
 /// `false` if the writer exits first.
 pub(crate) async fn wait_for_first_join(views_rx: &mut watch::Receiver<Arc<RoutingView>>) -> bool {
-    let is_joined = |view: &Arc<RoutingView>| {
-        !view.pending_steps.iter().any(|part| {
-            [
-                RoutingView::PENDING_STEP_AGENT_START,
-                AWAITING_FIRST_JOIN_CONDITION,
-                AWAITING_RESTARTING_PEERS_CONDITION,
-            ]
-            .contains(part)
-        })
-    };
+    let is_joined = |view: &Arc<RoutingView>| !is_first_join_pending(view);
     views_rx.wait_for(is_joined).await.is_ok()
 }
 

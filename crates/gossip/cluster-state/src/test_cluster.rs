@@ -21,7 +21,7 @@ use crate::{
     replica::CatalogReplica,
     route_ack::{AppliedRoutes, RouteAckResult},
     state_machine::{Action, ClusterCounters, ClusterStateMachine},
-    sync::anti_entropy,
+    sync::{anti_entropy, pages},
     writer::claims_file::StoredPortClaims,
 };
 use health::LocalInstanceUpdate;
@@ -273,7 +273,7 @@ impl TestCluster {
         }
         let clock = |host| self.now(host).wall;
         let [greets, replies] = [host, through].map(|host| self.hosts[host].core.snapshot());
-        let hello = anti_entropy::hello_message(greets, clock(host));
+        let hello = pages::hello_message(greets);
         let reply = anti_entropy::reply_to_opening_message(replies, &hello, clock(through));
         for (to, state) in [(through, hello), (host, reply)] {
             self.in_transit
@@ -355,6 +355,14 @@ impl TestCluster {
                         .map(|message| (to, Event::Message(message)));
                     self.in_transit.extend(messages);
                 }
+                Action::Fetch {
+                    from: name,
+                    request,
+                } => {
+                    if let Some(to) = self.member_named(from, &name) {
+                        self.fetch_page(from, to, &request);
+                    }
+                }
                 Action::Exchange(with) => {
                     // Members that run other software have no address here.
                     let to = (0..self.hosts.len()).find(|host| gossip_address(host + 1) == with);
@@ -396,7 +404,8 @@ impl TestCluster {
         members.find(|host| self.hosts[*host].name == name)
     }
 
-    fn exchange_states(&mut self, from: usize, to: usize) {
+    /// Compares the digests of two hosts.
+    pub(super) fn exchange_states(&mut self, from: usize, to: usize) {
         if self.hosts[to].asleep.is_some() || self.hosts[from].cut_off || self.hosts[to].cut_off {
             return;
         }
@@ -415,6 +424,18 @@ impl TestCluster {
             let event = Event::RemoteState { state, join: false };
             self.in_transit.push_back((to, event));
         }
+    }
+
+    fn fetch_page(&mut self, from: usize, to: usize, request: &Bytes) {
+        let source = &self.hosts[to];
+        if source.asleep.is_some() || source.cut_off {
+            return;
+        }
+        let (ours, clock) = (source.core.snapshot(), self.now(to).wall);
+        let is_complete = source.core.replica().has_attempted_first_join();
+        let state = pages::reply_to_page_request(ours, request, is_complete, clock).unwrap();
+        self.in_transit
+            .push_back((from, Event::RemoteState { state, join: false }));
     }
 
     /// Advances time.

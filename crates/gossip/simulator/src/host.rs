@@ -4,7 +4,7 @@
 use std::{cell::RefCell, net::SocketAddr, rc::Rc, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use catalog::{Service, Snapshot, Timestamp, WallAndMonotonicTime};
+use catalog::{Service, Snapshot, Timestamp, WallAndMonotonicTime, json};
 use memberlist::{
     Event, Member,
     node::{Node, StreamRequest},
@@ -17,7 +17,7 @@ use cluster_state::{
     member_meta,
     replica::CatalogReplica,
     state_machine::{Action, ClusterCounters, ClusterStateMachine},
-    sync::anti_entropy,
+    sync::{anti_entropy, pages},
 };
 use health::LocalInstanceUpdate;
 use sys::backoff::Backoff;
@@ -220,6 +220,12 @@ impl SimulatedHost {
                             .extend(messages.map(|payload| StreamRequest::User { to, payload }));
                     }
                 }
+                Action::Fetch { from, request } => {
+                    requests.extend(node.member(&from).map(|member| StreamRequest::Fetch {
+                        to: member.addr,
+                        payload: request,
+                    }));
+                }
                 Action::Exchange(with) => requests.push(exchange(with, false)),
                 Action::ExchangeTables { with } => {
                     let member = node.member(&with);
@@ -303,14 +309,10 @@ impl Application for SimulatedHost {
         requests
     }
 
-    fn initial_state(&self, now: Instant, peer: Option<&Member>, _join: bool) -> Bytes {
-        let clock = self.clock.now(now).wall;
-        match peer {
-            // Open the exchange with just the catalog's root hash if the peer is a known member.
-            // Every member is a simulated agent, so it supports that message.
-            Some(_) => anti_entropy::encode_root_hash_message(self.catalog_snapshot(), clock, None),
-            None => anti_entropy::hello_message(self.catalog_snapshot(), clock),
-        }
+    fn initial_state(&self, now: Instant, peer: Option<&Member>, join: bool) -> Bytes {
+        let (ours, clock) = (self.catalog_snapshot(), self.clock.now(now).wall);
+        anti_entropy::opening_message(ours, peer, join && !self.has_joined(), clock)
+            .unwrap_or_else(|| json::encode_push_pull_state(ours).into())
     }
 
     fn app_state_for_push_pull_reply(&self, now: Instant, theirs: &Bytes, _join: bool) -> Bytes {
@@ -340,8 +342,9 @@ impl Application for SimulatedHost {
         theirs: &Bytes,
         members: u64,
     ) -> Option<Bytes> {
-        let clock = self.clock.now(now).wall;
-        anti_entropy::reply_to_member_hash_opening(self.catalog_snapshot(), theirs, clock, members)
+        let (ours, clock) = (self.catalog_snapshot(), self.clock.now(now).wall);
+        pages::reply_to_page_request(ours, theirs, self.has_joined(), clock)
+            .or_else(|| anti_entropy::reply_to_member_hash_opening(ours, theirs, clock, members))
     }
 
     fn new_after_restart(&self, now: Instant) -> Self {

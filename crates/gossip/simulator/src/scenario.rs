@@ -196,7 +196,7 @@ impl ScenarioRun<'_> {
         order[SEED_HOSTS_MAX.min(hosts)..].shuffle(&mut self.rng);
         let delay = time / u32::try_from(hosts).unwrap_or(u32::MAX);
         for host in order {
-            self.cluster.network.restart(host)?;
+            self.cluster.start_without_state(host)?;
             self.advance_virtual_time(delay);
         }
         self.phase = "after the last start";

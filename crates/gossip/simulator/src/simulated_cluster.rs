@@ -12,7 +12,11 @@ use catalog::{
     CatalogState, Port, RecordAuthor, RecordExpiryPolicy, Service, Status, Timestamp,
     WallAndMonotonicTime,
 };
-use memberlist::sim::{HostId, Network, NetworkFaults, SentTraffic};
+use memberlist::{
+    ClusterIdAndSeedHash,
+    sim::{HostId, Network, NetworkFaults, SentTraffic},
+};
+use sys::version::Version;
 
 use super::{
     host::{HostSettings, SimulatedHost, WallClock},
@@ -83,14 +87,13 @@ impl SimulatedCluster {
         let mut network = Network::with_applications(seed, start);
         network.set_event_recording(false);
         network.set_skip_table_encoding(true);
+        network.estimate_compression();
         let meta = MemberMeta::new(CLUSTER_NAME).encode()?;
         for id in 0..hosts {
             let mut config = Network::default_host_config(host_name(id), id);
             config.cluster_name = CLUSTER_NAME.to_owned();
             config.meta = meta.clone();
             config.lazy_push = Some(member_meta::is_agent);
-            // Compression does not affect which messages arrive, and takes most of the time in
-            // large clusters.
             config.compression = false;
             network.add_host(config)?;
         }
@@ -105,7 +108,7 @@ impl SimulatedCluster {
         }
         network.set_faults(faults);
 
-        let epoch = Timestamp::EPOCH.plus(Duration::from_secs(START_UNIX_SECONDS));
+        let epoch = start_time();
         let now = WallAndMonotonicTime {
             wall: epoch,
             monotonic: start,
@@ -228,6 +231,30 @@ impl SimulatedCluster {
         });
     }
 
+    /// Starts the agent of a host that has no stored state, so that it learns the identity of its
+    /// cluster and announces itself again. Its metadata is as long as that of a real agent.
+    ///
+    /// # Errors
+    /// If the gossip rejects a setting.
+    pub(super) fn start_without_state(&mut self, id: HostId) -> anyhow::Result<()> {
+        let meta = MemberMeta {
+            started: Some(start_time().plus(self.elapsed())),
+            version: Some(Version {
+                number: env!("CARGO_PKG_VERSION"),
+                commit: "simulated",
+            }),
+            membership: Some(ClusterIdAndSeedHash {
+                cluster: None,
+                seeds: 0,
+            }),
+            ..MemberMeta::new(CLUSTER_NAME)
+        };
+        let config = self.network.config_mut(id);
+        config.meta = meta.encode()?;
+        config.membership = Some(member_meta::CLUSTER_ID_AND_SEED_HASH_CODEC);
+        Ok(self.network.restart(id)?)
+    }
+
     /// Makes a host leave the cluster.
     pub(super) fn leave(&mut self, id: HostId) {
         self.network
@@ -270,6 +297,10 @@ impl SimulatedCluster {
         };
         self.network.running_nodes().map(sent_since).collect()
     }
+}
+
+fn start_time() -> Timestamp {
+    Timestamp::EPOCH.plus(Duration::from_secs(START_UNIX_SECONDS))
 }
 
 /// Returns the name of a simulated host.

@@ -123,8 +123,12 @@ impl HomesTableSyncMachine {
             return;
         }
         let now = context.now.monotonic;
-        self.rounds
-            .update_members(context.peers_supporting_homes(), &mut self.rng, now);
+        // Once it is informed, a host without homes has nothing to tell a new member. If that member
+        // has homes, it contacts the others itself, unless they are detached.
+        if !table.homes().is_empty() || !self.has_any_response || context.is_detached {
+            self.rounds
+                .update_members(context.peers_supporting_homes(), &mut self.rng, now);
+        }
         let homeless = services_without_home(&context.view, table.homes());
         let moves = table.find_moves_by_old_agents(context);
         if *table.homes() != self.last_synced_table
@@ -146,9 +150,9 @@ impl HomesTableSyncMachine {
         context: &DataHomesClusterSnapshot,
     ) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let older = context.agents_without_home_support();
         let has_data = homes.service_host_pairs().next().is_some() || !self.homeless.is_empty();
-        if has_data && !older.is_empty() {
+        let older = has_data.then(|| context.agents_without_home_support());
+        if let Some(older) = older.filter(|older| !older.is_empty()) {
             problems.push(homes_unsupported_problem(&older));
         }
         let own = homes

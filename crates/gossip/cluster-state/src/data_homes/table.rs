@@ -224,6 +224,9 @@ impl DataHomesTable {
         &self,
         context: &DataHomesClusterSnapshot,
     ) -> Vec<(String, String)> {
+        if self.homes.is_empty() {
+            return Vec::new();
+        }
         let (homes, view, older) = (
             &self.homes,
             &context.view,
@@ -234,7 +237,7 @@ impl DataHomesTable {
             .downgrade
             .clone()
             .filter(|time| !time.is_empty());
-        if homes.is_empty() || (older.is_empty() && downgrade.is_none()) {
+        if older.is_empty() && downgrade.is_none() {
             return Vec::new();
         }
         let all = || view.catalog.services().map(AsRef::as_ref);

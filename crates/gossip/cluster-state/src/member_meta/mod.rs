@@ -24,7 +24,7 @@ const PROTOCOL_GENERATION: &str = "1";
 /// The feature level of this agent; see [`MemberMeta::supports`]. It is a single number because
 /// metadata is limited in size, and one field per feature would leave less space for the cluster
 /// name.
-const FEATURE_LEVEL: u64 = 8;
+const FEATURE_LEVEL: u64 = 9;
 
 /// Start of the field with the value of [`TunnelMode`].
 const TUNNELS_FIELD_PREFIX: &str = ",\"Tunnels\":";
@@ -82,6 +82,8 @@ pub enum Feature {
     Inventories,
     /// Responds to queries for its problems and releases.
     Problems,
+    /// Serves its catalog in [pages](crate::sync::pages).
+    CatalogPages,
 }
 
 /// Whether tunnels are optional or required, for a member that accepts them.
@@ -302,6 +304,7 @@ impl<'a> MemberMeta<'a> {
             Feature::Homes | Feature::Locks => self.level >= 6,
             Feature::Inventories => self.level >= 7,
             Feature::Problems => self.level >= 8,
+            Feature::CatalogPages => self.level >= 9,
         };
         self.kind == Kind::Ours && is_announced
     }

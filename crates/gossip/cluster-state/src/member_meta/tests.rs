@@ -100,7 +100,7 @@ fn metadata_identifies_the_program() {
     let ours = MemberMeta::new("lab \"7\"").encode().unwrap();
     assert_eq!(
         ours,
-        r#"{"ClusterName":"lab \"7\"","State":"Running","Generation":1,"Queries":8,"TestsReach":1}"#
+        r#"{"ClusterName":"lab \"7\"","State":"Running","Generation":1,"Queries":9,"TestsReach":1}"#
     );
     for (meta, expected) in [
         (&ours[..], Kind::Ours),

@@ -30,6 +30,7 @@ mod loopback_ports;
 mod name_conflict;
 mod port_claims;
 mod restart_records;
+mod start_burst;
 mod watches;
 
 use std::{
@@ -53,6 +54,7 @@ use self::{
     local_instances::{LocalInstance, LocalInstances, jitter_fraction, refresh_interval},
     name_conflict::NameConflict,
     restart_records::{AgentStartTime, Uptime},
+    start_burst::StartBurst,
     watches::DeployWatch,
 };
 pub use self::{
@@ -159,11 +161,12 @@ pub struct CatalogReplica {
     /// Whether the first join was attempted. By then, reachable peers have sent the last records
     /// that they know of this host.
     joined: bool,
-    /// Whether a peer has sent a record of the previous agent of this host.
-    has_previous_run: bool,
+    /// See [`CatalogReplica::has_pre_restart_peer_records`].
+    has_pre_restart_records: bool,
     /// Whether this agent is still waiting for restarting peers, which may still route to the
     /// instances that the previous agent announced.
     awaits_peers: bool,
+    pub(crate) burst: StartBurst,
     /// Effects of the current input. The caller takes them after each input.
     pub(crate) effects: ReplicaEffects,
 }
@@ -190,6 +193,9 @@ impl CatalogReplica {
     /// to. The replica behaves as if it had joined its cluster long ago.
     pub fn from_existing_state(state: CatalogState, now: WallAndMonotonicTime) -> Self {
         let hostname = state.snapshot().hostname.to_string();
+        let restarted = now.wall.minus(PEER_RESTART_WAIT_MAX);
+        let is_old = |record: &Arc<Service>| record.updated < restarted;
+        let has_pre_restart_records = state.snapshot().services().any(is_old);
         Self {
             state,
             local_claims: LocalPortClaims::new(&hostname, []),
@@ -213,8 +219,9 @@ impl CatalogReplica {
             go_members: BTreeSet::new(),
             go_reloads: GoSidecarProxyReloadSchedule::default(),
             joined: true,
-            has_previous_run: false,
+            has_pre_restart_records,
             awaits_peers: false,
+            burst: StartBurst::default(),
             effects: ReplicaEffects::default(),
         }
     }
@@ -258,12 +265,7 @@ impl CatalogReplica {
     /// Whether a peer has sent records that predate the start of this agent, and of any agents that
     /// restarted together with it. If so, the cluster's earlier state has survived the restart.
     pub(crate) fn has_pre_restart_peer_records(&self) -> bool {
-        let before = self.sole_owner_since.minus(PEER_RESTART_WAIT_MAX);
-        self.has_previous_run
-            || self
-                .snapshot()
-                .services()
-                .any(|record| record.updated < before)
+        self.has_pre_restart_records
     }
 
     /// Starts or ends the wait for restarting peers, during which instances without a status are
@@ -336,8 +338,11 @@ impl CatalogReplica {
             self.effects.rejected.push((record, why));
             return;
         }
-        self.has_previous_run |=
-            record.hostname == self.hostname && record.updated < self.sole_owner_since;
+        let restarted = match record.hostname == self.hostname {
+            true => self.sole_owner_since,
+            false => self.sole_owner_since.minus(PEER_RESTART_WAIT_MAX),
+        };
+        self.has_pre_restart_records |= record.updated < restarted;
         let key = key_of(&record);
         // Only the host that discovered an instance may write its record. So a record of a local
         // instance, or under this host's name, is checked against local state instead of being
@@ -624,7 +629,11 @@ impl CatalogReplica {
     ) {
         // Compare with the stored record before `apply_record` replaces it.
         let is_status_only = self.is_status_only_change(&record);
+        let is_first_of_host = !self.snapshot().hosts.contains_key(&*record.hostname);
         let is_new = self.apply_record(record.clone(), author, self.to_cluster_time(now));
+        if is_new && is_first_of_host {
+            self.burst.add_host(&record.hostname, record.updated, now);
+        }
         if is_new {
             // Relay the stored record, since the merge may have kept the status `Draining`. Fall
             // back to the received one if it is a tombstone that has already been dropped.

@@ -8,7 +8,9 @@
 mod ack_queries;
 mod cluster_time;
 mod departed;
+mod fetch;
 mod instance_limit;
+mod members;
 mod receive;
 pub mod step_timings;
 
@@ -27,7 +29,7 @@ use catalog::{
     CatalogInstanceChange, LocalHost, RecordExpiryPolicy, RecordRejection, Service,
     ServicePortClaim, Snapshot, Timestamp, WallAndMonotonicTime, json,
 };
-use memberlist::{BroadcastPriority, Event, Member, NodeState};
+use memberlist::{BroadcastPriority, Event, NodeState};
 use problem::{Problem, ProblemReporter};
 use rand::SeedableRng;
 use rand_pcg::Pcg64Mcg;
@@ -39,13 +41,13 @@ use self::{instance_limit::InstanceQuota, step_timings::WriterTimings};
 use crate::{
     cluster_time::ClusterClock,
     drains::{Drain, DrainOperation, HostDrain},
-    member_meta::{Feature, Kind, MemberMeta},
     readiness::RestartingPeersWait,
     replica::{
         CatalogReplica, DrainResult, RecordBroadcast, TooManyTrafficHolds, TrafficHoldOperation,
     },
     route_ack::{RouteAckResult, RouteAckTracker},
     sync::{
+        catalog_fetch::CatalogFetch,
         initial_sync::InitialSync,
         new_member_sync::NewMemberSyncScheduler,
         short_status_message::{BufferedStatusUpdates, StatusUpdate},
@@ -57,19 +59,6 @@ use sys::{log::log_limiter::LogLimiter, text::format_timestamp_millis};
 
 /// Minimum time between two log lines about the same error with the same peer.
 const REPEATED_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(600);
-
-/// After this many joins, this host starts extra state exchanges until one finds both member tables
-/// equal. Gossip alone can miss some joins in a burst, on either side.
-const JOIN_BURST_SYNC_THRESHOLD: usize = 8;
-/// Delay before the first extra state exchange after a burst of member joins. Most joins of a burst
-/// arrive within this time.
-const JOIN_BURST_SYNC_DELAY: Duration = Duration::from_secs(1);
-
-/// Maximum number of host names for which a name conflict is reported at one time.
-const REPORTED_NAME_CONFLICTS_MAX: usize = 64;
-/// How long a name conflict is still reported after it was last seen. A timeout is needed because
-/// gossip does not signal the end of a conflict.
-const NAME_CONFLICT_REPORT_TTL: Duration = Duration::from_secs(300);
 
 /// A member that has joined or is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,6 +87,14 @@ pub enum Action {
         to: String,
         /// The encoded messages to send, in order.
         messages: Vec<Bytes>,
+    },
+    /// Send a request to one member, if it is still a member. The response is an
+    /// [`Event::RemoteState`].
+    Fetch {
+        /// Name of the member.
+        from: String,
+        /// The encoded request.
+        request: Bytes,
     },
     /// Exchange states with the member at this address.
     Exchange(SocketAddr),
@@ -165,6 +162,10 @@ pub struct ClusterStateMachine {
     limit_problems: ProblemReporter,
     host_drain_problem: ProblemReporter,
     initial_sync: InitialSync,
+    /// While it runs, the startup waits do not end, and no extra state exchange starts.
+    fetch: Option<CatalogFetch>,
+    /// Agents that serve their catalog in pages.
+    page_sources: BTreeSet<String>,
     restarting_peers_wait: Option<RestartingPeersWait>,
     new_member_sync: NewMemberSyncScheduler,
     sync_scheduler: SyncScheduler,
@@ -185,7 +186,7 @@ pub struct ClusterStateMachine {
     log_limit: LogLimiter,
     name_conflicts: BTreeMap<String, (Instant, ProblemReporter)>,
     last_table_exchange: Option<Instant>,
-    /// Number of members that have joined since a state exchange last found both member tables
+    /// Number of members that have joined or changed since a state exchange last found both member tables
     /// equal.
     joins_since_sync: usize,
     rng: Pcg64Mcg,
@@ -201,6 +202,8 @@ impl ClusterStateMachine {
         Self {
             host_drain_problem,
             initial_sync: InitialSync::default(),
+            fetch: None,
+            page_sources: BTreeSet::new(),
             restarting_peers_wait: None,
             new_member_sync: NewMemberSyncScheduler::new(replica.hostname()),
             sync_scheduler: SyncScheduler::default(),
@@ -266,15 +269,19 @@ impl ClusterStateMachine {
 
     /// When [`ClusterStateMachine::tick`] must next be called.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let deadlines = [
-            self.replica.next_deadline(),
-            self.quota.next_deadline(),
+        let after_fetch = [
             self.new_member_sync.next_deadline(),
             self.sync_scheduler.next_deadline(),
-            self.clock.next_deadline(),
-            self.route_acks.next_deadline(),
             self.initial_sync.next_deadline(),
             self.restarting_peers_wait.as_ref().map(|peers| peers.until),
+        ];
+        let fetch = self.fetch.as_ref().map(CatalogFetch::next_deadline);
+        let deadlines = [
+            fetch.or_else(|| after_fetch.into_iter().flatten().min()),
+            self.replica.next_deadline(),
+            self.quota.next_deadline(),
+            self.clock.next_deadline(),
+            self.route_acks.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -294,6 +301,20 @@ impl ClusterStateMachine {
             .retain(|_, (until, _)| *until > own.monotonic);
         let now = self.advance_cluster_clock(own);
         self.request_missing_peer_clocks(now);
+        self.continue_fetch(now);
+        if self.fetch.is_none() {
+            self.start_due_exchanges(now);
+        }
+        for update in self.quota.take_updates_now_within_limits(now.monotonic) {
+            self.replica.handle_local_update(update, now);
+        }
+        self.replica.tick(now);
+        self.apply_replica_effects(now);
+        self.finish_startup_waits_if_done(now);
+        self.send_due_route_ack_messages(now);
+    }
+
+    fn start_due_exchanges(&mut self, now: WallAndMonotonicTime) {
         let members = self.snapshot().members.size();
         let with =
             self.new_member_sync
@@ -303,15 +324,9 @@ impl ClusterStateMachine {
             self.actions.push(Action::Exchange(address));
         }
         if let Some(with) = self.sync_scheduler.take_due_sync_target(now.monotonic) {
+            self.replica.burst.exchange_started(now.monotonic);
             self.actions.push(Action::CatchUp(with));
         }
-        for update in self.quota.take_updates_now_within_limits(now.monotonic) {
-            self.replica.handle_local_update(update, now);
-        }
-        self.replica.tick(now);
-        self.apply_replica_effects(now);
-        self.finish_startup_waits_if_done(now);
-        self.send_due_route_ack_messages(now);
     }
 
     /// Handles an update from this host's own discovery and health checks.
@@ -402,6 +417,9 @@ impl ClusterStateMachine {
     /// Ends the startup waits, for the first join and for restarting peers, if their records have
     /// arrived or they have timed out.
     fn finish_startup_waits_if_done(&mut self, now: WallAndMonotonicTime) {
+        if self.fetch.is_some() {
+            return;
+        }
         self.finish_join_if_synced(now);
         let replica = &self.replica;
         let (members, joined) = (
@@ -460,53 +478,13 @@ impl ClusterStateMachine {
 
     fn dispatch_gossip_event(&mut self, event: Event, now: WallAndMonotonicTime) {
         match event {
-            Event::Joined(member) => {
-                // Log members individually only after the first join. The log line of that join
-                // counts the members that were already there.
-                if self.replica.has_attempted_first_join() {
-                    info!(node = member.name, address = %member.addr, "member is up");
-                    self.member_changed(&member);
-                }
-                self.joins_since_sync += 1;
-                if self.joins_since_sync == JOIN_BURST_SYNC_THRESHOLD {
-                    self.sync_scheduler
-                        .request_random_member_sync(now.monotonic + JOIN_BURST_SYNC_DELAY);
-                }
-                self.new_member_sync
-                    .member_joined(&member, now.monotonic, &mut self.rng);
-                self.sync_scheduler
-                    .member_joined(&member.name, now.monotonic);
-                let meta = MemberMeta::parse(&member.meta);
-                if let Some(started) = meta.started {
-                    self.replica
-                        .set_member_start_time(&member.name, started, now);
-                }
-                self.replica.member_up(&member.name, meta.kind, now);
-                self.apply_member_metadata(&member, &meta);
-                self.resync_if_ran_primary_instance(&member.name, now);
-            }
+            Event::Joined(member) => self.handle_member_joined(&member, now),
             Event::Contested => self.replica.name_conflict_suspected(now),
             Event::Updated(member) if member.name == self.replica.hostname() => {
                 self.replica.name_conflict_dismissed(now);
             }
-            Event::Updated(member) => {
-                debug!(node = member.name, "member changed its metadata");
-                let meta = MemberMeta::parse(&member.meta);
-                if meta.kind != Kind::Ours {
-                    self.clock.remove_peer(&member.name);
-                }
-                self.replica.member_up(&member.name, meta.kind, now);
-                self.apply_member_metadata(&member, &meta);
-            }
-            Event::Left(member) => {
-                info!(node = member.name, state = ?member.state, "member is gone");
-                self.member_changed(&member);
-                self.new_member_sync.member_left(&member.name);
-                self.sync_scheduler.member_left(&member.name);
-                self.clock.remove_peer(&member.name);
-                self.routing_ack_peers.remove(&member.name);
-                self.replica.member_departed(&member, now);
-            }
+            Event::Updated(member) => self.handle_member_updated(&member, now),
+            Event::Left(member) => self.handle_member_gone(&member, now),
             Event::Conflict {
                 name,
                 existing,
@@ -515,64 +493,6 @@ impl ClusterStateMachine {
             Event::Message(payload) => self.handle_gossip_message(&payload, now),
             Event::RemoteState { state, join } => self.handle_remote_state(&state, join, now),
         }
-    }
-
-    fn member_changed(&mut self, member: &Member) {
-        let name = member.name.clone();
-        let state = member.state;
-        self.actions
-            .push(Action::MemberChanged(MemberJoinOrDeparture { name, state }));
-    }
-
-    /// Applies a member's gossip metadata, such as its locality, to the replica.
-    fn apply_member_metadata(&mut self, member: &Member, meta: &MemberMeta<'_>) {
-        self.replica.set_locality(&member.name, meta.locality());
-        self.replica
-            .set_tunnel_host(&member.name, meta.tunnel_host(member.addr));
-        self.replica
-            .set_member_ignores_port_owners(&member.name, !meta.supports(Feature::WaitingClaims));
-        if meta.supports(Feature::RoutingAcks) {
-            self.routing_ack_peers.insert(member.name.clone());
-        } else {
-            self.routing_ack_peers.remove(&member.name);
-        }
-    }
-
-    /// Handles two live hosts that use the same name. Gossip keeps the one at `existing` as the
-    /// member, and ignores the one at `claimed`.
-    fn handle_name_conflict(
-        &mut self,
-        name: &str,
-        existing: SocketAddr,
-        claimed: SocketAddr,
-        now: WallAndMonotonicTime,
-    ) {
-        let ours = name == self.replica.hostname();
-        if ours {
-            add_to_counter(&self.counters.name_conflicts, 1);
-            self.replica.name_conflict_confirmed(now);
-        }
-        if self.name_conflicts.len() >= REPORTED_NAME_CONFLICTS_MAX
-            && !self.name_conflicts.contains_key(name)
-        {
-            return;
-        }
-        let whose = if ours {
-            "this host and another"
-        } else {
-            "two hosts"
-        };
-        let problem = Problem::warning("name", format!("{whose} have the same name, {name}"))
-            .with_subject(name)
-            .with_cause(format!(
-                "{existing} and {claimed} both used it recently; the services of one are lost when the other stops"
-            ))
-            .with_remedy("set a different SIDECAR_NODE_NAME on each host and restart its agent");
-        let conflict = self.name_conflicts.entry(name.to_owned());
-        let (until, reporter) =
-            conflict.or_insert_with(|| (now.monotonic, ProblemReporter::default()));
-        *until = now.monotonic + NAME_CONFLICT_REPORT_TTL;
-        reporter.replace_problems([problem]);
     }
 
     /// Returns a problem for each host that has too many instances or ports.
@@ -592,6 +512,10 @@ impl ClusterStateMachine {
         self.replica.reannounce_on_loopback_change(now);
         self.replica.reevaluate_port_claims(now);
         self.replica.remove_expired_port_claims(now);
+        self.replica.drop_broadcasts_of_burst(now);
+        if self.replica.burst.needs_exchange() {
+            self.sync_scheduler.request_sync_after_reply(now.monotonic);
+        }
         let effects = std::mem::take(&mut self.replica.effects);
         add_to_counter(&self.counters.records_broadcast, effects.broadcasts.len());
         add_to_counter(&self.counters.changes, effects.changes.len());

@@ -6,24 +6,25 @@ use bytes::Bytes;
 use catalog::{Digest, RecordExpiryPolicy, Service, Status, WallAndMonotonicTime, json};
 use tracing::{debug, warn};
 
-use super::{Action, ClusterStateMachine, JOIN_BURST_SYNC_THRESHOLD, add_to_counter};
+use super::{Action, ClusterStateMachine, add_to_counter, members::JOIN_BURST_SYNC_THRESHOLD};
 use crate::{
     attachment_state::GossipAttachmentState,
     route_ack::RecordExpectedInRoutes,
     sync::{
         anti_entropy,
         message::{MemberTableComparison, Message, MessageHeader},
+        pages::FETCH_FROM_SEED_MEMBERS_MAX,
         short_status_message::StatusUpdate,
     },
 };
 
-/// In a cluster with more members than this, a joining agent requests missing records from a member
-/// other than its seed.
-const SYNC_FROM_SEED_MEMBERS_MAX: usize = 64;
 /// Minimum time between two member table exchanges that this host starts because a reply said that
 /// the tables differ. The limit applies across all peers. It is slightly shorter than the interval
 /// between extra state exchanges, so that each of those can still trigger a table exchange.
 const MEMBER_TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
+/// The same while many hosts start. The tables then always differ, by the joins that gossip is just
+/// spreading.
+const BURST_TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_secs(8);
 
 impl ClusterStateMachine {
     pub(super) fn handle_gossip_message(&mut self, payload: &Bytes, now: WallAndMonotonicTime) {
@@ -174,13 +175,14 @@ impl ClusterStateMachine {
                 return;
             }
         };
-        self.cancel_redundant_syncs(&message);
+        self.cancel_redundant_syncs(&message, now);
         let now = self.record_peer_clock(&head, now);
         let from = head.from.as_str();
         match message {
             // These requests and replies travel on the request's own connection, and are handled
             // there.
             Message::Root { .. }
+            | Message::WantPage(_)
             | Message::Follow { .. }
             | Message::FeedUpdate { .. }
             | Message::Reach { .. }
@@ -193,9 +195,21 @@ impl ClusterStateMachine {
                 self.exchange_member_tables_if_different(from, members, now);
             }
             Message::Digest { members, digest } => {
-                self.exchange_member_tables_if_different(from, members, now);
-                self.handle_digest(&head, digest, join, now);
+                let has_follow_up = self.exchange_member_tables_if_different(from, members, now);
+                // All starting agents contact the same few seeds, so in a large cluster a random
+                // member sends the records instead.
+                let spares_seed =
+                    join && self.snapshot().members.size() > FETCH_FROM_SEED_MEMBERS_MAX;
+                let is_deferred = has_follow_up || spares_seed || self.fetch.is_some();
+                self.handle_digest(&head, digest, is_deferred, now);
             }
+            Message::Page {
+                is_first: true,
+                next,
+                records,
+            } => self.handle_first_page(from, next, &records, now),
+            // The pages are bringing the records that this host would request.
+            Message::HostDigests(_) if self.fetch.is_some() => {}
             Message::HostDigests(host_digests) => {
                 let messages = anti_entropy::respond_to_host_digests(
                     self.snapshot(),
@@ -215,8 +229,11 @@ impl ClusterStateMachine {
             // Ignore records from a non-member, which may belong to a cluster that this host has
             // left. Nothing is lost if the sender is a new member: it repeats the exchange, and
             // then includes its member table.
-            Message::Offer { .. } | Message::Records { .. }
+            Message::Offer { .. } | Message::Records { .. } | Message::Page { .. }
                 if !self.snapshot().members.contains_key(from) => {}
+            Message::Page { next, records, .. } => {
+                self.handle_later_page(from, next, &records, now)
+            }
             // Merge the offered records, and reply with those that the sender lacks or has in an
             // older version.
             Message::Offer { buckets, records } => {
@@ -253,14 +270,14 @@ impl ClusterStateMachine {
 
     /// Cancels scheduled exchanges if `message` is the result of a catalog comparison, which makes
     /// them unnecessary.
-    fn cancel_redundant_syncs(&mut self, message: &Message) {
+    fn cancel_redundant_syncs(&mut self, message: &Message, now: WallAndMonotonicTime) {
         if let Message::Same { members } | Message::Digest { members, .. } = message {
             self.new_member_sync.exchange_completed();
             // `NotCompared` marks the follow-up exchange that transfers the member tables after a
             // first exchange found them different. That follow-up must not cancel the extra
             // exchanges that the first one scheduled.
             if *members != MemberTableComparison::NotCompared {
-                self.sync_scheduler.exchange_completed();
+                self.sync_scheduler.exchange_completed(now.monotonic);
             }
         }
         if matches!(message, Message::Same { .. }) {
@@ -271,12 +288,12 @@ impl ClusterStateMachine {
     }
 
     /// Handles the digest of a peer whose catalog differs, and begins to exchange the differing
-    /// buckets.
+    /// buckets. If many differ and their transfer `is_deferred`, another exchange will bring them.
     fn handle_digest(
         &mut self,
         head: &MessageHeader,
         digest: Box<Digest>,
-        join: bool,
+        is_deferred: bool,
         now: WallAndMonotonicTime,
     ) {
         add_to_counter(&self.counters.exchanges_different, 1);
@@ -305,9 +322,7 @@ impl ClusterStateMachine {
             self.initial_sync
                 .set_target_digest(digest, head.clock, &differing);
         }
-        if many_differ && join && ours.members.size() > SYNC_FROM_SEED_MEMBERS_MAX {
-            // Do not request the records from the seed: all starting agents contact the same few
-            // seeds. The exchange with a random member fetches them instead.
+        if many_differ && is_deferred {
             return;
         }
         let messages = anti_entropy::respond_to_digest(ours, &differing, self.own_clock);
@@ -343,16 +358,20 @@ impl ClusterStateMachine {
 
     /// Starts a full exchange of member tables if a digest-only exchange found that they differ.
     /// The new exchange does not compare the tables again, so that two hosts whose tables cannot
-    /// converge do not exchange them forever.
+    /// converge do not exchange them forever. Returns whether it has started one.
     fn exchange_member_tables_if_different(
         &mut self,
         with: &str,
         members: MemberTableComparison,
         now: WallAndMonotonicTime,
-    ) {
-        let soon = self.last_table_exchange.is_some_and(|at| {
-            now.monotonic.saturating_duration_since(at) < MEMBER_TABLE_EXCHANGE_INTERVAL_MIN
-        });
+    ) -> bool {
+        let interval = match self.replica.burst.is_active(now.monotonic) {
+            true => BURST_TABLE_EXCHANGE_INTERVAL_MIN,
+            false => MEMBER_TABLE_EXCHANGE_INTERVAL_MIN,
+        };
+        let soon = self
+            .last_table_exchange
+            .is_some_and(|at| now.monotonic.saturating_duration_since(at) < interval);
         let differ = members == MemberTableComparison::Differ;
         if members == MemberTableComparison::Same {
             self.joins_since_sync = 0;
@@ -367,6 +386,7 @@ impl ClusterStateMachine {
                 with: with.to_owned(),
             });
         }
+        differ && !soon
     }
 
     pub(super) fn send_records(&mut self, to: &str, records: &[Arc<Service>]) {
@@ -376,7 +396,11 @@ impl ClusterStateMachine {
     }
 
     /// Decodes a JSON list of records, skipping malformed ones.
-    fn decode_records(&mut self, list: &[u8], now: WallAndMonotonicTime) -> Vec<Service> {
+    pub(super) fn decode_records(
+        &mut self,
+        list: &[u8],
+        now: WallAndMonotonicTime,
+    ) -> Vec<Service> {
         match json::decode_records(list) {
             Ok(records) => self.discard_undecodable_records(records, now),
             Err(error) => {

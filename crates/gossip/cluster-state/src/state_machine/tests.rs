@@ -3,7 +3,7 @@ use std::sync::atomic::Ordering;
 use catalog::{CatalogState, RecordAuthor, Status};
 use proptest::prelude::*;
 
-use super::*;
+use super::{members::JOIN_BURST_SYNC_THRESHOLD, *};
 use crate::{
     route_ack::{RouteAckSubject, RoutingStateToConfirm},
     sync::message::{MemberTableComparison, Message, MessageHeader},
@@ -297,12 +297,13 @@ fn short_suspends_without_an_exchange_add_up() {
 }
 
 #[test]
-fn join_completes_when_records_have_arrived() {
+fn join_by_digest_completes_when_records_have_arrived() {
     for cut_off in [false, true] {
         let mut lab = joined(&[0; 5]);
         lab.advance_time(MINUTE);
         let host = lab.add_unjoined_host(0);
-        lab.join(host, 0);
+        (0..host).for_each(|peer| lab.introduce_hosts(host, peer));
+        lab.exchange_states(host, 0);
         lab.advance_time(SECOND / 10);
         // The reply has arrived, and the records are in transit.
         lab.with_machine(host, ClusterStateMachine::mark_first_join_attempted);

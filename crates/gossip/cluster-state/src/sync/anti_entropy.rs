@@ -11,7 +11,7 @@
 //! A → B  records   A's newer versions of those records, if it has any
 //! ```
 //!
-//! If more than 8 buckets differ, as for a joining agent or after a partition, they contain nearly
+//! If more than 8 buckets differ, as when many hosts start or after a partition, they contain nearly
 //! all records. Then A responds to the digest with per-host hashes instead of an offer:
 //!
 //! ```text
@@ -29,14 +29,7 @@
 //! If the member tables are equal, neither side sends its table. If they differ, B's reply says so.
 //! A then starts one full exchange, which carries both tables and does not compare them.
 //!
-//! An agent that joins by address does not know whether the peer is an agent or a Go Sidecar. It
-//! sends a *hello*: a JSON state in Go Sidecar's format with only its own records, plus a root in a
-//! field that Go Sidecar ignores. A running agent responds to a hello with its whole catalog, and
-//! the joining agent then compares digests in an extra exchange. Only the simulator passes a hello
-//! to [`reply_to_opening_message`], which responds with `same` or `digest`.
-//!
-//! In a cluster of more than 64 members, a joining agent that gets a digest with many differences
-//! requests the records from a random member, not from its seed. If one message brings more than 64
+//! A joining agent instead fetches the catalog in [`pages`]. If one message brings more than 64
 //! changes, they are not gossiped on, as other members already have them.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -46,18 +39,17 @@ use catalog::{
     BucketSet, Digest, HOST_DIGEST_BYTES, HostDigestComparison, HostDigests, Service, Snapshot,
     Timestamp, bucket_of, json,
 };
-use data_encoding::BASE64;
-use memberlist::STREAM_USER_MESSAGE_BYTES_MAX;
+use memberlist::{Member, STREAM_USER_MESSAGE_BYTES_MAX};
 
-use super::message::{MemberTableComparison, Message, MessageHeader};
+use super::{
+    message::{MemberTableComparison, Message, MessageHeader},
+    pages,
+};
+use crate::member_meta::{Feature, Kind, MemberMeta};
 
 /// If more digest buckets than this differ between two catalogs, one of the hosts has probably
 /// missed records. A few buckets always differ, because records change all the time.
 pub const TOLERATED_DIFFERING_BUCKETS_MAX: usize = 8;
-
-/// Start of the JSON field that holds the Base64-encoded [`Message::Root`] in a hello (the JSON
-/// state with which an agent joins).
-const HELLO_ROOT_FIELD_PREFIX: &str = ",\"Exchange\":\"";
 
 /// Maximum number of hosts in a per-host digest message, so that it takes half the maximum size of
 /// a stream message.
@@ -65,7 +57,7 @@ const HOSTS_PER_DIGEST_MESSAGE_MAX: usize = STREAM_USER_MESSAGE_BYTES_MAX / 2 / 
 
 /// Size of the encoded records at which a new message is started: half the size limit of a stream
 /// message.
-const RECORD_BATCH_TARGET_BYTES: usize = 512 * 1024;
+pub(super) const RECORD_BATCH_TARGET_BYTES: usize = 512 * 1024;
 /// Maximum size of a message without its records.
 const MESSAGE_OVERHEAD_BYTES: usize = 1024;
 /// Maximum number of messages sent in response to one message. Records that do not fit are sent in
@@ -79,44 +71,33 @@ pub fn encode_root_hash_message(ours: &Snapshot, clock: Timestamp, members: Opti
     Message::Root { records, members }.encode(&MessageHeader::from_snapshot(ours, clock))
 }
 
-/// Builds the opening message to a peer that may be an agent or a Go Sidecar. It contains only this
-/// host's own records, because right after a move to another cluster the published catalog may
-/// still have the old cluster's records. An agent receives the other records when digests are
-/// compared. A Go Sidecar gets them in the first state exchange after it has become a member.
-pub fn hello_message(ours: &Snapshot, clock: Timestamp) -> Bytes {
-    let mut own = Snapshot::empty(&ours.hostname, &ours.cluster_name);
-    if let Some((name, host)) = ours.hosts.get_key_value(&ours.hostname) {
-        own.hosts.insert_mut(name.clone(), host.clone());
+/// Builds the message that opens an exchange in which both sides send their whole member tables.
+/// `peer` is `None` before the first contact. Returns `None` if the peer needs the whole catalog,
+/// because it is no agent.
+///
+/// An agent that `is_starting` asks for [`pages`] even if it has already heard of the peer.
+pub fn opening_message(
+    ours: &Snapshot,
+    peer: Option<&Member>,
+    is_starting: bool,
+    clock: Timestamp,
+) -> Option<Bytes> {
+    match peer.map(|peer| MemberMeta::parse(&peer.meta)) {
+        None => Some(pages::hello_message(ours)),
+        Some(meta) if is_starting && meta.supports(Feature::CatalogPages) => {
+            Some(pages::hello_message(ours))
+        }
+        Some(meta) if meta.kind == Kind::Ours => Some(encode_root_hash_message(ours, clock, None)),
+        Some(_) => None,
     }
-    let mut state = json::encode_push_pull_state(&own);
-    if state.pop() == Some('}') {
-        state.push_str(HELLO_ROOT_FIELD_PREFIX);
-        BASE64.encode_append(&encode_root_hash_message(ours, clock, None), &mut state);
-        state.push('"');
-    }
-    state.push('}');
-    state.into()
-}
-
-/// Extracts the [`Message::Root`] from a hello (the JSON state with which an agent joins). The
-/// message is in the hello's last field, so the rest need not be parsed.
-fn extract_root_message_from_hello(state: &[u8]) -> Option<Bytes> {
-    let state = state.strip_suffix(b"\"}")?;
-    let length = state.iter().rev().position(|byte| *byte == b'"')?;
-    let (before, root) = state.split_at(state.len() - length);
-    let root = before
-        .ends_with(HELLO_ROOT_FIELD_PREFIX.as_bytes())
-        .then_some(root)?;
-    Some(BASE64.decode(root).ok()?.into())
 }
 
 /// Builds the reply to `theirs`, the message with which another member opens a state exchange. This
 /// function is for exchanges in which both sides send their whole member tables.
 pub fn reply_to_opening_message(ours: &Snapshot, theirs: &Bytes, clock: Timestamp) -> Bytes {
-    let root = extract_root_message_from_hello(theirs);
-    let theirs = root.as_ref().unwrap_or(theirs);
     if !Message::starts_with_magic_byte(theirs) {
-        return json::encode_push_pull_state(ours).into();
+        return pages::reply_to_hello(ours, theirs, clock)
+            .unwrap_or_else(|| json::encode_push_pull_state(ours).into());
     }
     let same = match Message::decode(theirs) {
         Ok((_, Message::Root { records, .. })) => records == ours.digest.root_hash(),
@@ -301,13 +282,13 @@ pub fn build_route_ack_request(
 
 /// A JSON list of records under construction.
 #[derive(Debug, Default)]
-struct RecordBatch {
+pub(super) struct RecordBatch {
     text: String,
 }
 
 impl RecordBatch {
     /// Appends a record. Returns `false` if it does not fit into the message.
-    fn push(&mut self, record: &Service) -> bool {
+    pub(super) fn push(&mut self, record: &Service) -> bool {
         let record = json::encode_service(record);
         let fits = self.text.len() + record.len() + MESSAGE_OVERHEAD_BYTES
             <= STREAM_USER_MESSAGE_BYTES_MAX;
@@ -318,8 +299,13 @@ impl RecordBatch {
         fits
     }
 
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.text.is_empty()
+    }
+
+    /// Size of the encoded records, in bytes.
+    pub(super) fn len(&self) -> usize {
+        self.text.len()
     }
 
     /// Whether the next record should go into a new message.
@@ -327,7 +313,7 @@ impl RecordBatch {
         self.text.len() >= RECORD_BATCH_TARGET_BYTES
     }
 
-    fn take_json_array(&mut self) -> Bytes {
+    pub(super) fn take_json_array(&mut self) -> Bytes {
         let mut text = std::mem::take(&mut self.text);
         text.push_str(if text.is_empty() { "[]" } else { "]" });
         text.into()

@@ -28,6 +28,8 @@ const MESSAGE_KIND_POLL_CHANGE_FEED: u8 = b'F';
 const MESSAGE_KIND_CHANGE_FEED_UPDATE: u8 = b'N';
 const MESSAGE_KIND_PEER_QUERY: u8 = b'?';
 const MESSAGE_KIND_PEER_QUERY_RESPONSE: u8 = b'!';
+const MESSAGE_KIND_WANT_PAGE: u8 = b'G';
+const MESSAGE_KIND_PAGE: u8 = b'P';
 
 /// Header of every message: the sender and its clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,6 +64,16 @@ pub struct ChangeFeedPosition {
     pub members: u64,
     /// Number of times the member's gossip keys have changed.
     pub keys: u64,
+}
+
+/// Where a page of the catalog starts: at the first record whose host and ID are not below these.
+/// The default value is the start of the catalog.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PageStart {
+    /// Name of the record's host.
+    pub host: String,
+    /// ID of the record.
+    pub id: String,
 }
 
 /// A message between two agents.
@@ -103,6 +115,17 @@ pub enum Message {
     /// Requests the records of these hosts, identified by their name hashes in the per-host
     /// digests.
     WantHosts(Vec<u64>),
+    /// Requests a page of the catalog; see [`super::pages`].
+    WantPage(PageStart),
+    /// A page of the catalog.
+    Page {
+        /// Whether it is the reply to a join, rather than to a [`Message::WantPage`].
+        is_first: bool,
+        /// Where the next page starts; `None` in the last one.
+        next: Option<PageStart>,
+        /// The records, as JSON.
+        records: Bytes,
+    },
     /// Asks the receiver to confirm once its routes reflect these records; see
     /// [`crate::route_ack`].
     Confirm {
@@ -203,6 +226,16 @@ impl Message {
                 MESSAGE_KIND_WANT_HOST_RECORDS,
                 hosts.iter().flat_map(|hash| hash.to_le_bytes()).collect(),
             ),
+            Self::WantPage(start) => (MESSAGE_KIND_WANT_PAGE, start.to_bytes()),
+            Self::Page {
+                is_first,
+                next,
+                records,
+            } => {
+                let flags = [*is_first, next.is_some()].map(u8::from);
+                let next = next.as_ref().map(PageStart::to_bytes).unwrap_or_default();
+                (MESSAGE_KIND_PAGE, [&flags[..], &next, records].concat())
+            }
             Self::Confirm {
                 number,
                 is_routed,
@@ -291,6 +324,11 @@ impl Message {
             MESSAGE_KIND_WANT_HOST_RECORDS => {
                 Self::WantHosts(body.chunks(8).map(read_exact_u64).collect::<Option<_>>()?)
             }
+            MESSAGE_KIND_WANT_PAGE => match PageStart::read(&body)? {
+                (start, []) => Self::WantPage(start),
+                _ => return None,
+            },
+            MESSAGE_KIND_PAGE => Self::decode_page(&body)?,
             MESSAGE_KIND_CONFIRM_RECORDS_APPLIED | MESSAGE_KIND_CONFIRM_ROUTING => {
                 let (number, rest) = read_u64(&body)?;
                 let (is_routed, records) = match rest {
@@ -326,6 +364,42 @@ impl Message {
             MESSAGE_KIND_PEER_QUERY_RESPONSE => Self::QueryResponse { response: body },
             _ => return None,
         })
+    }
+
+    fn decode_page(body: &Bytes) -> Option<Self> {
+        let [is_first @ (0 | 1), has_next @ (0 | 1), rest @ ..] = &**body else {
+            return None;
+        };
+        let (next, records) = match has_next {
+            0 => (None, rest),
+            _ => PageStart::read(rest).map(|(next, rest)| (Some(next), rest))?,
+        };
+        Some(Self::Page {
+            is_first: *is_first == 1,
+            next,
+            records: body.slice_ref(records),
+        })
+    }
+}
+
+impl PageStart {
+    /// Writes the lengths of both texts, and then the texts.
+    fn to_bytes(&self) -> Vec<u8> {
+        let texts = [&self.host, &self.id].map(String::as_bytes);
+        let lengths = texts.map(|text| (text.len() as u64).to_le_bytes());
+        [lengths.as_flattened(), texts[0], texts[1]].concat()
+    }
+
+    fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let (host_bytes, rest) = read_u64(bytes)?;
+        let (id_bytes, rest) = read_u64(rest)?;
+        let (host, rest) = rest.split_at_checked(host_bytes.try_into().ok()?)?;
+        let (id, rest) = rest.split_at_checked(id_bytes.try_into().ok()?)?;
+        let start = Self {
+            host: str::from_utf8(host).ok()?.to_owned(),
+            id: str::from_utf8(id).ok()?.to_owned(),
+        };
+        Some((start, rest))
     }
 }
 

@@ -3,7 +3,8 @@
 //! a long suspend. Pure.
 //!
 //! Regardless of the messages from peers, this host starts at most one such exchange per second,
-//! and one with the same peer in ten seconds.
+//! and one with the same peer in ten seconds. After a slow reply it waits longer, so that overloaded
+//! members get fewer requests.
 //!
 //! An exchange that finds more than 8 differing buckets is followed by another one a second later.
 //! After eight members have joined, exchanges are likewise repeated until both sides know the same
@@ -16,6 +17,13 @@ use std::{
 
 /// Minimum time between two exchanges.
 const SYNC_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// After a reply, the next exchange waits this many times as long as the reply took, because the
+/// records follow in several more steps.
+const PAUSE_PER_REPLY_TIME: u32 = 3;
+/// Limit on that pause, and on the wait for a reply in a series of exchanges.
+const PAUSE_MAX: Duration = Duration::from_secs(6);
+/// A reply that comes later than this belongs to another exchange, since connections time out.
+const REPLY_TIME_MAX: Duration = Duration::from_secs(10);
 /// Minimum time between two exchanges with one specific member. Exchanges with a randomly chosen
 /// member are exempt.
 const SAME_MEMBER_SYNC_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -39,7 +47,10 @@ pub struct SyncScheduler {
     attempts_left: u8,
     /// Earliest time of the next attempt with a random member; `None` if none is needed.
     next_attempt: Option<Instant>,
-    last: Option<Instant>,
+    /// Earliest time of any exchange.
+    not_before: Option<Instant>,
+    /// Start of the last exchange, until a reply arrives.
+    unanswered_since: Option<Instant>,
 }
 
 impl SyncScheduler {
@@ -78,6 +89,12 @@ impl SyncScheduler {
         }
     }
 
+    /// Requests one exchange with a random member, after the reply to the previous exchange.
+    pub fn request_sync_after_reply(&mut self, now: Instant) {
+        let at = self.unanswered_since.map_or(now, |since| since + PAUSE_MAX);
+        self.request_random_member_sync(at.max(now));
+    }
+
     /// Requests exchanges with random members until one responds.
     pub fn request_sync_until_answered(&mut self, now: Instant) {
         self.attempts_left = RANDOM_MEMBER_SYNC_ATTEMPTS_MAX;
@@ -85,9 +102,15 @@ impl SyncScheduler {
     }
 
     /// Cancels the remaining attempts with random members, because an exchange has completed.
-    pub fn exchange_completed(&mut self) {
+    pub fn exchange_completed(&mut self, now: Instant) {
         self.attempts_left = 0;
         self.next_attempt = None;
+        let since = self.unanswered_since.take();
+        let took = since.map(|since| now.saturating_duration_since(since));
+        if let Some(took) = took.filter(|took| *took <= REPLY_TIME_MAX) {
+            let pause = (took * PAUSE_PER_REPLY_TIME).min(PAUSE_MAX);
+            self.not_before = self.not_before.max(Some(now + pause));
+        }
     }
 
     /// Handles a member that has gone.
@@ -99,10 +122,7 @@ impl SyncScheduler {
     pub fn next_deadline(&self) -> Option<Instant> {
         let queued = self.queue.values().min().copied();
         let soonest = [self.next_attempt, queued].into_iter().flatten().min()?;
-        Some(
-            self.last
-                .map_or(soonest, |last| soonest.max(last + SYNC_INTERVAL_MIN)),
-        )
+        self.not_before.max(Some(soonest))
     }
 
     /// Returns the member for an exchange that is due: its name, or `Some(None)` for a random
@@ -124,7 +144,8 @@ impl SyncScheduler {
             self.recently_asked.insert(name.clone(), now);
             Some(name)
         };
-        self.last = Some(now);
+        self.not_before = Some(now + SYNC_INTERVAL_MIN);
+        self.unanswered_since = Some(now);
         Some(member)
     }
 }
@@ -202,7 +223,7 @@ mod tests {
             );
             assert_eq!(sync_scheduler.take_due_sync_target(now), None);
             if answered {
-                sync_scheduler.exchange_completed();
+                sync_scheduler.exchange_completed(now);
             }
             let mut more = 0;
             while let Some(next) = sync_scheduler.next_deadline() {
@@ -212,6 +233,28 @@ mod tests {
                 more += 1;
             }
             assert_eq!(more, if answered { 0 } else { 4 });
+        }
+    }
+
+    #[test]
+    fn series_of_exchanges_slows_down_with_the_replies() {
+        let start = Instant::now();
+        for (reply_after, next_after) in [(Some(0), 1), (Some(1), 4), (Some(5), 11), (None, 6)] {
+            let mut sync_scheduler = SyncScheduler::default();
+            sync_scheduler.request_sync_after_reply(start);
+            assert_eq!(sync_scheduler.take_due_sync_target(start), Some(None));
+            sync_scheduler.request_sync_after_reply(start);
+            if let Some(seconds) = reply_after {
+                let now = start + SECOND * seconds;
+                sync_scheduler.exchange_completed(now);
+                sync_scheduler.request_sync_after_reply(now);
+            }
+            let next = start + SECOND * next_after;
+            assert_eq!(
+                sync_scheduler.next_deadline(),
+                Some(next),
+                "{reply_after:?}"
+            );
         }
     }
 

@@ -426,6 +426,11 @@ impl CatalogWriter {
                         self.gossip.send_user_messages(member.addr, messages);
                     }
                 }
+                Action::Fetch { from, request } => {
+                    if let Some(member) = self.gossip.member(&from) {
+                        self.gossip.start_fetch(member.addr, request);
+                    }
+                }
                 Action::Exchange(with) => self.gossip.start_state_exchange(with),
                 Action::CatchUp(Some(with)) => {
                     if let Some(member) = self.gossip.member(&with) {

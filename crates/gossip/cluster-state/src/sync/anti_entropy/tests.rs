@@ -311,29 +311,24 @@ fn reconnecting_hosts_send_only_changed_hosts() {
 }
 
 #[test]
-fn greeting_is_a_state_for_go_and_a_root_for_agents() {
+fn hello_is_a_state_for_go_and_a_request_for_pages() {
     let (one, mut other) = pair_with(2);
-    let greeting = hello_message(one.snapshot(), clock());
-    let text = std::str::from_utf8(&greeting).expect("JSON");
-    let read = |text| json::decode_state_records(text).map(|records| records.len());
+    let hello = pages::hello_message(one.snapshot());
+    let read = |text: &[u8]| json::decode_state_records(text).map(|records| records.len());
     // The hello contains no records of other hosts.
-    assert_eq!(read(text.as_bytes()).ok(), Some(0));
-    let plain = json::encode_push_pull_state(one.snapshot());
-
-    let response = reply_to_opening_message(other.snapshot(), &greeting, clock());
-    assert_eq!(verdict(&response), (true, NotCompared));
-    receive(&mut other, record("h0", 2, 150, Alive));
-    let response = reply_to_opening_message(other.snapshot(), &greeting, clock());
-    assert_eq!(verdict(&response), (false, NotCompared));
+    assert_eq!(read(&hello).ok(), Some(0));
     receive(&mut other, record("other", 1, 150, Alive));
-    let with_own = hello_message(other.snapshot(), clock());
-    assert_eq!(read(&with_own).ok(), Some(1));
-    for almost in [
-        plain,
-        text.replace("Exchange", "exchange"),
-        format!("{text} "),
-        text.replace("\"}", "=\"}"),
-    ] {
+    assert_eq!(read(&pages::hello_message(other.snapshot())).ok(), Some(1));
+
+    let reply = reply_to_opening_message(other.snapshot(), &hello, clock());
+    let (_, reply) = Message::decode(&reply).expect("valid message");
+    assert!(
+        matches!(reply, Message::Page { next: None, .. }),
+        "{reply:?}"
+    );
+    let of_go = json::encode_push_pull_state(one.snapshot());
+    let of_release = format!(r#"{},"Exchange":"0VI="}}"#, &of_go[..of_go.len() - 1]);
+    for almost in [of_go, of_release] {
         let whole = reply_to_opening_message(other.snapshot(), &almost.clone().into(), clock());
         assert_eq!(
             whole,

@@ -99,7 +99,7 @@ proptest! {
     /// Each input is decoded or rejected, and a decoded message survives a round trip.
     #[test]
     fn arbitrary_bytes_never_panic(
-        kind in prop::sample::select(b"RSDOAHWCKUX".to_vec()),
+        kind in prop::sample::select(b"RSDOAHWCKUXGP".to_vec()),
         body in prop::collection::vec(any::<u8>(), 0..300),
     ) {
         let bytes = Bytes::from([&[MAGIC_BYTE, kind], &body[..]].concat());
@@ -164,5 +164,27 @@ fn messages_of_detached_hosts_survive_encoding_and_reject_truncation() {
         let bytes = message.encode(&head);
         assert!(Message::decode(&bytes.slice(..bytes.len() - 1)).is_err());
         assert_eq!(Message::decode(&bytes), Ok((head.clone(), message)));
+    }
+}
+
+#[test]
+fn pages_survive_encoding_and_reject_truncation() {
+    let start = PageStart {
+        host: "h1".to_owned(),
+        id: "é".repeat(512),
+    };
+    let page = |is_first, next| Message::Page {
+        is_first,
+        next,
+        records: Bytes::new(),
+    };
+    for message in [
+        Message::WantPage(start.clone()),
+        page(true, Some(start)),
+        page(false, None),
+    ] {
+        let bytes = message.encode(&head());
+        assert!(Message::decode(&bytes.slice(..bytes.len() - 1)).is_err());
+        assert_eq!(Message::decode(&bytes), Ok((head(), message)));
     }
 }

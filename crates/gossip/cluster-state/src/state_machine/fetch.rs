@@ -1,0 +1,84 @@
+//! Fetches the catalog after a join, see [`crate::sync::pages`].
+
+use catalog::WallAndMonotonicTime;
+use rand::seq::IteratorRandom as _;
+use tracing::warn;
+
+use super::{Action, ClusterStateMachine};
+use crate::sync::{
+    catalog_fetch::{CatalogFetch, FetchStep, STALLED_FETCH_TIMEOUT},
+    message::{Message, MessageHeader, PageStart},
+    pages::FETCH_FROM_SEED_MEMBERS_MAX,
+};
+
+impl ClusterStateMachine {
+    /// Handles the page with which a seed replies to a join.
+    pub(super) fn handle_first_page(
+        &mut self,
+        seed: &str,
+        next: Option<PageStart>,
+        records: &[u8],
+        now: WallAndMonotonicTime,
+    ) {
+        let records = self.decode_records(records, now);
+        self.replica.merge_exchanged_records(None, records, now);
+        self.new_member_sync.exchange_completed();
+        // The seed has received only the records of this host. That exchange brings it the others.
+        self.sync_scheduler
+            .request_random_member_sync(now.monotonic);
+        let Some(next) = next else { return };
+        if self.fetch.is_some() {
+            // Seeds on two sides of a partition have different records.
+            self.sync_scheduler.queue_sync_with(seed, now.monotonic);
+        } else {
+            let is_small = self.snapshot().members.size() <= FETCH_FROM_SEED_MEMBERS_MAX;
+            let source = is_small.then_some(seed);
+            self.fetch = Some(CatalogFetch::new(seed, source, next, now.monotonic));
+        }
+    }
+
+    /// Handles a page that this host has requested.
+    pub(super) fn handle_later_page(
+        &mut self,
+        from: &str,
+        next: Option<PageStart>,
+        records: &[u8],
+        now: WallAndMonotonicTime,
+    ) {
+        let records = self.decode_records(records, now);
+        let Some(fetch) = &mut self.fetch else { return };
+        match next {
+            Some(_) if records.is_empty() => fetch.handle_decline(now.monotonic),
+            Some(next) => fetch.handle_page(from, next, now.monotonic),
+            None => self.fetch = None,
+        }
+        self.replica.merge_exchanged_records(None, records, now);
+    }
+
+    /// Requests the next page, if that is due.
+    pub(super) fn continue_fetch(&mut self, now: WallAndMonotonicTime) {
+        let Some(fetch) = &mut self.fetch else { return };
+        let others = (self.page_sources.iter()).filter(|name| *name != self.replica.hostname());
+        match fetch.take_due_step(now.monotonic, || others.choose(&mut self.rng).cloned()) {
+            Some(FetchStep::Ask(from, start)) => {
+                let head = MessageHeader::from_snapshot(self.snapshot(), self.own_clock);
+                let request = Message::WantPage(start).encode(&head);
+                self.actions.push(Action::Fetch { from, request });
+            }
+            Some(FetchStep::GiveUp) => {
+                warn!(
+                    remedy = "check the load of the other hosts, and that this host reaches their gossip port",
+                    "no member has sent the rest of the catalog within {} s; services may be missing until one does",
+                    STALLED_FETCH_TIMEOUT.as_secs()
+                );
+                self.fetch = None;
+                self.sync_scheduler
+                    .request_sync_until_answered(now.monotonic);
+            }
+            None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

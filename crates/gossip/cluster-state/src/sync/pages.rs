@@ -1,0 +1,110 @@
+//! Serves the catalog to a joining agent, in pages of bounded size. Pure. [`super::catalog_fetch`]
+//! is the client.
+//!
+//! ```text
+//! A → B  hello      A's own records, as a state of Go Sidecar       (opens the join)
+//! B → A  page       B's first records, and where the next page starts
+//! A → C  want page  that start                                      (a new connection)
+//! C → A  page       C's records from there on, and where the next page starts
+//! ```
+//!
+//! Pages are ordered by host and ID, so any member can serve the next one, and none keeps state.
+//! The joining agent opens all connections, since others may be unable to reach it.
+//!
+//! The sender of a hello does not know which software the seed runs. Go Sidecar and agents before
+//! 0.9.0 ignore the field that asks for pages, and reply with their whole catalog.
+
+use bytes::Bytes;
+use catalog::{Snapshot, Timestamp, json};
+
+use super::{
+    anti_entropy::{RECORD_BATCH_TARGET_BYTES, RecordBatch},
+    message::{Message, MessageHeader, PageStart},
+};
+
+/// In a cluster with more members than this, a joining agent gets the catalog from a member other
+/// than its seed: all starting agents contact the same few seeds.
+pub const FETCH_FROM_SEED_MEMBERS_MAX: usize = 64;
+/// Size of a seed's first page in such a cluster. It is not empty, because after a start of all
+/// hosts no other member may have finished its own join.
+const SHORT_PAGE_BYTES: usize = 16 * 1024;
+/// The last field of a hello, and the end of its JSON object.
+const HELLO_END: &str = ",\"Pages\":1}";
+
+/// Builds the opening message of a join. It contains only this host's own records, because right
+/// after a move to another cluster the published catalog may still have the old cluster's records.
+/// The peer receives the other records in the next state exchange.
+pub fn hello_message(ours: &Snapshot) -> Bytes {
+    let mut own = Snapshot::empty(&ours.hostname, &ours.cluster_name);
+    if let Some((name, host)) = ours.hosts.get_key_value(&ours.hostname) {
+        own.hosts.insert_mut(name.clone(), host.clone());
+    }
+    let mut state = json::encode_push_pull_state(&own);
+    state.pop();
+    state.push_str(HELLO_END);
+    state.into()
+}
+
+/// Returns the first page, if `theirs` is a hello that asks for pages.
+pub fn reply_to_hello(ours: &Snapshot, theirs: &[u8], clock: Timestamp) -> Option<Bytes> {
+    theirs.ends_with(HELLO_END.as_bytes()).then(|| {
+        let bytes = match ours.members.size() > FETCH_FROM_SEED_MEMBERS_MAX {
+            true => SHORT_PAGE_BYTES,
+            false => RECORD_BATCH_TARGET_BYTES,
+        };
+        let (records, next) = fill_page(ours, &PageStart::default(), bytes);
+        encode_page(ours, true, records, next, clock)
+    })
+}
+
+/// Returns the requested page, if `theirs` is a request for one. Unless its own catalog
+/// `is_complete`, this host declines: its page is empty, and ends where it starts.
+pub fn reply_to_page_request(
+    ours: &Snapshot,
+    theirs: &Bytes,
+    is_complete: bool,
+    clock: Timestamp,
+) -> Option<Bytes> {
+    let (_, Message::WantPage(start)) = Message::decode(theirs).ok()? else {
+        return None;
+    };
+    let (records, next) = match is_complete {
+        true => fill_page(ours, &start, RECORD_BATCH_TARGET_BYTES),
+        false => (RecordBatch::default(), Some(start)),
+    };
+    Some(encode_page(ours, false, records, next, clock))
+}
+
+/// Collects about `bytes` of records, tombstones included. Also returns where the rest starts.
+fn fill_page(ours: &Snapshot, start: &PageStart, bytes: usize) -> (RecordBatch, Option<PageStart>) {
+    let hosts = ours.hosts.iter().filter(|(name, _)| ***name >= *start.host);
+    let records = hosts.flat_map(|(_, host)| host.records_as_announced());
+    let mut page = RecordBatch::default();
+    for record in records.skip_while(|record| record.hostname == start.host && record.id < start.id)
+    {
+        // A record that fits into no message is left out, as in all exchanges.
+        if page.len() >= bytes || (!page.push(record) && !page.is_empty()) {
+            let next = PageStart {
+                host: record.hostname.clone(),
+                id: record.id.clone(),
+            };
+            return (page, Some(next));
+        }
+    }
+    (page, None)
+}
+
+fn encode_page(
+    ours: &Snapshot,
+    is_first: bool,
+    mut records: RecordBatch,
+    next: Option<PageStart>,
+    clock: Timestamp,
+) -> Bytes {
+    let page = Message::Page {
+        is_first,
+        next,
+        records: records.take_json_array(),
+    };
+    page.encode(&MessageHeader::from_snapshot(ours, clock))
+}
