@@ -37,6 +37,12 @@ const IDLE_KEY_SYNC_INTERVAL: Duration = Duration::from_secs(600);
 /// contact a new member at once.
 const SYNC_DELAY_AFTER_MEMBER_CHANGE: Duration = Duration::from_millis(200);
 const SYNC_JITTER_PER_MEMBER: Duration = Duration::from_millis(5);
+/// If more members than this are missing from the roster, they are learnt from the host lists of a
+/// few of them. Otherwise a start of all hosts would cost a TLS handshake for each pair.
+const DIRECTLY_ENROLLED_MEMBERS_MAX: usize = 16;
+/// Number of members that are then asked for their lists, and the pause before the next round.
+const HOST_LIST_FANOUT: usize = 2;
+const HOST_LIST_INTERVAL: Duration = Duration::from_secs(3);
 /// Backoff between retries of key exchanges with unresponsive or dead members.
 const KEY_EXCHANGE_RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
@@ -77,6 +83,14 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
         sleep(delay).await;
         let has_changed = members_rx.borrow_and_update().has_changed();
         let mut chosen = members_needing_key_exchange(store);
+        let missed = store.members_with_failed_exchanges(&store.peers());
+        let (failed, unknown): (Vec<_>, Vec<_>) =
+            (chosen.iter().cloned()).partition(|member| missed.contains(&member.name));
+        if unknown.len() > DIRECTLY_ENROLLED_MEMBERS_MAX {
+            fetch_host_lists(store, &unknown).await;
+            retries.reset();
+            chosen = failed;
+        }
         if chosen.is_empty() && (has_changed || !is_retry) {
             chosen.extend(store.peers().choose(&mut rand::rng()).cloned());
         }
@@ -91,6 +105,14 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
             retry = Some(retries.schedule_next_attempt());
         }
     }
+}
+
+async fn fetch_host_lists(store: &Arc<KeyStore>, members: &[Member]) {
+    let chosen = Vec::from_iter(members.sample(&mut rand::rng(), HOST_LIST_FANOUT).cloned());
+    store
+        .exchange_keys_with_all(chosen, RosterSyncScope::WithHostList)
+        .await;
+    sleep(HOST_LIST_INTERVAL).await;
 }
 
 /// Returns the members that need an exchange: those with a host key whose last exchange failed, or
