@@ -173,8 +173,8 @@ impl EventLog {
             let cursor = match topic {
                 EventTopic::Changes => from,
                 // Start the cursor at 0, so that a new client receives the latest `hosts` event.
-                // That event is kept up to date even while no client subscribes. The latest status
-                // and traffic events are not, so they are not replayed.
+                // The caller has brought that event up to date. The latest status and traffic
+                // events may be stale, so they are not replayed.
                 EventTopic::Hosts => 0,
                 _ => lasts[topic as usize],
             };

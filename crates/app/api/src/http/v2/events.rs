@@ -41,6 +41,9 @@ impl RequestHandler {
         let resume = head.headers.get("last-event-id");
         let resume = resume.and_then(|id| id.to_str().ok());
         let resume = resume.or_else(|| query.get("last_event_id"));
+        if topics.contains(&EventTopic::Hosts) {
+            super::poller::publish_hosts_if_changed(&self.api);
+        }
         let (log, snapshot) = (&self.api.event_log, &self.response_cache.latest().snapshot);
         let hello = |last| {
             encode(&HelloEvent {

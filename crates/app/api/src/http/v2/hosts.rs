@@ -29,6 +29,8 @@ pub struct HostListCache {
     views_rx: watch::Receiver<Arc<RoutingView>>,
     pub(super) members_rx: watch::Receiver<Arc<Vec<Member>>>,
     latest: Mutex<Option<Arc<HostListSnapshot>>>,
+    /// The list that was last considered for a `hosts` event.
+    pub(super) published: Mutex<Option<Arc<HostListSnapshot>>>,
 }
 
 /// The list of hosts at one point in time.
@@ -107,6 +109,7 @@ impl HostListCache {
             views_rx,
             members_rx,
             latest: Mutex::default(),
+            published: Mutex::default(),
         }
     }
 

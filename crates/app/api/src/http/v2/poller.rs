@@ -55,20 +55,12 @@ async fn publish_heartbeats(api: &Api) {
 
 async fn publish_host_events(api: &Api) {
     let (mut members_rx, mut views_rx) = (api.hosts.members_rx.clone(), api.views_rx.clone());
-    let mut published = None;
     loop {
+        api.event_log.wait_for_subscriber(EventTopic::Hosts).await;
         members_rx.mark_unchanged();
         views_rx.mark_unchanged();
-        let (began, document) = (Instant::now(), api.hosts.current());
-        let before = published.replace(document.clone());
-        if before.is_none_or(|before| {
-            before
-                .tracked_attributes()
-                .ne(document.tracked_attributes())
-        }) {
-            let event = format!("event: hosts\ndata: {}\n\n", encode(&document.list.hosts));
-            api.event_log.publish(EventTopic::Hosts, event);
-        }
+        let began = Instant::now();
+        publish_hosts_if_changed(api);
         tokio::select! {
             Ok(()) = members_rx.changed() => {}
             Ok(()) = views_rx.changed() => {}
@@ -76,6 +68,17 @@ async fn publish_host_events(api: &Api) {
         }
         sleep_until((began + HOSTS_EVENT_INTERVAL_MIN).max(Instant::now() + HOSTS_EVENT_DEBOUNCE))
             .await;
+    }
+}
+
+/// Brings the latest `hosts` event up to date. A new client receives that event first.
+pub(super) fn publish_hosts_if_changed(api: &Api) {
+    let mut published = sys::lock(&api.hosts.published);
+    let current = api.hosts.current();
+    let before = published.replace(current.clone());
+    if before.is_none_or(|before| before.tracked_attributes().ne(current.tracked_attributes())) {
+        let event = format!("event: hosts\ndata: {}\n\n", encode(&current.list.hosts));
+        api.event_log.publish(EventTopic::Hosts, event);
     }
 }
 
