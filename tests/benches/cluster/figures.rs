@@ -31,8 +31,8 @@ pub(crate) fn run() {
     let events = env::var("CLUSTER_EVENTS");
     let events = events.as_deref().unwrap_or("start,restart,partition");
     println!(
-        "| hosts | event | build | complete after, s | CPU s | MB sent | false deaths | warnings | then CPU s a minute |\n\
-         |--:|---|---|--:|--:|--:|--:|--:|--:|"
+        "| hosts | event | build | complete after, s | CPU s | MB sent | false deaths | then CPU s a minute |\n\
+         |--:|---|---|--:|--:|--:|--:|--:|"
     );
     let names = Vec::from_iter((1..=hosts).map(|number| format!("n{number}")));
     let names = Vec::from_iter(names.iter().map(String::as_str));
@@ -47,7 +47,9 @@ pub(crate) fn run() {
             let figures = match event {
                 "start" | "restart" => cluster.start_all(),
                 "partition" => cluster.split_and_heal(),
-                other => panic!("CLUSTER_EVENTS has {other:?}, expected start, restart or partition"),
+                other => {
+                    panic!("CLUSTER_EVENTS has {other:?}, expected start, restart or partition")
+                }
             };
             println!("| {hosts} | {event} | {build} | {figures} |");
         }
@@ -60,7 +62,6 @@ struct Totals {
     cpu_seconds: f64,
     bytes: u64,
     deaths: usize,
-    warnings: usize,
 }
 
 struct Cluster<'a> {
@@ -96,7 +97,7 @@ impl<'a> Cluster<'a> {
             false => hosts - apart.len(),
         };
         if !self.wait_for_instances(|host| side(host) * SERVICES_PER_HOST) {
-            return "the halves never agreed | | | | |".to_owned();
+            return "the halves never agreed | | | |".to_owned();
         }
         let (before, started) = (self.totals(), Instant::now());
         self.lab.partition(&[]);
@@ -135,11 +136,10 @@ impl<'a> Cluster<'a> {
         let end = self.totals();
         let hosts = hosts as f64;
         format!(
-            "{took} | {:.2} | {:.2} | {} | {} | {:.2}",
+            "{took} | {:.2} | {:.2} | {} | {:.2}",
             (complete.cpu_seconds - before.cpu_seconds) / hosts,
             (end.bytes - before.bytes) as f64 / 1e6 / hosts,
             end.deaths - before.deaths,
-            end.warnings - before.warnings,
             at_rest / hosts,
         )
     }
@@ -166,7 +166,6 @@ impl<'a> Cluster<'a> {
         for agent in &self.agents {
             totals.bytes += usage::sent_bytes(&agent.host);
             totals.deaths += agent.mentions("member is gone");
-            totals.warnings += agent.mentions("level=warning");
         }
         totals
     }

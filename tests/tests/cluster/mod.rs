@@ -9,6 +9,7 @@ mod faults;
 mod go_and_back;
 mod host_dies_and_returns;
 mod host_profiles;
+mod large;
 mod legacy_peer;
 mod pauses;
 mod port_ownership;

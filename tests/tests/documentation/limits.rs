@@ -6,7 +6,7 @@ use blackbox::{Page, project};
 
 /// Subject of each row, source file below `crates`, and name of the constant or field with the limit.
 const BOUNDS: &str = "\
-hosts | gossip/memberlist/src/node/config.rs members_max
+hosts | gossip/memberlist/src/node/config.rs MEMBERS_MAX
 concurrent requests from other hosts | gossip/memberlist/src/driver/streams.rs INBOUND_EXCHANGES_MAX
 name of a host | gossip/memberlist/src/node/config.rs NAME_BYTES_MAX
 name of the cluster | gossip/memberlist/src/node/config.rs CLUSTER_NAME_BYTES_MAX

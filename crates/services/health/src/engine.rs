@@ -40,9 +40,7 @@ use super::{
     timeout_grace::TimeoutGrace,
 };
 use crate::status::{CheckResultReport, CheckStatus};
-use discovery::{
-    Diagnostic, Instance, SourceEvent, SourceName, TroubleshootingHints,
-};
+use discovery::{Diagnostic, Instance, SourceEvent, SourceName, TroubleshootingHints};
 use net::bind_address;
 use problem::{Problem, ProblemReporter};
 use sys::{log::repeated_failure::FailureStreak, task::sleep_until_or_forever};

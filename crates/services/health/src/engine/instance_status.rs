@@ -91,7 +91,10 @@ impl MonitoredInstance {
     }
 
     /// Updates `findings` from a check result. Returns whether they changed.
-    pub(super) fn record_check_result_details(&mut self, result: &Result<ProbeSuccess, ProbeFailure>) -> bool {
+    pub(super) fn record_check_result_details(
+        &mut self,
+        result: &Result<ProbeSuccess, ProbeFailure>,
+    ) -> bool {
         let findings = match result {
             Ok(success) => CheckResultDetails {
                 notice: success.notice.clone(),
