@@ -97,10 +97,10 @@ impl memberlist::Delegate for CatalogDelegate {
         }
         let view = self.view_rx.borrow().clone();
         let (ours, clock) = (&view.catalog, SystemTime::now().into());
-        let is_complete = !readiness::is_first_join_pending(&view)
+        let has_joined = !readiness::is_first_join_pending(&view)
             && !self.suspend_detector.was_suspended_too_long();
         (self.responder.reply(ours, theirs))
-            .or_else(|| pages::reply_to_page_request(ours, theirs, is_complete, clock))
+            .or_else(|| pages::reply_to_page_request(ours, theirs, has_joined, clock))
             .or_else(|| anti_entropy::reply_to_member_hash_opening(ours, theirs, clock, members))
     }
 }

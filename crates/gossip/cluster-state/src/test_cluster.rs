@@ -432,8 +432,8 @@ impl TestCluster {
             return;
         }
         let (ours, clock) = (source.core.snapshot(), self.now(to).wall);
-        let is_complete = source.core.replica().has_attempted_first_join();
-        let state = pages::reply_to_page_request(ours, request, is_complete, clock).unwrap();
+        let has_joined = source.core.replica().has_attempted_first_join();
+        let state = pages::reply_to_page_request(ours, request, has_joined, clock).unwrap();
         self.in_transit
             .push_back((from, Event::RemoteState { state, join: false }));
     }

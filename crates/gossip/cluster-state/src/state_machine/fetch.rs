@@ -1,12 +1,11 @@
 //! Fetches the catalog after a join, see [`crate::sync::pages`].
 
 use catalog::WallAndMonotonicTime;
-use rand::seq::IteratorRandom as _;
 use tracing::warn;
 
 use super::{Action, ClusterStateMachine};
 use crate::sync::{
-    catalog_fetch::{CatalogFetch, FetchStep, STALLED_FETCH_TIMEOUT},
+    catalog_fetch::{CatalogFetch, FetchStep, STALLED_FETCH_TIMEOUT, SeedCatalog},
     message::{Message, MessageHeader, PageStart},
     pages::FETCH_FROM_SEED_MEMBERS_MAX,
 };
@@ -15,7 +14,7 @@ impl ClusterStateMachine {
     /// Handles the page with which a seed replies to a join.
     pub(super) fn handle_first_page(
         &mut self,
-        seed: &str,
+        seed: SeedCatalog,
         next: Option<PageStart>,
         records: &[u8],
         now: WallAndMonotonicTime,
@@ -29,11 +28,12 @@ impl ClusterStateMachine {
         let Some(next) = next else { return };
         if self.fetch.is_some() {
             // Seeds on two sides of a partition have different records.
-            self.sync_scheduler.queue_sync_with(seed, now.monotonic);
+            self.sync_scheduler
+                .queue_sync_with(&seed.name, now.monotonic);
         } else {
             let is_small = self.snapshot().members.size() <= FETCH_FROM_SEED_MEMBERS_MAX;
-            let source = is_small.then_some(seed);
-            self.fetch = Some(CatalogFetch::new(seed, source, next, now.monotonic));
+            let source = is_small.then_some(&*seed.name);
+            self.fetch = Some(CatalogFetch::new(seed.clone(), source, next, now.monotonic));
         }
     }
 
@@ -58,11 +58,14 @@ impl ClusterStateMachine {
     /// Requests the next page, if that is due.
     pub(super) fn continue_fetch(&mut self, now: WallAndMonotonicTime) {
         let Some(fetch) = &mut self.fetch else { return };
-        let others = (self.page_sources.iter()).filter(|name| *name != self.replica.hostname());
-        match fetch.take_due_step(now.monotonic, || others.choose(&mut self.rng).cloned()) {
-            Some(FetchStep::Ask(from, start)) => {
+        match fetch.take_due_step(now.monotonic, &self.page_sources, &mut self.rng) {
+            Some(FetchStep::Ask(from, mut request)) => {
+                // While many hosts start, no catalog is complete, and the seed has the most to do.
+                if self.replica.burst.is_active(now.monotonic) {
+                    request.instances_min = 0;
+                }
                 let head = MessageHeader::from_snapshot(self.snapshot(), self.own_clock);
-                let request = Message::WantPage(start).encode(&head);
+                let request = Message::WantPage(request).encode(&head);
                 self.actions.push(Action::Fetch { from, request });
             }
             Some(FetchStep::GiveUp) => {

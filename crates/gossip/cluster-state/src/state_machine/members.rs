@@ -91,11 +91,15 @@ impl ClusterStateMachine {
             .set_tunnel_host(&member.name, meta.tunnel_host(member.addr));
         self.replica
             .set_member_ignores_port_owners(&member.name, !meta.supports(Feature::WaitingClaims));
-        for (peers, feature) in [
-            (&mut self.routing_ack_peers, Feature::RoutingAcks),
-            (&mut self.page_sources, Feature::CatalogPages),
+        let is_source = meta.supports(Feature::CatalogPages) && self.is_peer_agent(&member.name);
+        for (peers, is_listed) in [
+            (
+                &mut self.routing_ack_peers,
+                meta.supports(Feature::RoutingAcks),
+            ),
+            (&mut self.page_sources, is_source),
         ] {
-            match meta.supports(feature) {
+            match is_listed {
                 true => peers.insert(member.name.clone()),
                 false => peers.remove(&member.name),
             };

@@ -164,7 +164,7 @@ pub struct ClusterStateMachine {
     initial_sync: InitialSync,
     /// While it runs, the startup waits do not end, and no extra state exchange starts.
     fetch: Option<CatalogFetch>,
-    /// Agents that serve their catalog in pages.
+    /// Other agents that serve their catalog in pages.
     page_sources: BTreeSet<String>,
     restarting_peers_wait: Option<RestartingPeersWait>,
     new_member_sync: NewMemberSyncScheduler,

@@ -12,6 +12,7 @@ use crate::{
     route_ack::RecordExpectedInRoutes,
     sync::{
         anti_entropy,
+        catalog_fetch::SeedCatalog,
         message::{MemberTableComparison, Message, MessageHeader},
         pages::FETCH_FROM_SEED_MEMBERS_MAX,
         short_status_message::StatusUpdate,
@@ -179,6 +180,11 @@ impl ClusterStateMachine {
         let now = self.record_peer_clock(&head, now);
         let from = head.from.as_str();
         match message {
+            // The records may arrive by other ways than pages, for example if a firewall limits the
+            // connections of this host.
+            Message::Root { records, .. } if records == self.snapshot().digest.root_hash() => {
+                self.fetch.take_if(|fetch| fetch.seed().name == from);
+            }
             // These requests and replies travel on the request's own connection, and are handled
             // there.
             Message::Root { .. }
@@ -205,9 +211,13 @@ impl ClusterStateMachine {
             }
             Message::Page {
                 is_first: true,
+                instances,
                 next,
                 records,
-            } => self.handle_first_page(from, next, &records, now),
+            } => {
+                let name = from.to_owned();
+                self.handle_first_page(SeedCatalog { name, instances }, next, &records, now);
+            }
             // The pages are bringing the records that this host would request.
             Message::HostDigests(_) if self.fetch.is_some() => {}
             Message::HostDigests(host_digests) => {

@@ -57,7 +57,7 @@ const HOSTS_PER_DIGEST_MESSAGE_MAX: usize = STREAM_USER_MESSAGE_BYTES_MAX / 2 / 
 
 /// Size of the encoded records at which a new message is started: half the size limit of a stream
 /// message.
-pub(super) const RECORD_BATCH_TARGET_BYTES: usize = 512 * 1024;
+const RECORD_BATCH_TARGET_BYTES: usize = 512 * 1024;
 /// Maximum size of a message without its records.
 const MESSAGE_OVERHEAD_BYTES: usize = 1024;
 /// Maximum number of messages sent in response to one message. Records that do not fit are sent in
@@ -282,13 +282,13 @@ pub fn build_route_ack_request(
 
 /// A JSON list of records under construction.
 #[derive(Debug, Default)]
-pub(super) struct RecordBatch {
+struct RecordBatch {
     text: String,
 }
 
 impl RecordBatch {
     /// Appends a record. Returns `false` if it does not fit into the message.
-    pub(super) fn push(&mut self, record: &Service) -> bool {
+    fn push(&mut self, record: &Service) -> bool {
         let record = json::encode_service(record);
         let fits = self.text.len() + record.len() + MESSAGE_OVERHEAD_BYTES
             <= STREAM_USER_MESSAGE_BYTES_MAX;
@@ -299,13 +299,8 @@ impl RecordBatch {
         fits
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.text.is_empty()
-    }
-
-    /// Size of the encoded records, in bytes.
-    pub(super) fn len(&self) -> usize {
-        self.text.len()
     }
 
     /// Whether the next record should go into a new message.
@@ -313,7 +308,7 @@ impl RecordBatch {
         self.text.len() >= RECORD_BATCH_TARGET_BYTES
     }
 
-    pub(super) fn take_json_array(&mut self) -> Bytes {
+    fn take_json_array(&mut self) -> Bytes {
         let mut text = std::mem::take(&mut self.text);
         text.push_str(if text.is_empty() { "[]" } else { "]" });
         text.into()

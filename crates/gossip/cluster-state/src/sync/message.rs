@@ -76,6 +76,17 @@ pub struct PageStart {
     pub id: String,
 }
 
+/// A request for a page of the catalog.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PageRequest {
+    /// Where the page starts.
+    pub start: PageStart,
+    /// Wanted size of the page.
+    pub bytes: u64,
+    /// The receiver declines if it knows of fewer instances than this.
+    pub instances_min: u64,
+}
+
 /// A message between two agents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
@@ -116,11 +127,13 @@ pub enum Message {
     /// digests.
     WantHosts(Vec<u64>),
     /// Requests a page of the catalog; see [`super::pages`].
-    WantPage(PageStart),
+    WantPage(PageRequest),
     /// A page of the catalog.
     Page {
         /// Whether it is the reply to a join, rather than to a [`Message::WantPage`].
         is_first: bool,
+        /// Number of instances in the sender's whole catalog, without tombstones.
+        instances: u64,
         /// Where the next page starts; `None` in the last one.
         next: Option<PageStart>,
         /// The records, as JSON.
@@ -226,15 +239,23 @@ impl Message {
                 MESSAGE_KIND_WANT_HOST_RECORDS,
                 hosts.iter().flat_map(|hash| hash.to_le_bytes()).collect(),
             ),
-            Self::WantPage(start) => (MESSAGE_KIND_WANT_PAGE, start.to_bytes()),
+            Self::WantPage(request) => {
+                let numbers = [request.bytes, request.instances_min].map(u64::to_le_bytes);
+                let body = [numbers.as_flattened(), &request.start.to_bytes()].concat();
+                (MESSAGE_KIND_WANT_PAGE, body)
+            }
             Self::Page {
                 is_first,
+                instances,
                 next,
                 records,
             } => {
                 let flags = [*is_first, next.is_some()].map(u8::from);
                 let next = next.as_ref().map(PageStart::to_bytes).unwrap_or_default();
-                (MESSAGE_KIND_PAGE, [&flags[..], &next, records].concat())
+                (
+                    MESSAGE_KIND_PAGE,
+                    [&flags[..], &instances.to_le_bytes(), &next, records].concat(),
+                )
             }
             Self::Confirm {
                 number,
@@ -324,10 +345,7 @@ impl Message {
             MESSAGE_KIND_WANT_HOST_RECORDS => {
                 Self::WantHosts(body.chunks(8).map(read_exact_u64).collect::<Option<_>>()?)
             }
-            MESSAGE_KIND_WANT_PAGE => match PageStart::read(&body)? {
-                (start, []) => Self::WantPage(start),
-                _ => return None,
-            },
+            MESSAGE_KIND_WANT_PAGE => Self::WantPage(PageRequest::read(&body)?),
             MESSAGE_KIND_PAGE => Self::decode_page(&body)?,
             MESSAGE_KIND_CONFIRM_RECORDS_APPLIED | MESSAGE_KIND_CONFIRM_ROUTING => {
                 let (number, rest) = read_u64(&body)?;
@@ -370,14 +388,29 @@ impl Message {
         let [is_first @ (0 | 1), has_next @ (0 | 1), rest @ ..] = &**body else {
             return None;
         };
+        let (instances, rest) = read_u64(rest)?;
         let (next, records) = match has_next {
             0 => (None, rest),
             _ => PageStart::read(rest).map(|(next, rest)| (Some(next), rest))?,
         };
         Some(Self::Page {
             is_first: *is_first == 1,
+            instances,
             next,
             records: body.slice_ref(records),
+        })
+    }
+}
+
+impl PageRequest {
+    fn read(body: &[u8]) -> Option<Self> {
+        let (bytes, rest) = read_u64(body)?;
+        let (instances_min, rest) = read_u64(rest)?;
+        let (start, rest) = PageStart::read(rest)?;
+        rest.is_empty().then_some(Self {
+            start,
+            bytes,
+            instances_min,
         })
     }
 }

@@ -17,17 +17,18 @@
 use bytes::Bytes;
 use catalog::{Snapshot, Timestamp, json};
 
-use super::{
-    anti_entropy::{RECORD_BATCH_TARGET_BYTES, RecordBatch},
-    message::{Message, MessageHeader, PageStart},
-};
+use super::message::{Message, MessageHeader, PageStart};
 
 /// In a cluster with more members than this, a joining agent gets the catalog from a member other
 /// than its seed: all starting agents contact the same few seeds.
 pub const FETCH_FROM_SEED_MEMBERS_MAX: usize = 64;
-/// Size of a seed's first page in such a cluster. It is not empty, because after a start of all
+/// Size of the first pages, which arrive soon even on a slow link.
+pub const PAGE_BYTES_MIN: u64 = 512 * 1024;
+/// Size of the pages on a fast link. Each needs a connection, and a firewall may limit their rate.
+pub const PAGE_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// Size of a seed's first page in a large cluster. It is not empty, because after a start of all
 /// hosts no other member may have finished its own join.
-const SHORT_PAGE_BYTES: usize = 16 * 1024;
+const SHORT_PAGE_BYTES: u64 = 16 * 1024;
 /// The last field of a hello, and the end of its JSON object.
 const HELLO_END: &str = ",\"Pages\":1}";
 
@@ -50,61 +51,67 @@ pub fn reply_to_hello(ours: &Snapshot, theirs: &[u8], clock: Timestamp) -> Optio
     theirs.ends_with(HELLO_END.as_bytes()).then(|| {
         let bytes = match ours.members.size() > FETCH_FROM_SEED_MEMBERS_MAX {
             true => SHORT_PAGE_BYTES,
-            false => RECORD_BATCH_TARGET_BYTES,
+            false => PAGE_BYTES_MIN,
         };
         let (records, next) = fill_page(ours, &PageStart::default(), bytes);
-        encode_page(ours, true, records, next, clock)
+        encode_page(ours, true, &records, next, clock)
     })
 }
 
-/// Returns the requested page, if `theirs` is a request for one. Unless its own catalog
-/// `is_complete`, this host declines: its page is empty, and ends where it starts.
+/// Returns the requested page, if `theirs` is a request for one. This host declines unless it
+/// `has_joined` and knows of enough instances: its page is then empty, and ends where it starts.
 pub fn reply_to_page_request(
     ours: &Snapshot,
     theirs: &Bytes,
-    is_complete: bool,
+    has_joined: bool,
     clock: Timestamp,
 ) -> Option<Bytes> {
-    let (_, Message::WantPage(start)) = Message::decode(theirs).ok()? else {
+    let (_, Message::WantPage(request)) = Message::decode(theirs).ok()? else {
         return None;
     };
-    let (records, next) = match is_complete {
-        true => fill_page(ours, &start, RECORD_BATCH_TARGET_BYTES),
-        false => (RecordBatch::default(), Some(start)),
+    // Count tombstones too, since instances may have gone after the seed counted them.
+    let known: usize = ours.hosts.values().map(|host| host.services().len()).sum();
+    let (records, next) = match has_joined && known as u64 >= request.instances_min {
+        true => fill_page(ours, &request.start, request.bytes.min(PAGE_BYTES_MAX)),
+        false => (Vec::new(), Some(request.start)),
     };
-    Some(encode_page(ours, false, records, next, clock))
+    Some(encode_page(ours, false, &records, next, clock))
 }
 
-/// Collects about `bytes` of records, tombstones included. Also returns where the rest starts.
-fn fill_page(ours: &Snapshot, start: &PageStart, bytes: usize) -> (RecordBatch, Option<PageStart>) {
+/// Encodes records until they take `bytes`, tombstones included. Also returns where the rest starts.
+fn fill_page(ours: &Snapshot, start: &PageStart, bytes: u64) -> (Vec<String>, Option<PageStart>) {
     let hosts = ours.hosts.iter().filter(|(name, _)| ***name >= *start.host);
-    let records = hosts.flat_map(|(_, host)| host.records_as_announced());
-    let mut page = RecordBatch::default();
-    for record in records.skip_while(|record| record.hostname == start.host && record.id < start.id)
+    let mut records = hosts
+        .flat_map(|(_, host)| host.records_as_announced())
+        .skip_while(|record| record.hostname == start.host && record.id < start.id);
+    let (mut page, mut filled) = (Vec::new(), 0);
+    while filled < bytes
+        && let Some(record) = records.next()
     {
-        // A record that fits into no message is left out, as in all exchanges.
-        if page.len() >= bytes || (!page.push(record) && !page.is_empty()) {
-            let next = PageStart {
-                host: record.hostname.clone(),
-                id: record.id.clone(),
-            };
-            return (page, Some(next));
-        }
+        let encoded = json::encode_service(record);
+        filled += encoded.len() as u64;
+        page.push(encoded);
     }
-    (page, None)
+    let next = records.next().map(|record| PageStart {
+        host: record.hostname.clone(),
+        id: record.id.clone(),
+    });
+    (page, next)
 }
 
 fn encode_page(
     ours: &Snapshot,
     is_first: bool,
-    mut records: RecordBatch,
+    records: &[String],
     next: Option<PageStart>,
     clock: Timestamp,
 ) -> Bytes {
+    let live = ours.hosts.values().flat_map(|host| host.live_records());
     let page = Message::Page {
         is_first,
+        instances: live.count() as u64,
         next,
-        records: records.take_json_array(),
+        records: format!("[{}]", records.join(",")).into(),
     };
     page.encode(&MessageHeader::from_snapshot(ours, clock))
 }

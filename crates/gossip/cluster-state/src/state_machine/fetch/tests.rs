@@ -1,11 +1,10 @@
 use std::time::Duration;
 
 use catalog::{Service, Status, json};
-use memberlist::STREAM_USER_MESSAGE_BYTES_MAX;
 
 use super::*;
 use crate::{
-    sync::pages,
+    sync::{anti_entropy, message::PageRequest, pages},
     test_cluster::{PauseKind, TIME_STEP, TestCluster, health_checked_update, service},
 };
 
@@ -62,14 +61,19 @@ fn pages_are_bounded_and_hold_each_record_once() {
     let mut reply = pages::reply_to_hello(ours, &pages::hello_message(ours), head.clock);
     let (mut received, mut count) = (Vec::new(), 0);
     while let Some(bytes) = reply {
-        assert!(bytes.len() < STREAM_USER_MESSAGE_BYTES_MAX);
+        assert!((bytes.len() as u64) < pages::PAGE_BYTES_MIN + 4096);
         let Ok((_, Message::Page { next, records, .. })) = Message::decode(&bytes) else {
             panic!("no page");
         };
         received.extend(json::decode_records(&records).unwrap());
         count += 1;
-        reply = next.map(|next| {
-            let request = Message::WantPage(next).encode(&head);
+        reply = next.map(|start| {
+            let request = PageRequest {
+                start,
+                bytes: pages::PAGE_BYTES_MIN,
+                instances_min: 0,
+            };
+            let request = Message::WantPage(request).encode(&head);
             pages::reply_to_page_request(ours, &request, true, head.clock).unwrap()
         });
     }
@@ -95,17 +99,14 @@ fn another_member_continues_for_a_seed_that_stops() {
     let host = start_joiner(&mut lab);
     lab.pause_host(0, PauseKind::Stopped);
     let waited = time_until_joined(&mut lab, host);
-    assert!(
-        (2 * SECOND..STALLED_FETCH_TIMEOUT).contains(&waited),
-        "{waited:?}"
-    );
+    assert!((2 * SECOND..4 * SECOND).contains(&waited), "{waited:?}");
     assert_eq!(lab.services_seen_by(host).len(), LARGE + 4);
 }
 
 #[test]
-fn member_that_is_still_joining_does_not_end_the_fetch() {
+fn member_with_few_instances_does_not_end_the_fetch() {
     let mut lab = cluster_with_large_catalog(1);
-    let empty = lab.add_unjoined_host(0);
+    let empty = lab.add_host(0);
     let host = start_joiner(&mut lab);
     lab.introduce_hosts(host, empty);
     lab.pause_host(0, PauseKind::Stopped);
@@ -125,6 +126,24 @@ fn empty_seed_does_not_end_the_fetch_from_another() {
     lab.join(host, empty);
     lab.advance_time(2 * SECOND);
     assert!(!lab.hosts[host].core.replica().has_attempted_first_join());
+}
+
+#[test]
+fn fetch_ends_if_the_seed_has_the_same_records() {
+    let mut lab = cluster_with_large_catalog(1);
+    let host = start_joiner(&mut lab);
+    lab.hosts[host].cut_off = true;
+    let seed = lab.hosts[0].core.snapshot().clone();
+    let head = MessageHeader::from_snapshot(&seed, seed.last_changed);
+    for message in anti_entropy::encode_record_batches(&head, seed.services()) {
+        lab.receive(host, message);
+    }
+    assert!(!lab.hosts[host].core.replica().has_attempted_first_join());
+    lab.receive(
+        host,
+        anti_entropy::encode_root_hash_message(&seed, head.clock, None),
+    );
+    assert!(lab.hosts[host].core.replica().has_attempted_first_join());
 }
 
 #[test]

@@ -175,11 +175,16 @@ fn pages_survive_encoding_and_reject_truncation() {
     };
     let page = |is_first, next| Message::Page {
         is_first,
+        instances: 7,
         next,
         records: Bytes::new(),
     };
     for message in [
-        Message::WantPage(start.clone()),
+        Message::WantPage(PageRequest {
+            start: start.clone(),
+            bytes: 5,
+            instances_min: 6,
+        }),
         page(true, Some(start)),
         page(false, None),
     ] {
