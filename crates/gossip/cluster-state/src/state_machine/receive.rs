@@ -242,7 +242,7 @@ impl ClusterStateMachine {
             Message::Offer { .. } | Message::Records { .. } | Message::Page { .. }
                 if !self.snapshot().members.contains_key(from) => {}
             Message::Page { next, records, .. } => {
-                self.handle_later_page(from, next, &records, now)
+                self.handle_later_page(from, next, &records, now);
             }
             // Merge the offered records, and reply with those that the sender lacks or has in an
             // older version.

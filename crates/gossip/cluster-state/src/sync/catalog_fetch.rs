@@ -185,11 +185,11 @@ mod tests {
                 panic!("{step:?}");
             };
             sizes.push(request.bytes / PAGE_BYTES_MIN);
-            now = millis.map_or(fetch.next_deadline(), |millis| {
-                now + Duration::from_millis(millis)
-            });
-            if millis.is_some() {
+            if let Some(millis) = millis {
+                now += Duration::from_millis(millis);
                 fetch.handle_page("seed", start(page + 1), now);
+            } else {
+                now = fetch.next_deadline();
             }
         }
         assert_eq!(sizes, [1, 1, 4, 16, 1]);

@@ -20,6 +20,7 @@ use tokio::{
 
 use super::*;
 use crate::status::CheckStatuses;
+use crate::{flap_damping::DAMPING_RULE_TEXT, probe::ProbeSuccess};
 
 use discovery::{Crash, DockerHealthResult};
 use net::{
