@@ -4,7 +4,7 @@
 //! cluster in half and heals. For each event it prints the time until every host has every instance, the mean CPU time and
 //! bytes of an agent until then, and its CPU time at rest.
 //!
-//! The defaults are `CLUSTER_HOSTS=100` and `CLUSTER_EVENTS=start,restart,partition`. `CLUSTER_KEY=1` encrypts gossip. The
+//! The defaults are `CLUSTER_HOSTS=100` and `CLUSTER_EVENTS=start,restart,partition`. `CLUSTER_KEY=1` uses a join line. The
 //! build in `SIDECAR_BIN_BEFORE` gets rows of its own.
 #![allow(clippy::print_stdout, clippy::unwrap_used)]
 

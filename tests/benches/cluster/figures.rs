@@ -13,7 +13,6 @@ use serde_json::Value;
 
 const SERVICES_PER_HOST: usize = 10;
 const SERVICE_NAMES: usize = 200;
-const KEY: &str = "c2NhbGUgc2NhbGUgc2NhbA==";
 /// After this long, an event counts as not complete.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// The agents pay for each answer, so the bench asks one of them at a time, and seldom.
@@ -41,6 +40,7 @@ pub(crate) fn run() {
         let mut cluster = Cluster {
             lab: &lab,
             program: &program,
+            join_line: env::var_os("CLUSTER_KEY").map(|_| join_line(&lab, &program)),
             agents: Vec::new(),
         };
         for event in events.split(',') {
@@ -67,6 +67,8 @@ struct Totals {
 struct Cluster<'a> {
     lab: &'a Lab,
     program: &'a Path,
+    /// It replaces the seed, and encrypts gossip.
+    join_line: Option<String>,
     agents: Vec<Agent>,
 }
 
@@ -115,8 +117,11 @@ impl<'a> Cluster<'a> {
             .env("SIDECAR_SEEDS", &self.lab.host(0).ip.to_string())
             .env("SIDECAR_PROXY", "none")
             .services(&Vec::from_iter(services));
-        match env::var_os("CLUSTER_KEY") {
-            Some(_) => builder.env("SIDECAR_GOSSIP_KEY", KEY),
+        match &self.join_line {
+            Some(line) => (builder
+                .without("SIDECAR_SEEDS")
+                .without("SIDECAR_CLUSTER_NAME"))
+            .env("SIDECAR_JOIN", line),
             None => builder,
         }
     }
@@ -174,6 +179,20 @@ impl<'a> Cluster<'a> {
         let spent = self.agents.iter().map(Agent::pid).map(usage::processor);
         spent.sum::<Duration>().as_secs_f64()
     }
+}
+
+/// Creates a private cluster on the first host.
+fn join_line(lab: &Lab, program: &Path) -> String {
+    let host = lab.host(0);
+    let state = lab.dir().join(format!("state-{}", host.name));
+    let line = format!(
+        "env SIDECAR_STATE_DIR={} SIDECAR_ADVERTISE_IP={} {} join-token --addr 127.0.0.1",
+        state.display(),
+        host.ip,
+        program.display()
+    );
+    let output = host.output(&Vec::from_iter(line.split(' ')));
+    output.trim().replace("SIDECAR_JOIN=", "")
 }
 
 fn live_instances(agent: &Agent) -> Option<usize> {

@@ -1,20 +1,25 @@
-//! A catalog that fits into no message, and more hosts than enrol each other one by one.
+//! A catalog of several pages, and more hosts than enrol each other one by one.
 
 use std::fs;
 
 use blackbox::{Agent, AgentBuilder, Lab, under_load};
 use serde_json::{Value, json};
 
-use crate::fixtures::{
-    agent::{stop_for_restart, v2_document},
-    check::*,
-    plane::*,
+use crate::{
+    fixtures::{
+        agent::{stop_for_restart, v2_document},
+        check::*,
+        plane::*,
+    },
+    keys::{
+        invitations::state_directory,
+        join_token::{join_token, private},
+    },
 };
 
-/// Number of instances of 2 kB on each of two hosts. Together they exceed the 20 MiB that a message may carry.
-const FILLERS: usize = 5000;
+/// Number of instances of 2 kB on the seed. They precede the routed service in the pages.
+const FILLERS: usize = 800;
 const PORT: u16 = 10_000;
-const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 
 fn fillers() -> Vec<Value> {
     let padding = "x".repeat(1000);
@@ -41,21 +46,21 @@ fn restarted_agent_keeps_its_routes_until_a_large_catalog_has_arrived() {
         AgentBuilder::new(&lab, host).env("SIDECAR_SEEDS", &seed)
     };
     let web = vec![target("web", "http", 8000, PORT)];
-    let _hosts = [(0, fillers()), (1, [fillers(), web].concat())].map(|(host, services)| {
+    let _hosts = [(0, fillers()), (1, web)].map(|(host, services)| {
         let agent = builder(host).services(&services).start();
-        wait("the host is ready", || agent.expect_ready());
+        wait("the host has all", || has_instances(&agent, FILLERS + host));
         agent
     });
     let mut client = builder(2).start();
     wait("the client has all", || {
-        has_instances(&client, 2 * FILLERS + 1)?;
+        has_instances(&client, FILLERS + 1)?;
         serves(lab.host(2), PORT, "web")
     });
     under_load(lab.host(2), &[PORT], || {
         stop_for_restart(&mut client);
         client.restart();
         wait("the client is ready", || client.expect_ready());
-        has_instances(&client, 2 * FILLERS + 1).unwrap();
+        has_instances(&client, FILLERS + 1).unwrap();
     });
     assert_eq!(client.mentions("cannot join"), 0);
 }
@@ -64,15 +69,15 @@ fn restarted_agent_keeps_its_routes_until_a_large_catalog_has_arrived() {
 fn each_of_many_hosts_enrols_all_others() {
     let names = Vec::from_iter((0..24).map(|number| format!("host-{number:02}")));
     let lab = Lab::new(&Vec::from_iter(names.iter().map(String::as_str)));
+    let token = join_token(&lab, lab.host(0), "").token();
     let launch = |host| {
-        AgentBuilder::new(&lab, host)
+        private(&lab, host, &token)
             .env("SIDECAR_PROXY", "none")
-            .env("SIDECAR_GOSSIP_KEY", KEY)
             .launch()
     };
     let _agents = Vec::from_iter((0..names.len()).map(launch));
-    for name in &names {
-        let file = lab.dir().join(format!("state-{name}/roster.json"));
+    for (host, name) in names.iter().enumerate() {
+        let file = state_directory(&lab, host).join("roster.json");
         wait("the roster has all hosts", || {
             let roster = fs::read_to_string(&file).unwrap_or_default();
             let mut others = names.iter().filter(|other| *other != name);

@@ -98,7 +98,12 @@ fn outage_of_one_quiet_host_is_named_and_ends_with_its_errors() {
 fn host_that_leaves_is_a_failure_only_while_its_service_is_called() {
     let lab = Lab::new(&["alpha", "beta", "laptop"]);
     let _server = respond(lab.host(2), INSTANCE, "reports");
-    let start = |host| AgentBuilder::new(&lab, host).env("SIDECAR_PROXY", "builtin");
+    // The laptop is no seed, whose absence would be a further problem.
+    let start = |host| {
+        AgentBuilder::new(&lab, host)
+            .env("SIDECAR_PROXY", "builtin")
+            .env("SIDECAR_SEEDS", &lab.host(0).ip.to_string())
+    };
     let _servers = [0, 1].map(|host| start(host).start());
     let services = [target("reports", "http", INSTANCE, WEB)];
     let mut laptop = start(2).services(&services).start();
