@@ -22,9 +22,9 @@
 //! from a lost host therefore only gets the weaker state [`ServicePortOwnership::Acting`]. By rule
 //! 5, it gives the port back when that host returns.
 //!
-//! A full state sync carries no tombstones, so an agent only knows the reservations that began
-//! while it was running. Claims that were already waiting when the agent started wait for a minute.
-//! A new claim on such a host may take a port that is still reserved.
+//! An agent learns of the reservations that began before its start only from the tombstones of its
+//! join, whose age depends on other hosts' clocks. So claims that were already waiting wait for a
+//! whole minute. A new claim on such a host may take a port that is still reserved.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -728,7 +728,9 @@ impl PortClaimWait {
             },
             (None, _) if self.is_holder_portless => self,
             (None, Some(reservation)) => Self {
-                until: Some(reservation.until),
+                // The end of a reservation may stem from another host's clock, so it cannot shorten
+                // the wait after a restart.
+                until: self.until.max(Some(reservation.until)),
                 is_holder_lost: reservation.is_holder_lost,
                 ..Self::default()
             },
