@@ -340,7 +340,7 @@ impl Bench {
             node.queued_membership_message_count() + node.queued_user_broadcast_count() > 0;
         let is_alone = node.members().iter().all(|member| member.name == US);
         let longest = if queued && !is_alone {
-            config.gossip_interval
+            config.gossip_interval + node.gossip_round_delay()
         } else {
             config.probe_interval
         };

@@ -186,8 +186,8 @@ pub struct ClusterStateMachine {
     log_limit: LogLimiter,
     name_conflicts: BTreeMap<String, (Instant, ProblemReporter)>,
     last_table_exchange: Option<Instant>,
-    /// Number of members that have joined or changed since a state exchange last found both member tables
-    /// equal.
+    /// Number of members that have joined or changed since a state exchange last found both member
+    /// tables equal.
     joins_since_sync: usize,
     rng: Pcg64Mcg,
     actions: Vec<Action>,

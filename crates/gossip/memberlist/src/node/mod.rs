@@ -266,6 +266,8 @@ pub struct Node {
 
     awareness: LocalHealth,
     lag: Lag,
+    /// See [`Node::gossip_round_delay`].
+    gossip_delay: Duration,
     seq_no: u32,
     probe: Option<Probe>,
     probe_tick_pending: bool,
@@ -336,6 +338,7 @@ impl Node {
             is_detached: false,
             awareness: LocalHealth::new(config.awareness_max_multiplier),
             lag: Lag::default(),
+            gossip_delay: Duration::ZERO,
             // Start at a random sequence number, so that an attacker who cannot see the pings has
             // trouble forging acks.
             seq_no: rng.next_u32(),
@@ -572,7 +575,8 @@ impl Node {
         let into_interval = passed.as_nanos() % interval.as_nanos().max(1);
         let whole = passed.saturating_sub(Duration::from_nanos(into_interval as u64));
         // Members that lag get fewer and fuller datagrams.
-        let next = self.gossip_phase + whole + interval + self.lag.current();
+        self.gossip_delay = self.lag.current();
+        let next = self.gossip_phase + whole + interval + self.gossip_delay;
         self.timers.arm(Timer::Gossip, next);
     }
 
@@ -661,6 +665,11 @@ impl Node {
         let mut members: Vec<Member> = live.map(table::MemberEntry::to_member).collect();
         members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         members
+    }
+
+    /// Time by which the next gossip round is postponed, because members lack CPU time.
+    pub fn gossip_round_delay(&self) -> Duration {
+        self.gossip_delay
     }
 
     /// Counter that increases whenever [`Node::members`] may have changed.

@@ -501,8 +501,8 @@ impl InvariantChecker {
     }
 
     /// Checks the gossip timer. While broadcasts are queued and a receiver exists, it must be armed
-    /// for at most one gossip interval ahead. Once the queues are empty, it may fire at most once
-    /// more.
+    /// for at most one gossip interval ahead, unless members lag. Once the queues are empty, it may
+    /// fire at most once more.
     fn check_gossip_timer(
         &mut self,
         id: HostId,
@@ -517,7 +517,7 @@ impl InvariantChecker {
         if queued && at.is_none() && gossips && node.has_live_peer() {
             return Some(("P17 timers", "queued for no gossip round".to_owned()));
         }
-        if at.is_some_and(|at| at > local_now + interval) {
+        if at.is_some_and(|at| at > local_now + interval + node.gossip_round_delay()) {
             return Some(("P17 timers", "a gossip round left out".to_owned()));
         }
         let idle = !queued && !view.queued && at.is_some();
