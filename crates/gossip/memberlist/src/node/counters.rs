@@ -34,6 +34,8 @@ pub struct Counters {
     pub announcements_applied: u64,
     /// Members that became suspect.
     pub suspicions: u64,
+    /// Suspicions whose timeouts were extended because members lack CPU time.
+    pub suspicions_stretched: u64,
     /// Suspicions that expired at this node.
     pub deaths_declared: u64,
     /// Suspicions that expired before they had enough confirmations from other members to reach the

@@ -345,6 +345,7 @@ impl Node {
         entry.state_change = now;
         self.members_version += 1;
         self.counters.suspicions += 1;
+        self.counters.suspicions_stretched += u64::from(!self.lag.current().is_zero());
         let name = suspect.node.clone();
         self.queue_membership_broadcast(&name, Message::Suspect(suspect), source.into());
         let share = PROBERS_PER_SUSPECT / self.table.len() as f64;

@@ -455,10 +455,11 @@ impl InvariantChecker {
                 );
                 return Some(("P17 timers", detail));
             }
-            // Stalls extend suspicions, so check the maximum duration only if the node has never
-            // stalled.
+            // Stalls and lag extend suspicions, so check the maximum duration only if the node has
+            // had neither.
             if let Some(until) = timer
                 && node.counters().late_wakeups == 0
+                && node.counters().suspicions_stretched == 0
             {
                 let view = &self.views[id];
                 let seen = view.rows.get(row.name);
