@@ -630,11 +630,10 @@ impl CatalogReplica {
         // Compare with the stored record before `apply_record` replaces it.
         let is_status_only = self.is_status_only_change(&record);
         let is_first_of_host = !self.snapshot().hosts.contains_key(&*record.hostname);
-        let is_new = self.apply_record(record.clone(), author, self.to_cluster_time(now));
-        if is_new && is_first_of_host {
-            self.burst.add_host(&record.hostname, record.updated, now);
-        }
-        if is_new {
+        if self.apply_record(record.clone(), author, self.to_cluster_time(now)) {
+            if is_first_of_host {
+                self.burst.add_host(&record.hostname, record.updated, now);
+            }
             // Relay the stored record, since the merge may have kept the status `Draining`. Fall
             // back to the received one if it is a tombstone that has already been dropped.
             let stored = self

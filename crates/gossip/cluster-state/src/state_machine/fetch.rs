@@ -45,12 +45,17 @@ impl ClusterStateMachine {
         records: &[u8],
         now: WallAndMonotonicTime,
     ) {
+        let Some(mut fetch) = self.fetch.take() else {
+            return;
+        };
         let records = self.decode_records(records, now);
-        let Some(fetch) = &mut self.fetch else { return };
-        match next {
-            Some(_) if records.is_empty() => fetch.handle_decline(now.monotonic),
-            Some(next) => fetch.handle_page(from, next, now.monotonic),
-            None => self.fetch = None,
+        if let Some(next) = next {
+            if records.is_empty() {
+                fetch.handle_decline(now.monotonic);
+            } else {
+                fetch.handle_page(from, next, now.monotonic);
+            }
+            self.fetch = Some(fetch);
         }
         self.replica.merge_exchanged_records(None, records, now);
     }
@@ -58,12 +63,14 @@ impl ClusterStateMachine {
     /// Requests the next page, if that is due.
     pub(super) fn continue_fetch(&mut self, now: WallAndMonotonicTime) {
         let Some(fetch) = &mut self.fetch else { return };
-        match fetch.take_due_step(now.monotonic, &self.page_sources, &mut self.rng) {
-            Some(FetchStep::Ask(from, mut request)) => {
-                // While many hosts start, no catalog is complete, and the seed has the most to do.
-                if self.replica.burst.is_active(now.monotonic) {
-                    request.instances_min = 0;
-                }
+        let is_mass_start = self.replica.burst.is_active(now.monotonic);
+        match fetch.take_due_step(
+            now.monotonic,
+            &self.page_sources,
+            is_mass_start,
+            &mut self.rng,
+        ) {
+            Some(FetchStep::Ask(from, request)) => {
                 let head = MessageHeader::from_snapshot(self.snapshot(), self.own_clock);
                 let request = Message::WantPage(request).encode(&head);
                 self.actions.push(Action::Fetch { from, request });

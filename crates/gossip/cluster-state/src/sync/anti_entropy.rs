@@ -82,11 +82,9 @@ pub fn opening_message(
     is_starting: bool,
     clock: Timestamp,
 ) -> Option<Bytes> {
-    match peer.map(|peer| MemberMeta::parse(&peer.meta)) {
+    let meta = peer.map(|peer| MemberMeta::parse(&peer.meta));
+    match meta.filter(|meta| !(is_starting && meta.supports(Feature::CatalogPages))) {
         None => Some(pages::hello_message(ours)),
-        Some(meta) if is_starting && meta.supports(Feature::CatalogPages) => {
-            Some(pages::hello_message(ours))
-        }
         Some(meta) if meta.kind == Kind::Ours => Some(encode_root_hash_message(ours, clock, None)),
         Some(_) => None,
     }

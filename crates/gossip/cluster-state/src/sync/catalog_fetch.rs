@@ -114,11 +114,13 @@ impl CatalogFetch {
         self.due.min(self.began + STALLED_FETCH_TIMEOUT)
     }
 
-    /// Returns the step that is due. `sources` are the other members that serve pages.
+    /// Returns the step that is due. `sources` are the other members that serve pages. During a
+    /// mass start, any of them will do: no catalog is complete, and the seed has the most to do.
     pub fn take_due_step(
         &mut self,
         now: Instant,
         sources: &BTreeSet<String>,
+        is_mass_start: bool,
         rng: &mut impl Rng,
     ) -> Option<FetchStep> {
         if now >= self.began + STALLED_FETCH_TIMEOUT {
@@ -133,10 +135,15 @@ impl CatalogFetch {
         }
         let member = self.choose_member(sources, rng);
         self.asked.insert(member.clone());
+        let percent = if is_mass_start {
+            0
+        } else {
+            SOURCE_INSTANCES_PERCENT_MIN
+        };
         let request = PageRequest {
             start: self.start.clone(),
             bytes: self.bytes,
-            instances_min: self.seed.instances / 100 * SOURCE_INSTANCES_PERCENT_MIN,
+            instances_min: self.seed.instances.saturating_mul(percent) / 100,
         };
         Some(FetchStep::Ask(member, request))
     }
@@ -180,7 +187,7 @@ mod tests {
             .into_iter()
             .enumerate()
         {
-            let step = fetch.take_due_step(now, &BTreeSet::new(), &mut rng);
+            let step = fetch.take_due_step(now, &BTreeSet::new(), false, &mut rng);
             let Some(FetchStep::Ask(_, request)) = step else {
                 panic!("{step:?}");
             };
@@ -193,5 +200,22 @@ mod tests {
             }
         }
         assert_eq!(sizes, [1, 1, 4, 16, 1]);
+    }
+
+    #[test]
+    fn source_must_know_most_of_a_small_catalog_too() {
+        let seed = SeedCatalog {
+            name: "seed".to_owned(),
+            instances: 50,
+        };
+        let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(1));
+        for (is_mass_start, expected) in [(false, 45), (true, 0)] {
+            let mut fetch = CatalogFetch::new(seed.clone(), None, PageStart::default(), now);
+            let step = fetch.take_due_step(now, &BTreeSet::new(), is_mass_start, &mut rng);
+            let Some(FetchStep::Ask(_, request)) = step else {
+                panic!("{step:?}");
+            };
+            assert_eq!(request.instances_min, expected);
+        }
     }
 }

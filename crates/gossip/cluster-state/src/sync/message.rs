@@ -132,7 +132,8 @@ pub enum Message {
     Page {
         /// Whether it is the reply to a join, rather than to a [`Message::WantPage`].
         is_first: bool,
-        /// Number of instances in the sender's whole catalog, without tombstones.
+        /// Number of instances in the sender's whole catalog, without tombstones. Set only in the
+        /// first page.
         instances: u64,
         /// Where the next page starts; `None` in the last one.
         next: Option<PageStart>,

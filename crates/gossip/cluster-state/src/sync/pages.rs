@@ -109,7 +109,7 @@ fn encode_page(
     let live = ours.hosts.values().flat_map(|host| host.live_records());
     let page = Message::Page {
         is_first,
-        instances: live.count() as u64,
+        instances: if is_first { live.count() as u64 } else { 0 },
         next,
         records: format!("[{}]", records.join(",")).into(),
     };
