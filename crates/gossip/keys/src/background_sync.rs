@@ -82,14 +82,15 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
         let delay = SYNC_DELAY_AFTER_MEMBER_CHANGE + spread.mul_f64(rand::random());
         sleep(delay).await;
         let has_changed = members_rx.borrow_and_update().has_changed();
-        let mut chosen = members_needing_key_exchange(store);
-        let missed = store.members_with_failed_exchanges(&store.peers());
-        let (failed, unknown): (Vec<_>, Vec<_>) =
-            (chosen.iter().cloned()).partition(|member| missed.contains(&member.name));
+        let PendingExchanges {
+            failed: mut chosen,
+            unknown,
+        } = PendingExchanges::find(store);
         if unknown.len() > DIRECTLY_ENROLLED_MEMBERS_MAX {
             fetch_host_lists(store, &unknown).await;
             retries.reset();
-            chosen = failed;
+        } else {
+            chosen.extend(unknown);
         }
         if chosen.is_empty() && (has_changed || !is_retry) {
             chosen.extend(store.peers().choose(&mut rand::rng()).cloned());
@@ -99,7 +100,7 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
             .await;
         refresh_roster_last_seen(store).await;
         retry = None;
-        if members_needing_key_exchange(store).is_empty() {
+        if PendingExchanges::find(store).is_empty() {
             retries.reset();
         } else {
             retry = Some(retries.schedule_next_attempt());
@@ -115,25 +116,43 @@ async fn fetch_host_lists(store: &Arc<KeyStore>, members: &[Member]) {
     sleep(HOST_LIST_INTERVAL).await;
 }
 
-/// Returns the members that need an exchange: those with a host key whose last exchange failed, or
-/// whose announced name and key are not in the roster.
-fn members_needing_key_exchange(store: &KeyStore) -> Vec<Member> {
-    let (trust, mut members) = (store.trust_state(), store.peers());
-    let missed = store.members_with_failed_exchanges(&members);
-    members.retain(|member| {
-        let Some(fingerprint) = member_meta::host_key(&member.meta) else {
-            return false;
-        };
-        let enrolled = trust.roster.hosts.get(&fingerprint);
-        // The roster lists hosts by key. Hosts that share a key pair therefore share one entry,
-        // which holds only one of their names. So a member also counts as known if the entry names
-        // another member that has the same key.
-        let is_shared = |name: &str| store.member_has_host_key(name, fingerprint);
-        let is_known =
-            enrolled.is_some_and(|host| host.name == member.name || is_shared(&host.name));
-        !is_known || missed.contains(&member.name)
-    });
-    members
+/// The members with a host key that need an exchange.
+#[derive(Default)]
+struct PendingExchanges {
+    /// Their last exchange failed.
+    failed: Vec<Member>,
+    /// Their announced name and key are not in the roster.
+    unknown: Vec<Member>,
+}
+
+impl PendingExchanges {
+    fn find(store: &KeyStore) -> Self {
+        let (trust, members) = (store.trust_state(), store.peers());
+        let missed = store.members_with_failed_exchanges(&members);
+        let mut pending = Self::default();
+        for member in members {
+            let Some(fingerprint) = member_meta::host_key(&member.meta) else {
+                continue;
+            };
+            // The roster lists hosts by key. Hosts that share a key pair therefore share one entry,
+            // which holds only one of their names. So a member also counts as known if the entry
+            // names another member that has the same key.
+            let is_shared = |name: &str| store.member_has_host_key(name, fingerprint);
+            let enrolled = trust.roster.hosts.get(&fingerprint);
+            if missed.contains(&member.name) {
+                pending.failed.push(member);
+            } else if !enrolled
+                .is_some_and(|host| host.name == member.name || is_shared(&host.name))
+            {
+                pending.unknown.push(member);
+            }
+        }
+        pending
+    }
+
+    fn is_empty(&self) -> bool {
+        self.failed.is_empty() && self.unknown.is_empty()
+    }
 }
 
 /// Updates the last-seen day of the members in the roster, and saves the roster. Host entries are
