@@ -2,8 +2,8 @@
 //! grow with the delay. With fixed timeouts, late responses would cause repeated pings, requests
 //! and suspicions, whose handling delays the responses even more.
 //!
-//! There is no lag after a single pause, beside one slow member, or on a lossy or distant network.
-//! Failures are then detected as fast as ever.
+//! There is no lag after a single pause, beside one slow member, or on a distant network. Lost
+//! packets cause lag only if several acks in a row arrive late.
 
 use std::time::Duration;
 

@@ -49,6 +49,7 @@ mod lazy_push;
 mod membership;
 mod name_index;
 mod neighbours;
+mod output;
 mod probe;
 mod queue;
 mod rejoin;
@@ -72,7 +73,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
@@ -83,6 +83,7 @@ pub use self::config::{
     NAME_BYTES_MAX, STREAM_USER_MESSAGE_BYTES_MAX,
 };
 pub use self::counters::Counters;
+pub use self::output::{Event, StreamRequest, Transmit};
 pub use self::queue::BroadcastPriority;
 pub use self::rejoin::LostMember;
 #[cfg(feature = "sim")]
@@ -109,7 +110,7 @@ use self::rejoin::RejoinState;
 use self::sync::push_pull_interval_factor;
 use self::table::{MemberRateLimitTimestamps, MemberTable};
 use self::timers::{Timer, Timers};
-use crate::wire::message::{FailureReport, Message, MessageRef, Ping};
+use crate::wire::message::{FailureReport, Message, MessageRef};
 use crate::wire::{ClusterNameFilter, PacketBuilder, WireError, read_packet};
 
 /// Limit on outstanding pings relayed for other members.
@@ -124,109 +125,6 @@ const DIRECT_LEAVE_RECIPIENTS_MAX: usize = 8;
 
 /// Maximum delay that one stall of this process may add to failure detection.
 const STALL_SUSPICION_EXTENSION_MAX: Duration = Duration::from_secs(10);
-
-/// A datagram to send, from the socket that is bound to the advertised port.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Transmit {
-    /// Address of the receiver.
-    pub to: SocketAddr,
-    /// Content of the datagram. `Bytes` is cheap to clone, as one datagram may go to several
-    /// members.
-    pub bytes: Bytes,
-}
-
-/// A request from the node to its driver for work that needs a TCP connection.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StreamRequest {
-    /// Exchange states with a member or a seed. The driver passes the peer's state to
-    /// [`Node::merge`], and reports nothing else.
-    PushPull {
-        /// Address of the receiver.
-        to: SocketAddr,
-        /// Whether this is an explicit join.
-        join: bool,
-        /// Whether both full tables must be sent, even if the peer supports exchanges without
-        /// tables.
-        full: bool,
-    },
-    /// Send a TCP ping, and report its progress to [`Node::handle_tcp_ping`] before the deadline.
-    Ping {
-        /// Address of the receiver.
-        to: SocketAddr,
-        /// The ping message to send.
-        ping: Ping,
-        /// Time after which an ack is useless.
-        deadline: Instant,
-    },
-    /// Send an application message that is too long for a datagram. The driver reports no result.
-    User {
-        /// Address of the receiver.
-        to: SocketAddr,
-        /// Content of the application's message.
-        payload: Bytes,
-    },
-    /// Send application state without a member table, as for a query. The state in the reply
-    /// becomes an [`Event::RemoteState`]. The driver reports no failure.
-    Fetch {
-        /// Address of the receiver.
-        to: SocketAddr,
-        /// The application's request.
-        payload: Bytes,
-    },
-}
-
-impl StreamRequest {
-    /// Returns a request to join a seed, exchanging application states and member tables.
-    pub fn join(to: SocketAddr) -> Self {
-        Self::PushPull {
-            to,
-            join: true,
-            full: true,
-        }
-    }
-
-    /// Returns a request for a state exchange in which the member tables may be omitted.
-    pub fn push_pull_with_optional_table(to: SocketAddr) -> Self {
-        Self::PushPull {
-            to,
-            join: false,
-            full: false,
-        }
-    }
-}
-
-/// A notification for the application.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
-    /// A member is new or has come back. The first event is the join of the local node.
-    Joined(Member),
-    /// A live member has changed its metadata or its address.
-    Updated(Member),
-    /// A member is dead or has left, as its `state` shows.
-    Left(Member),
-    /// A second live node claims a member's name from another address, and was ignored. This event
-    /// is emitted at most once per name in ten seconds.
-    Conflict {
-        /// The name that both nodes claim.
-        name: String,
-        /// Address of the member that holds the name.
-        existing: SocketAddr,
-        /// Address of the ignored node.
-        claimed: SocketAddr,
-    },
-    /// A node at another address has announced the local node's name, and the conflict is being
-    /// examined. An [`Event::Conflict`] or an [`Event::Updated`] for the local node follows.
-    Contested,
-    /// A message from the application of another member.
-    Message(Bytes),
-    /// The application state of another member, from a state exchange.
-    RemoteState {
-        /// Bytes as written by the peer's delegate.
-        state: Bytes,
-        /// Whether the exchange was an explicit join, whichever side started it.
-        join: bool,
-    },
-}
 
 /// Key of an application broadcast in the transmit queue. A named broadcast replaces a queued one
 /// with the same name; an unnamed one gets a unique number.
