@@ -196,3 +196,21 @@ fn redirected_output_of_exec_keeps_its_bytes_at_a_terminal() {
         assert_eq!(checkout.types("od -An -tx1 ../dump | xargs"), "31 0a 32 0a");
     });
 }
+
+#[test]
+fn label_file_counts_as_it_is_sent() {
+    on_hosts(|_, checkout, [_], [engine]| {
+        write_web(checkout, "label_file: ./labels, container_name: web", "");
+        let public = || engine.inspect("web")["Config"]["Labels"]["public"].clone();
+        checkout.write("labels", "team=shop\npublic=true\n");
+        checkout.types(UP);
+        assert_eq!(public(), "true");
+        assert_says(&checkout.types(UP), &["up to date"]);
+        checkout.write("labels", "team=shop\n");
+        checkout.types(UP);
+        assert!(public().is_null());
+        checkout.write("labels", "# A comment.\nteam=shop\n");
+        checkout.types(UP);
+        assert_says(&checkout.types(UP), &["up to date"]);
+    });
+}

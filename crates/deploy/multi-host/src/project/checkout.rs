@@ -152,7 +152,9 @@ impl Checkout {
                     0o755
                 };
             }
-            let is_setting = compose_files.contains(&path) || env_files.contains(&path);
+            let is_setting = [compose_files, env_files, &self.references.label_files]
+                .iter()
+                .any(|files| files.contains(&path));
             let is_included = manifest.is_under_include_path(&path);
             let sender = is_secret.then(|| self.hostname_and_root_path());
             manifest.entries.push(ManifestEntry {

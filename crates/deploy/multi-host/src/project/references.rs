@@ -59,6 +59,7 @@ pub struct ComposeReferences {
     pub(crate) defined_variables: BTreeSet<String>,
     pub(super) compose_files: BTreeSet<String>,
     pub(super) env_files: BTreeSet<String>,
+    pub(super) label_files: BTreeSet<String>,
     /// The sources of bind mounts, secrets and env files that are relative to the project or to
     /// `~`.
     pub(crate) binds: Vec<LocalBindSource>,
@@ -449,6 +450,9 @@ impl ComposeFileReader<'_> {
             if key == "env_file" {
                 let files = self.record_referenced_files(value, base);
                 self.found.env_files.extend(files);
+            } else if key == "label_file" {
+                let files = self.project_paths(value, base);
+                self.found.label_files.extend(files);
             } else if key == "environment" || key == "args" {
                 let listed = list_items(value).iter().filter_map(yaml::scalar_to_string);
                 let unset = mapping_entries(value)

@@ -85,10 +85,30 @@ fn rewrite_scratch_mirror_paths(document: &mut Value, scratch: &Path, root: &Pat
                 &escaped(&scratch.join(FILES_SUBDIRECTORY)),
             );
         }
+        drop_changed_label_files(service, &view);
         replace_in_json_strings(service, &view, "");
     }
     if let Some(volumes) = document.get_mut("volumes") {
         replace_in_json_strings(volumes, &view, "");
+    }
+}
+
+/// Removes a service's `label_file` if the upload changes one of its files. Compose 5 keeps that key
+/// in its output, and would add the labels of the host's old copy to the new ones in `labels`.
+/// The key stays for unchanged files, because it is part of the config hash.
+fn drop_changed_label_files(service: &mut Value, view: &str) {
+    let is_changed = |in_view: &str| {
+        let read = |path: &str| fs::read(unescape_dollars(path)).ok();
+        read(in_view) != read(&in_view.replace(view, ""))
+    };
+    let files = service.get("label_file").and_then(Value::as_array);
+    if files
+        .into_iter()
+        .flatten()
+        .any(|file| file.as_str().is_some_and(is_changed))
+        && let Some(settings) = service.as_object_mut()
+    {
+        settings.remove("label_file");
     }
 }
 
