@@ -34,6 +34,8 @@ const UPLOAD_RECORD_FILE: StateFile = StateFile {
     kind: StaleOrCorruptFilePolicy::Secret,
     consequence_if_lost: "`sidecar up` no longer replaces files that are not in Git",
 };
+/// Number of deleted files that a host remembers.
+const DELETED_FILES_MAX: usize = 1000;
 /// Subdirectory with the file contents of unfinished changes, named by blob ID.
 const FILE_CONTENTS_DIRECTORY: &str = "contents";
 /// Subdirectory with backups of host files that were overwritten by files listed under `include` in
@@ -46,6 +48,10 @@ pub struct UploadRecord {
     pub manifest: Manifest,
     pub history: DeployAndVariableHistory,
     pub(super) changes: Vec<FileChange>,
+    /// The files that an upload has deleted and none has sent since, oldest first. A service cannot
+    /// have consumed these, so they may return to a data directory.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) deleted: Vec<String>,
     pub copies: Vec<UnfinishedDataCopy>,
     /// The state of each data copy that an unfinished `--move-data` left behind, by volume or
     /// directory.
@@ -295,9 +301,23 @@ impl ProjectDirectory {
     }
 
     pub(super) fn forget_applied_file_changes(&mut self) -> io::Result<()> {
-        self.record
-            .changes
-            .retain(|change| !change.services.is_empty());
+        let UploadRecord {
+            manifest,
+            changes,
+            deleted,
+            ..
+        } = &mut self.record;
+        for change in changes.extract_if(.., |change| change.services.is_empty()) {
+            deleted.retain(|path| *path != change.path);
+            // Build output has new names in each release, which would push out all others.
+            if change.found.is_some()
+                && change.after.is_none()
+                && !manifest.is_under_include_path(&change.path)
+            {
+                deleted.push(change.path);
+            }
+        }
+        deleted.drain(..deleted.len().saturating_sub(DELETED_FILES_MAX));
         self.save()
     }
 

@@ -1,4 +1,4 @@
-//! Decides what an upload does with each file: nothing is written into a data directory, and no
+//! Decides what an upload does with each file: no new file is written into a data directory, and no
 //! content that only the host has is lost. Does no I/O.
 
 use std::path::Path;
@@ -25,6 +25,8 @@ pub(super) struct UploadPathFacts<'a> {
     /// Whether an earlier run uploaded the content that the host has now (`found`), or was allowed
     /// to replace that content.
     pub(super) was_sent: bool,
+    /// Whether the file is missing on the host because an earlier upload has deleted it.
+    pub(super) was_deleted: bool,
     pub(super) is_included: bool,
     pub(super) database_use: SqliteJournalActivity,
     /// Whether any container can write to the file, even through a mount of source code.
@@ -198,8 +200,9 @@ impl UploadPathFacts<'_> {
         Some(wanted)
     }
 
-    /// Decides what to do with a file in a writable mount. Returns `None` if the file is just
-    /// configuration whose mount lacks `:ro`, so that the normal rules apply.
+    /// Decides what to do with a file in a writable mount. Returns `None` if the normal rules
+    /// apply: the file is just configuration whose mount lacks `:ro`, or it returns to the place
+    /// from which an upload has deleted it.
     fn decide_in_writable_mount(
         &self,
         mount: WritableMount<'_>,
@@ -238,6 +241,9 @@ impl UploadPathFacts<'_> {
                 FileUploadAction::Withhold,
                 is_missed.then(|| problem.into()),
             ));
+        }
+        if self.was_deleted {
+            return None;
         }
         let is_same_release = self.old.is_some_and(|old| old.content == new.content);
         let is_changed_by_service =

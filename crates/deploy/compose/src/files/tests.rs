@@ -266,6 +266,29 @@ proptest! {
 }
 
 #[test]
+fn file_returns_to_a_data_directory_only_if_an_upload_has_deleted_it() {
+    let site = Site::new();
+    let deploy = |release: &Files| {
+        site.send(release)?;
+        site.follow(MountedFileUpdatePhase::Success);
+        Ok::<_, String>(())
+    };
+    let [default, inbox] = ["data/default", "data/inbox"].map(|path| files(&[(path, "1")]));
+    deploy(&default.clone().into_iter().chain(inbox.clone()).collect()).unwrap();
+    fs::remove_file(site.root().join("data/inbox")).unwrap();
+    deploy(&Files::new()).unwrap();
+    write(&site.root().join("data/rows"), "precious");
+
+    assert!(deploy(&inbox).unwrap_err().contains("data directory"));
+    deploy(&default).unwrap();
+    assert_eq!(site.read("data/default").as_deref(), Some("1"));
+
+    fs::remove_file(site.root().join("data/default")).unwrap();
+    deploy(&default).unwrap();
+    assert_eq!(site.read("data/default"), None);
+}
+
+#[test]
 fn link_made_on_the_host_is_followed() {
     let site = Site::new();
     let disk = site.home.path().join("disk");

@@ -295,6 +295,7 @@ impl Upload {
                 was_sent: found
                     .as_ref()
                     .is_some_and(|found| self.directory.record.was_content_uploaded(path, found)),
+                was_deleted: found.is_none() && self.directory.record.deleted.contains(path),
                 is_included: self.manifest.is_under_include_path(path),
                 database_use: self.directory.detect_sqlite_use(path, &self.manifest),
                 is_mounted_read_write: mounts_of_file().any(|mount| mount.may_be_empty),
