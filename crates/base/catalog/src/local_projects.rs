@@ -12,8 +12,8 @@ pub struct LocalComposeContainerIssues {
     /// Services whose stand-in may still be waiting for the real service to become available, as
     /// `PROJECT/SERVICE`. Each maps to all known services of its project.
     pub pending: BTreeMap<String, BTreeSet<String>>,
-    /// The services in `pending` whose stand-in has never been healthy. Compose does not start the
-    /// containers that depend on them.
+    /// The services in `pending` whose stand-in has never been healthy, while their project has
+    /// containers here. Compose does not start those that depend on them.
     pub blocking: BTreeSet<String>,
     /// Services with a running stand-in, by `PROJECT/SERVICE`.
     pub stand_ins: BTreeSet<String>,

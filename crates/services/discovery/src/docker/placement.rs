@@ -173,6 +173,9 @@ pub(super) struct ComposeProjects {
     /// compose`. This identifies multi-host projects deployed by version 0.4.0, which does not
     /// record in Docker which services run on a host.
     known_multi_host: BTreeSet<String>,
+    /// Projects without a container that runs or waits for its first start, apart from stand-ins.
+    /// A failed deploy leaves a new host in this state.
+    without_callers: BTreeSet<String>,
 }
 
 impl ComposeProjects {
@@ -185,6 +188,7 @@ impl ComposeProjects {
             BTreeSet::from_iter(containers.clone().filter_map(compose::compose_project_name));
         self.known_multi_host
             .retain(|name| existing.contains(&**name));
+        self.without_callers = existing.into_iter().map(str::to_owned).collect();
         self.containers.clear();
         containers.for_each(|container| self.record_container(container));
     }
@@ -195,6 +199,10 @@ impl ComposeProjects {
         };
         if was_created_with_override_file(container) {
             self.known_multi_host.insert(name.to_owned());
+        }
+        let is_stand_in = container.label(project::STAND_IN_LABEL).is_some();
+        if !is_stand_in && (!container.is_stopped() || container.is_unstarted()) {
+            self.without_callers.remove(name);
         }
         if !container.is_stopped() && !compose::is_one_off(container) {
             self.containers
@@ -274,7 +282,9 @@ impl ComposeProjects {
                     .uncovered
                     .extend(project.find_placement_mismatch(container));
                 if let Some((service, known)) = project.service_awaited_by_stand_in(container) {
-                    if container.healthcheck_result().is_some() {
+                    if container.healthcheck_result().is_some()
+                        && !self.without_callers.contains(name)
+                    {
                         facts.blocking.insert(service.clone());
                     }
                     if !project

@@ -160,6 +160,21 @@ fn stand_in_that_was_never_routed_is_awaited() {
 }
 
 #[test]
+fn stand_in_blocks_only_a_container_that_runs_or_waits_for_its_start() {
+    let labels = json!({ project::STAND_IN_LABEL: "shop/db" });
+    let of_web = json!({
+        compose::PROJECT_LABEL: "shop", compose::CONTAINER_NUMBER_LABEL: "1", compose::SERVICE_LABEL: "web",
+    });
+    for (state, is_blocking) in [("created", true), ("running", true), ("exited", false)] {
+        let web = parse(json!({ "Id": "web", "Labels": of_web, "State": state }));
+        let mut projects = ComposeProjects::default();
+        projects.sync_with_container_listing([container("db", &labels, &json!([])), web].iter());
+        let blocking = projects.local_compose_status().blocking;
+        assert_eq!(blocking.contains("shop/db"), is_blocking, "{state}");
+    }
+}
+
+#[test]
 fn latest_choice_counts_and_a_later_version_is_not_parsed() {
     let other = labelled("no JSON");
     let latest = StoredProjectPlacement::latest_by_project([&volume(1, 10), &volume(1, 9), &other]);
