@@ -181,14 +181,12 @@ pub fn notes_for_up_command(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool)
         warnings.extend(note_on_missing_data_at_home(plan, name).map(DeployNote::into_text));
     }
     warnings.extend(note_on_outdated_stand_ins(plan));
-    for (name, issue) in plan.recreated.iter().filter(|(name, _)| is_deployed(name)) {
-        let note = note_on_recreation(plan, name, issue.as_ref()).map(DeployNote::into_text);
-        if moves_data_to_other_mount_source(plan, name) {
-            warnings.extend(note);
-        } else if issue.is_some() {
-            // Only mention a recreation that sidecar causes. Otherwise the user has changed the
-            // service, and expects a new container.
-            routine.extend(note);
+    for (name, issue) in &plan.recreated {
+        // Only mention a recreation that sidecar causes. Otherwise the user has changed the
+        // service, and expects a new container.
+        if is_deployed(name) && issue.is_some() {
+            let note = note_on_recreation(plan, name, issue.as_ref());
+            routine.extend(note.map(DeployNote::into_text));
         }
     }
     for (name, issue) in &plan.stale_settings_issues {
@@ -349,7 +347,8 @@ fn note_on_recreation(
 ) -> Option<DeployNote> {
     let reason = issue.map(describe_stale_settings);
     if moves_data_to_other_mount_source(plan, name) {
-        return Some(DeployNote::Warning(format!(
+        // Not a warning: the data checks stop the deploy unless the data was copied.
+        return Some(DeployNote::Info(format!(
             "Compose recreates {name} with a different volume or bind mount for its data. The \
                  old one is not deleted."
         )));

@@ -92,6 +92,31 @@ fn kept_container_stays_down_until_up_restores_its_restart_policy() {
 }
 
 #[test]
+fn restart_policy_returns_after_a_downgrade_but_a_manual_change_stays() {
+    on_hosts(|_, checkout, [one], [engine]| {
+        let policy = || engine.inspect("shop-web-1")["HostConfig"]["RestartPolicy"]["Name"].clone();
+        write_web(checkout, "volumes: [/jobs], restart: always", "");
+        let output = checkout.types(&format!("{UP}; sidecar down"));
+        assert!(!output.contains("network"), "{output}");
+        one.install(&Release::up_to("0.7.0").program());
+        checkout.types(UP);
+        assert_eq!(policy(), "unless-stopped");
+        let listed = checkout.attempts("sidecar down --volumes").unwrap_err();
+        assert_says(&listed, &["USED BY", "unknown"]);
+        one.install(&sidecar());
+        checkout.types(UP);
+        assert_eq!(policy(), "always");
+
+        checkout.types("sidecar down --volumes --yes");
+        write_web(checkout, "restart: always", "");
+        checkout.types(UP);
+        one.types("docker update --restart unless-stopped shop-web-1");
+        assert_says(&checkout.types(UP), &["up to date"]);
+        assert_eq!(policy(), "unless-stopped");
+    });
+}
+
+#[test]
 fn anonymous_volume_outlasts_a_prune_of_its_container() {
     on_hosts(|lab, checkout, [one], [engine]| {
         write_web(checkout, "volumes: [/jobs, /empty]", "");
@@ -115,7 +140,8 @@ fn anonymous_volume_outlasts_a_prune_of_its_container() {
             &[],
         );
         one.types(copy);
-        checkout.types(UP);
+        let output = checkout.types(UP);
+        assert!(!output.contains("different volume"), "{output}");
         assert_eq!(in_web(checkout, "cat /jobs/list"), "first");
     });
 }

@@ -59,11 +59,12 @@ impl<'a> Plan<'a> {
                     .saved_containers
                     .iter()
                     .any(|saved| saved.id == container.id);
-                // Restore the restart policy of a running container only if `sidecar down` recorded
-                // that container. For any other running container, the user may have changed the
-                // policy with `docker update`.
+                // An `up` of version 0.7.0 drops the record of `sidecar down`, and starts the
+                // container without restoring its policy. So a running container also counts if
+                // `down` would have kept it. For any other, the user has changed the policy with
+                // `docker update`.
                 let is_resumed = if container.is_running {
-                    was_taken_down
+                    was_taken_down || container.anonymous_volume.is_some()
                 } else {
                     is_started
                 };

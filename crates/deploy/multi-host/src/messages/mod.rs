@@ -483,7 +483,7 @@ pub struct TeardownPlan {
     pub stand_ins: usize,
     pub networks: Vec<String>,
     pub volumes: Vec<String>,
-    /// The volume mounts of the project's services.
+    /// The volume mounts of the project's services. Version 0.7.0 does not report them.
     pub mounts: Vec<DataMount>,
     /// The cluster-wide names of the services for which the cluster will forget the data home (the
     /// host that holds their data).

@@ -202,18 +202,9 @@ impl ProjectRemoval {
                 continue;
             }
             let users = inspect_containers(&self.docker, &[Filter::Network(name)]).await?;
-            match users
-                .iter()
-                .map(ContainerInspect::name)
-                .find(|user| self.container_survives_removal(user))
-            {
-                Some(user) => self.teardown.warnings.push(Problem::warning(
-                    "down",
-                    format!(
-                        "the network {name} is not removed, because the container {user} uses it"
-                    ),
-                )),
-                None => self.teardown.networks.push(network.name),
+            let mut users = users.iter().map(ContainerInspect::name);
+            if !users.any(|user| self.container_survives_removal(user)) {
+                self.teardown.networks.push(network.name);
             }
         }
         self.teardown.networks.sort();
