@@ -33,6 +33,9 @@ pub struct DeployStage {
     pub services: Vec<String>,
     /// The services whose data moves in this run.
     pub moving: Vec<String>,
+    /// The moving services that start again on their old host if they fail on the new one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reversible: Vec<String>,
     /// The services that are moving to this host but have not arrived yet. Their stand-ins start
     /// here while the services still run on their old host.
     pub arriving: Vec<String>,

@@ -88,6 +88,26 @@ impl PreDeployBaseline {
         }
     }
 
+    /// Explains why a run that ended with code 0 at once counts as a crash, and how to change a
+    /// task that is meant to end. Returns `None` for any other run.
+    pub fn explain_instant_exit(&self, run: &LastContainerRun, has_port: bool) -> Option<String> {
+        if run.exit_code != Some(0) || run.succeeded_after_min_duration() {
+            return None;
+        }
+        let fix = match (has_port, self.replaces_working_containers()) {
+            (true, _) => "",
+            // A container that stays stopped would not pass as the successor of a running one.
+            (false, true) => " (if it is meant to exit, end its command with a `sleep`)",
+            (false, false) => {
+                " (if it is meant to exit, end its command with a `sleep`, or set `restart: \
+                 on-failure` to run it once)"
+            }
+        };
+        Some(format!(
+            "exited with code 0 within a second, and its restart policy starts it again{fix}"
+        ))
+    }
+
     pub fn was_failing(&self) -> bool {
         self.behaviour == PreDeployBehaviour::Failing
     }

@@ -120,7 +120,7 @@ impl ServiceDeployRecord {
             RunState::Stopped(None) => (DifferenceKind::Stopped, "did not start".to_owned()),
             RunState::Paused => (DifferenceKind::Unhealthy, "is paused".to_owned()),
             _ if self.classify_restart(container) == ContainerExitVerdict::Crash => {
-                return Some(restart_loop_difference(container));
+                return Some(self.restart_loop_difference(container));
             }
             RunState::Unhealthy => (
                 DifferenceKind::Unhealthy,
@@ -140,7 +140,21 @@ impl ServiceDeployRecord {
         container: &DeployedContainer,
     ) -> Option<DesiredStateMismatch> {
         let is_suspicious = self.classify_restart(container) == ContainerExitVerdict::Suspicious;
-        (is_suspicious && !self.is_outdated(container)).then(|| restart_loop_difference(container))
+        (is_suspicious && !self.is_outdated(container))
+            .then(|| self.restart_loop_difference(container))
+    }
+
+    fn restart_loop_difference(&self, container: &DeployedContainer) -> DesiredStateMismatch {
+        let restart @ RestartInfo { last_run, .. } = container.restart.unwrap_or_default();
+        let instant_exit = self
+            .baseline
+            .explain_instant_exit(&last_run, !self.goal.is_worker);
+        let fault = instant_exit.unwrap_or_else(|| {
+            let exit = describe_last_exit(&last_run);
+            let seconds = restart.ran_for().as_secs_f64();
+            format!("{exit} after {seconds:.1} s and was restarted")
+        });
+        container_difference(container, DifferenceKind::Restarting, &fault)
     }
 
     fn classify_restart(&self, container: &DeployedContainer) -> ContainerExitVerdict {
@@ -184,12 +198,4 @@ fn container_difference(
         restarts: container.restart.map_or(0, |restart| restart.count),
         text: format!("{} {fault}", container.name),
     }
-}
-
-fn restart_loop_difference(container: &DeployedContainer) -> DesiredStateMismatch {
-    let restart @ RestartInfo { last_run, .. } = container.restart.unwrap_or_default();
-    let exit = describe_last_exit(&last_run);
-    let seconds = restart.ran_for().as_secs_f64();
-    let fault = format!("{exit} after {seconds:.1} s and was restarted");
-    container_difference(container, DifferenceKind::Restarting, &fault)
 }

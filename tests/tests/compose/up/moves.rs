@@ -205,6 +205,50 @@ fn repeated_move_keeps_what_the_failed_container_wrote() {
     });
 }
 
+#[test]
+fn move_of_a_crashing_server_ends_early_unless_the_user_sets_a_timeout() {
+    on_hosts(|_, checkout, [_, _], _| {
+        let running = |script: &str| {
+            let settings = format!(
+                "restart: always, expose: [80], volumes: ['rows:/data'], \
+                 command: [/bin/busybox, sh, -c, '{script}']"
+            );
+            write_web(checkout, &settings, "rows: {}");
+        };
+        running("httpd -f");
+        checkout.types(UP);
+        in_web(checkout, "echo orders >/data/rows");
+        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web]}");
+        // Docker's pauses double from 0.1 s, so the ninth start comes after about 26 s.
+        running("echo >>/starts; [ $$(wc -l </starts) -ge 9 ] && httpd -f");
+        assert_says(
+            &checkout.attempts(MOVE).unwrap_err(),
+            &["the move was rolled back", "add --timeout 1m"],
+        );
+        assert_eq!(in_web(checkout, "cat /data/rows"), "orders");
+        checkout.types(&format!("{MOVE} --timeout 1m"));
+
+        checkout.types("ssh one docker volume rm shop_rows");
+        checkout.write("sidecar.yaml", "hosts: {one: [web], two: []}");
+        running("echo >>/starts; [ $$(wc -l </starts) -ge 5 ] && sleep 20 && httpd -f");
+        checkout.types(MOVE);
+        assert_eq!(in_web(checkout, "cat /data/rows"), "orders");
+    });
+}
+
+#[test]
+fn failed_stateful_service_is_not_said_to_be_rolled_back() {
+    on_hosts(|_, checkout, [_], _| {
+        write_web(checkout, "volumes: ['rows:/data']", "rows: {}");
+        checkout.types(UP);
+        let crashing = "volumes: ['rows:/data'], command: [/bin/busybox, 'false']";
+        write_web(checkout, crashing, "rows: {}");
+        let output = checkout.attempts("sidecar up").unwrap_err();
+        assert_says(&output, &["keeping the new version", "was not rolled back"]);
+        assert!(!output.contains("rolling back"), "{output}");
+    });
+}
+
 fn app_with_proxy() -> String {
     format!(
         "services:

@@ -49,7 +49,7 @@ fn recycled_worker_with_a_port_and_a_busy_one_do_not_fail_a_deploy() {
             await_state(host, "shop-consumer-1", ".RestartCount", "2");
             host.types("docker exec shop-worker-1 /bin/busybox rm /busy");
         });
-        assert_says(&output, &["Deployed"]);
+        assert_says(&output, &["shop is up to date"]);
         assert!(!output.contains("keeps restarting"), "{output}");
         run_until(lab.host(0), "status", 0, &["no problems found"]);
     });
@@ -98,6 +98,50 @@ fn first_deploy_waits_for_a_worker_and_later_ones_name_its_new_exits() {
 }
 
 #[test]
+fn unchanged_worker_between_two_batches_is_up_to_date() {
+    on_hosts(|_, checkout, [host], _| {
+        let batch = "/bin/busybox sleep 1.1";
+        checkout.write(
+            "compose.yaml",
+            &compose_file(&[["worker", batch, RESTARTS]]),
+        );
+        checkout.write("sidecar.yaml", "hosts: {one: [worker]}");
+        checkout.types(UP);
+        // Docker doubles the pause after each short run. The next one is 12.8 s.
+        await_state(host, "shop-worker-1", "gt .RestartCount 7", "true");
+        assert_says(&checkout.types(UP), &["shop is up to date"]);
+    });
+}
+
+#[test]
+fn task_that_ends_at_once_deploys_with_each_advised_fix() {
+    on_hosts(|_, checkout, [_], _| {
+        checkout.write("sidecar.yaml", "hosts: {one: [task]}");
+        let deploy = |script: &str, keys: &str| {
+            checkout.write("compose.yaml", &compose_file(&[["task", script, keys]]));
+            up(checkout, "--watch 2s --timeout 3s")
+        };
+        let (once, sleep) = ("`restart: on-failure`", "end its command with a `sleep`");
+        let sleeping = "true; /bin/busybox sleep 600";
+        for (script, keys) in [("true", "restart: on-failure"), (sleeping, RESTARTS)] {
+            checkout.types("[ ! -e compose.yaml ] || sidecar down");
+            // The second attempt meets the container of the first.
+            for _ in 0..2 {
+                let output = deploy("true", RESTARTS);
+                assert_says(&output, &["restart policy", once, sleep, "code 6"]);
+            }
+            assert_says(&deploy(script, keys), &["Deployed"]);
+        }
+
+        let output = deploy("echo new", RESTARTS);
+        assert_says(&output, &["restart policy", sleep, "rolled back"]);
+        assert!(!output.contains(once), "{output}");
+        let output = deploy(&format!("echo new; {sleeping}"), RESTARTS);
+        assert_says(&output, &["Deployed"]);
+    });
+}
+
+#[test]
 fn hot_fix_reaches_all_hosts_beside_a_worker_that_was_crashing() {
     on_hosts(|_, checkout, hosts @ [_, _], _| {
         checkout.write(
@@ -128,9 +172,11 @@ fn hot_fix_reaches_all_hosts_beside_a_worker_that_was_crashing() {
             let summary = [
                 "worker was already failing before this deploy",
                 "the other services were deployed",
+                "fix the cause, and then run: sidecar up",
                 "code 6",
             ];
             assert_says(&output, &summary);
+            assert!(!output.contains("check out"), "{output}");
             for host in hosts {
                 let page = "docker exec $(docker ps -qf label=com.docker.compose.service=web) /bin/busybox cat /www/index.html";
                 assert_eq!(host.types(page), web, "{output}");

@@ -169,9 +169,14 @@ impl<'a> ProjectReleaseOnHost<'a> {
                 .unfinished
                 .get(name)
                 .is_some_and(Vec::is_empty);
+        // An unchanged worker that is between two batches needs no start: Docker restarts it.
+        let is_active = |container: &LocalContainer| {
+            container.is_up()
+                || (container.is_running && !container.is_stand_in && !is_outdated(container))
+        };
         let serving = containers
             .clone()
-            .filter(|container| container.is_up() && !(never_worked && container.restarts > 0));
+            .filter(|container| is_active(container) && !(never_worked && container.restarts > 0));
         let (old, current): (Vec<_>, Vec<_>) =
             serving.partition(|container| is_outdated(container));
         // An old stand-in container does not count: it has no calls to finish, and must not keep
@@ -220,7 +225,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
             |instance: &Instance| instance.is_alive() || instance.is_draining() || is_unchecked;
         let is_instance = self.is_announced_to_cluster(name) && container.has_labels;
         container.health.is_passing()
-            && container.status != ContainerState::Paused
+            && container.status == ContainerState::Running
             && !changes.record.unfinished.contains_key(name)
             && (!is_instance || self.catalog_instance(container).is_some_and(is_acceptable))
     }

@@ -132,7 +132,7 @@ impl Host {
             .map(|(_, action)| *action)
     }
 
-    pub(super) fn service_data_presence(&self, name: &str) -> ServiceDataPresence {
+    pub(crate) fn service_data_presence(&self, name: &str) -> ServiceDataPresence {
         self.service(name)
             .map_or(ServiceDataPresence::None, |service| service.data)
     }

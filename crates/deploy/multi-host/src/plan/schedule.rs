@@ -40,6 +40,18 @@ pub enum RunStep {
 }
 
 impl RunStep {
+    /// Whether the step does more than check the health of existing containers.
+    pub fn makes_changes(&self, hosts: &[Host]) -> bool {
+        let Self::Release(stages) = self else {
+            return true;
+        };
+        stages.iter().any(|(_, stage)| match stage.kind {
+            DeployStageKind::Check => false,
+            DeployStageKind::Remove => hosts.iter().any(|host| host.work.has_more),
+            DeployStageKind::Start | DeployStageKind::Release => true,
+        })
+    }
+
     pub(super) fn stage_for(&self, host: usize) -> Option<&DeployStage> {
         let Self::Release(stages) = self else {
             return None;
@@ -399,9 +411,13 @@ impl<'a> Scheduler<'a> {
             }
         }
         let arriving = self.pending_moves.iter().filter(|open| open.to == index);
+        let reversible = self.moves.iter().filter(|moved| moved.is_reversible);
         DeployStage {
             services,
             moving,
+            reversible: reversible
+                .flat_map(|moved| moved.services.clone())
+                .collect(),
             arriving: arriving.flat_map(|open| open.services.clone()).collect(),
             announced_stops: host
                 .work

@@ -3,7 +3,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use compose::{options::DeployStageKind, rules::ServiceDeployAction};
+use compose::{
+    options::DeployStageKind,
+    rules::{ServiceDataPresence, ServiceDeployAction},
+};
 use sys::{lock, text::format_list};
 
 use crate::{
@@ -63,11 +66,18 @@ fn describe_interruption_of_step(step: &RunStep, hosts: &[Host]) -> Option<Strin
                 .iter()
                 .find(|(_, stage)| stage.kind == DeployStageKind::Release)?;
             let (host, services) = (&hosts[*host], format_list(&stage.subjects));
+            let has_data =
+                |name: &String| host.service_data_presence(name) != ServiceDataPresence::None;
             Some(match host.action_for(stage.subjects.first()?) {
                 Some(ServiceDeployAction::Run) | None => format!(
                     "stopping, but {services} keeps running on {}",
                     host.destination
                 ),
+                // Only the host knows whether the new version has touched the data yet. It says
+                // whether it rolls back.
+                Some(_) if stage.subjects.iter().any(has_data) => {
+                    format!("stopping the deploy of {services} on {}", host.destination)
+                }
                 Some(_) => format!("rolling back {services} on {}", host.destination),
             })
         }

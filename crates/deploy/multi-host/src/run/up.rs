@@ -185,10 +185,7 @@ pub fn run(
     );
     if let Err(error) = outcome {
         let statuses = verify::last_reported_statuses(&hosts.facts);
-        if error.exit == CommandExitCode::Unhealthy && failing.other_services_succeeded(&statuses) {
-            return Err(error.prepend_to_remedy("the other services were deployed"));
-        }
-        return Err(error);
+        return Err(failing.advise_on_failure(error, &statuses, &options.command));
     }
     verify::show_restart_warnings(hosts);
     record_successful_deploy(hosts, versions, options);

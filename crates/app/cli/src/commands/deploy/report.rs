@@ -155,7 +155,10 @@ pub(super) fn summary_line(
     time: Duration,
 ) -> String {
     let (project, host) = (&release.project.name, &release.plan.cluster.hostname);
-    printable_message(&match steps.is_empty() {
+    let only_checks = steps
+        .iter()
+        .all(|step| matches!(step, DeployStep::Check(_)));
+    printable_message(&match only_checks {
         true => format!("{project} is up to date on {host}."),
         false => format!(
             "Deployed {project} on {host} in {:.1} s.",

@@ -53,7 +53,7 @@ pub(super) async fn run_deploy_with_signal_handling(
             ));
         }
         if !interruption.is_remote {
-            progress.warn("rolling back the current step; press Ctrl-C again to exit immediately");
+            progress.warn("stopping the deploy; press Ctrl-C again to exit immediately");
         }
         interruption.is_requested.set(true);
     };

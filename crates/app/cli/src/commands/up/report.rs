@@ -232,8 +232,8 @@ pub(super) fn summary_line(
     } else {
         format!("{project} ({})", options.services.join(", "))
     };
+    let has_changes = plan.steps.iter().any(|step| step.makes_changes(hosts));
     let hosts = pluralize(hosts.len(), "host");
-    let has_changes = !plan.steps.is_empty();
     let text = if has_changes {
         format!(
             "Deployed {subject} on {hosts} in {:.1} s.",

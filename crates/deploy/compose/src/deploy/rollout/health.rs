@@ -47,6 +47,8 @@ enum HealthIssue {
     Pending(String),
     /// The container may still become healthy, but does not yet listen on a required port.
     Port(String),
+    /// The container keeps crashing, and its clients should not wait for the whole timeout.
+    CrashLoop(String),
     Final(String),
 }
 
@@ -205,7 +207,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 .await
             {
                 None => {}
-                Some(issue @ HealthIssue::Final(_)) => return Some((container.clone(), issue)),
+                Some(issue @ (HealthIssue::CrashLoop(_) | HealthIssue::Final(_))) => {
+                    return Some((container.clone(), issue));
+                }
                 // Do not wait for a worker that exits and restarts after each batch of work, since
                 // each restart resets its health.
                 Some(_) if self.is_restart_tolerated(container) => {}
@@ -232,7 +236,11 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             return match tolerance {
                 _ if is_successor => Some(HealthIssue::Final(reason)),
                 RestartTolerance::Restarts if container.is_running => {
-                    Some(HealthIssue::Pending(reason))
+                    Some(if self.should_abandon_move(container).await {
+                        HealthIssue::CrashLoop(reason)
+                    } else {
+                        HealthIssue::Pending(reason)
+                    })
                 }
                 RestartTolerance::Restarts
                     if container.has_succeeded()
@@ -453,6 +461,10 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         };
         let (reason, remedy) = match issue {
             HealthIssue::Final(reason) => (reason, ""),
+            HealthIssue::CrashLoop(reason) => (
+                format!("{reason} (it exited {} times)", container.restarts),
+                "if it needs more attempts to start, add --timeout 1m",
+            ),
             HealthIssue::Pending(reason) => (late(reason), ""),
             HealthIssue::Port(reason) => (
                 late(reason),
@@ -510,6 +522,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             let restart = (container.id.clone(), container.restarts);
             self.deploy_changes_mut().tolerated_restarts.insert(restart);
             return None;
+        }
+        if let Some(exit) = baseline.explain_instant_exit(&last_run, has_port) {
+            return Some(format!("the container {exit}"));
         }
         if !container.is_up() {
             return Some(stopped);

@@ -5,6 +5,7 @@
 //! - `replacement` and `job`: the actions that replace a service or run a job.
 //! - `rollback`: stops old containers and restores them. No other module does that.
 //! - `health` and `traffic_watch`: check the health and error rate of new containers.
+//! - `crash_loop`: ends the wait for a moved service that keeps crashing.
 //! - `addresses`: gives new containers the old IP addresses.
 //! - `forwarding`: keeps the IP addresses of temporary containers working.
 //! - `routing`: makes the requests to the agent.
@@ -12,6 +13,7 @@
 //! - `newcomers`: checks services that move here from other hosts.
 
 mod addresses;
+mod crash_loop;
 mod forwarding;
 mod health;
 mod job;

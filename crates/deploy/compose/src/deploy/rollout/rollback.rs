@@ -190,10 +190,6 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         error: Error,
     ) -> Error {
         self.begin_rollback();
-        self.warn(&format!(
-            "rolling back {}",
-            self.release.progress_label(&replacement.services)
-        ));
         let undone = self.try_roll_back(replacement).await;
         self.add_rollback_outcome(error, undone)
     }
@@ -204,7 +200,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         &self,
         ServiceReplacement { services, strategy }: &ServiceReplacement<'_>,
     ) -> Result<String, Error> {
-        let name = services[0];
+        let (name, label) = (services[0], self.release.progress_label(services));
         let mut others = self.list_service_containers(services).await?;
         let old = self.restorable_old_containers(services, &others);
         others.retain(|container| !self.is_kept_for_rollback(container));
@@ -213,6 +209,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             !self.is_marked_for_replacement(container) && container.last_run.is_some()
         });
         if !starts_first && !self.release.can_roll_back(services) && (has_run || old.is_empty()) {
+            self.warn(&format!("keeping the new version of the stateful {label}"));
             return Ok(format!(
                 "{name} was not rolled back, because the new version may have changed its data; \
                  to roll back, deploy the previous version \
@@ -232,6 +229,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                 "{name} has no working container to roll back to; deploy a version that works"
             ));
         }
+        self.warn(&format!("rolling back {label}"));
         let has_old_address = |new: &LocalContainer| {
             *strategy == ReplacementStrategy::ViaTemporary && self.has_caller_cached_ip(new)
         };

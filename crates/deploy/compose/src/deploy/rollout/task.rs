@@ -6,7 +6,7 @@ use std::{
 };
 
 use problem::Error;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Rollout;
 use crate::{
@@ -26,6 +26,7 @@ pub(super) struct RolloutTask<'a, E, A> {
     pub(super) release: ProjectReleaseOnHost<'a>,
     pub(super) engine: &'a E,
     pub(super) agent: &'a A,
+    pub(super) began: Instant,
     number: usize,
     phase: Cell<RolloutTaskPhase>,
 }
@@ -46,6 +47,7 @@ impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
             release: rollout.release,
             engine: rollout.engine,
             agent: rollout.agent,
+            began: Instant::now(),
             number,
             phase: Cell::new(RolloutTaskPhase::Deploying),
         }

@@ -1,0 +1,69 @@
+//! Gives up early on a service that has moved here with its data and keeps crashing.
+//!
+//! Its clients have no instance until the move is rolled back. So it gets the whole timeout only
+//! if waiting can help, or if a rollback is not possible.
+
+use std::time::Duration;
+
+use api_types::Instance;
+
+use super::task::RolloutTask;
+use crate::{
+    deploy::effects::{AgentApi, ContainerEngine},
+    project::LocalContainer,
+};
+
+/// How long a moved service may keep crashing. With the rollback, its clients wait less than the
+/// 30 s for which the proxies hold a new connection.
+const MOVED_CRASH_LOOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Fewer crashes are not a loop: a server may exit once or twice while it recovers its files.
+const CRASH_LOOP_RESTARTS_MIN: u64 = 3;
+
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+    /// Whether a container that has just crashed should fail its move before the timeout.
+    pub(super) async fn should_abandon_move(&self, container: &LocalContainer) -> bool {
+        let name = &container.service;
+        let may_end_early = {
+            let changes = self.deploy_changes();
+            let mut reversible = changes.stage.iter().flat_map(|stage| &stage.reversible);
+            changes.options.timeout.is_none() && reversible.any(|moved| moved == name)
+        };
+        // A crash from before this stage may have been the fault of a callee that was not up yet.
+        let mut earlier = self.release.containers_before_deploy(name);
+        let has_crashed_again =
+            earlier.all(|own| own.id != container.id || own.restarts < container.restarts);
+        may_end_early
+            && self.began.elapsed() >= MOVED_CRASH_LOOP_TIMEOUT
+            && container.restarts >= CRASH_LOOP_RESTARTS_MIN
+            && has_crashed_again
+            && self.were_callees_healthy(name)
+            && !self.may_have_answered_calls(container).await
+    }
+
+    /// Whether each service that `name` depends on or refers to had a healthy instance when this
+    /// stage began.
+    fn were_callees_healthy(&self, name: &str) -> bool {
+        let (plan, project) = (self.release.plan, self.release.plan.project);
+        let is_callee = |other: &&String| {
+            let is_used = project.services[name].depends_on.contains_key(*other)
+                || project.mentions_hostname_of(name, other);
+            is_used && *other != name && !project.is_job(other)
+        };
+        plan.service_names().filter(is_callee).all(|callee| {
+            let mut instances = plan
+                .cluster
+                .instances_of(self.release.qualified_name(callee));
+            instances.any(Instance::is_alive)
+        })
+    }
+
+    async fn may_have_answered_calls(&self, container: &LocalContainer) -> bool {
+        let service = self.release.qualified_name(&container.service);
+        let Ok(stats) = self.agent.call_stats(&service).await else {
+            return true;
+        };
+        stats
+            .iter()
+            .any(|calls| calls.id == container.id && calls.total > calls.errors)
+    }
+}
