@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::project::{Code, Service};
-
-/// Exit code of a deploy whose new version does not work.
-pub(super) const EXIT_UNHEALTHY: i32 = 6;
+use super::{
+    ending::{SIGNAL_MARK, Signal},
+    project::{Code, Service},
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
@@ -45,7 +45,7 @@ pub(super) enum Variables {
 /// A signal to the command's process group, as a terminal sends it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Interruption {
-    pub(super) signal: &'static str,
+    pub(super) signal: Signal,
     /// The number of steps that the command finishes first.
     pub(super) after_steps: usize,
 }
@@ -70,13 +70,23 @@ impl Command {
         }
     }
 
-    /// Returns whether it would deploy a service that crashes.
-    pub(super) fn has_to_fail(&self, code: &Code) -> bool {
+    /// Returns the services that it deploys.
+    pub(super) fn deployed_services(&self) -> &'static [Service] {
         match self.action {
-            Action::Up => code.broken().is_some(),
-            Action::UpWeb => code.tag.is_broken,
-            Action::Down | Action::DownVolumes => false,
+            Action::Up => &Service::ALL,
+            Action::UpWeb => &[Service::Web],
+            Action::Down | Action::DownVolumes => &[],
         }
+    }
+
+    /// Returns the service that it would deploy although it crashes.
+    pub(super) fn broken_service(&self, code: &Code) -> Option<Service> {
+        let mut services = self.deployed_services().iter().copied();
+        services.find(|service| code.breaks(*service))
+    }
+
+    pub(super) fn moves_data(&self) -> bool {
+        self.flags.contains("--move-data")
     }
 
     /// Returns the line that the user types in a checkout with this code.
@@ -109,11 +119,12 @@ impl Command {
             // A shell ignores SIGINT in its background jobs.
             Some(Interruption { signal, after_steps }) => format!(
                 "log=$(mktemp)
-                setsid env --default-signal=INT {line} >$log 2>&1 &
+                setsid env --default-signal=INT {line} >>$log 2>&1 &
                 while [ $(grep -c ✓ $log) -lt {after_steps} ] && kill -0 $! 2>/dev/null; do sleep 0.1; done
-                kill -{signal} -$! 2>/dev/null
+                kill -{} -$! 2>/dev/null && echo '{SIGNAL_MARK}' >>$log
                 wait $!; code=$?
-                cat $log; rm $log"
+                cat $log; rm $log",
+ signal.name()
             ),
         };
         format!(

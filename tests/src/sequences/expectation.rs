@@ -7,45 +7,42 @@ use std::{
 };
 
 use super::{
-    findings::{Finding, Invariant, without_numbers},
-    hosts::{CALLER, Container, Hosts},
-    project::{Code, Place, Placement, Service},
-    writes::{Promise, Store, Writes},
+    findings::{Finding, Invariant},
+    hosts::{CALLER, Container, Hosts, instances},
+    project::{Place, Service},
+    state::Expected,
+    status::{Status, Symptom},
+    writes::{Promise, Store, Writes, name_if_whole},
 };
 
 /// Timeout of a request that has to succeed, in seconds.
 const CALL_SECONDS: u32 = 10;
 /// Timeout of a write. Its service may well be down, and the write then simply does not count.
 const WRITE_SECONDS: u32 = 2;
-/// The time in which `status` has to follow a change.
-const STATUS_DELAY: Duration = Duration::from_secs(20);
 /// The time for which `status` rightly reports failed calls: its minute, and some delay.
 const FAILED_CALLS_SHOWN: Duration = Duration::from_secs(70);
-const QUIET: &str = "no problems found";
 
-/// What a successful command has promised for a service.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum State {
-    Running {
-        code: Code,
-        secret: String,
-        placement: Placement,
-    },
-    Down,
+/// The outcome of the last commands that have changed anything.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// All services are deployed, or all are down.
+    #[default]
+    Complete,
+    /// Only some services are known to have their intended version.
+    Partial,
+    /// The last deploy has failed or was interrupted, and this service lacks its new version.
+    Unfinished(Service),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Expectation {
-    /// A service is missing while nothing is promised for it, as after a failed deploy.
-    pub(super) services: BTreeMap<Service, State>,
-    /// Whether the last command that changed anything found its new version broken.
-    pub(super) has_failed_deploy: bool,
+    /// A service is missing while nothing is promised for it.
+    pub(super) services: BTreeMap<Service, Expected>,
+    pub(super) progress: Progress,
     /// The services with a killed container that nothing has started since.
-    pub(super) crashed: BTreeSet<Service>,
-    /// Lines of `status` that are already findings, without their numbers.
+    pub(super) crashed: BTreeMap<Service, Symptom>,
+    /// Summaries of the lines of `status` that are already findings.
     false_alarms: BTreeSet<String>,
-    /// The time of the last write that got no acknowledgement.
-    last_failed_call: Option<Instant>,
 }
 
 impl Expectation {
@@ -57,22 +54,17 @@ impl Expectation {
         writes: &Writes,
         unseen: &mut Vec<String>,
     ) -> Vec<Finding> {
-        let containers = hosts.containers();
-        let mut findings = Vec::new();
-        for (&service, state) in &self.services {
-            let own = Vec::from_iter(
-                containers
-                    .iter()
-                    .filter(|container| container.service == service),
-            );
-            findings.extend(compare_containers(service, state, &own));
-        }
+        let mut containers = hosts.containers();
+        let mut findings =
+            Vec::from_iter(self.services.iter().filter_map(|(&service, expected)| {
+                expected.compare(service, &instances(&containers, service))
+            }));
+        containers.retain(|container| self.is_confirmed(container));
         for container in &containers {
             match container.service {
-                _ if !self.is_running(container.service) => {}
                 Service::Web => {
                     findings.extend(call_from_another_project(hosts, container.place));
-                    findings.extend(self.call_servers(hosts, container, writes, unseen));
+                    findings.extend(call_servers(hosts, container, &containers, writes, unseen));
                 }
                 Service::Worker => {
                     let files = words(&hosts.exec(container.place, &container.id, "list"));
@@ -82,133 +74,104 @@ impl Expectation {
                 Service::Db | Service::App | Service::Proxy => {}
             }
         }
-        findings
-    }
-
-    fn is_running(&self, service: Service) -> bool {
-        matches!(self.services.get(&service), Some(State::Running { .. }))
-    }
-
-    /// Asks the servers for their data, from a container of `web`.
-    fn call_servers(
-        &self,
-        hosts: &Hosts<'_>,
-        web: &Container,
-        writes: &Writes,
-        unseen: &mut Vec<String>,
-    ) -> Vec<Finding> {
-        let mut servers = vec![Service::Db, Service::App, Service::Proxy];
-        servers.retain(|service| self.is_running(*service));
-        let urls = Vec::from_iter(servers.iter().map(|service| url(service.name())));
-        let responses = call(hosts, web.place, &web.id, CALL_SECONDS, &urls);
-        let mut findings = Vec::new();
-        for (service, (_, response)) in servers.into_iter().zip(responses) {
-            if response.contains(service.name()) {
-                findings.extend(compare_data(service, &response, writes, unseen));
-            } else {
-                let summary = format!("web does not reach {}", service.name());
-                let details = format!("on {}: {response:?}", web.place.name());
-                findings.push(Finding::new(Invariant::Deployed, summary, details));
+        if self.progress != Progress::Complete {
+            for finding in &mut findings {
+                finding.invariant = Invariant::Rollback;
             }
         }
         findings
     }
 
-    /// Compares `sidecar status` with the state of the project. It may say anything while that is partly unknown.
-    pub(super) fn check_status(&mut self, hosts: &Hosts<'_>) -> Vec<Finding> {
-        let down = self
-            .services
-            .values()
-            .filter(|state| **state == State::Down)
+    /// Expects each service to stay as it is, where a failure has allowed several states.
+    pub(super) fn narrow_to(&mut self, containers: &[Container]) {
+        for (&service, expected) in &mut self.services {
+            let found = instances(containers, service);
+            if expected.allows(&found) {
+                *expected = Expected::exactly(found);
+            }
+        }
+    }
+
+    /// Returns whether a container has to work.
+    fn is_confirmed(&self, container: &Container) -> bool {
+        self.services.contains_key(&container.service) && !container.version.is_broken
+    }
+
+    /// Compares `sidecar status` with the state of the project. It may report more problems while that is partly unknown.
+    pub(super) fn status_differences(&self, statuses: &[Status], writes: &Writes) -> Vec<Finding> {
+        if let Some(finding) = statuses.iter().find_map(Status::check_exit) {
+            return vec![finding];
+        }
+        if self.is_as_intended() {
+            let has_failed_calls = writes
+                .last_failure
+                .is_some_and(|time| time.elapsed() < FAILED_CALLS_SHOWN);
+            let alarms = statuses
+                .iter()
+                .flat_map(|status| status.false_alarms(has_failed_calls));
+            let alarms = alarms.filter(|(summary, _)| !self.false_alarms.contains(summary));
+            return Vec::from_iter(BTreeMap::from_iter(alarms).into_values());
+        }
+        let mut symptoms = self.crashed.clone();
+        if let Progress::Unfinished(service) = self.progress {
+            symptoms.entry(service).or_insert(Symptom::Unfinished);
+        }
+        Vec::from_iter(symptoms.into_iter().filter_map(|(service, symptom)| {
+            statuses
+                .iter()
+                .find_map(|status| status.check_reports(service, symptom))
+        }))
+    }
+
+    fn is_as_intended(&self) -> bool {
+        let states = self.services.values();
+        let down = states
+            .filter(|expected| **expected == Expected::down())
             .count();
-        let is_as_intended =
-            self.services.len() == Service::ALL.len() && [0, Service::ALL.len()].contains(&down);
-        if self.problem().is_none() && !is_as_intended {
-            return Vec::new();
-        }
-        let findings = settle(STATUS_DELAY, || {
-            let outputs = Place::ALL.map(|place| status(hosts, place));
-            match self.problem() {
-                Some(problem) if outputs.iter().all(|output| output.contains(QUIET)) => {
-                    let summary = format!("status is quiet after {problem}");
-                    vec![Finding::new(Invariant::Status, summary, &outputs[0])]
-                }
-                Some(_) => Vec::new(),
-                None => self.false_alarms_in(&outputs),
-            }
-        });
+        self.progress == Progress::Complete
+            && self.crashed.is_empty()
+            && self.services.len() == Service::ALL.len()
+            && [0, Service::ALL.len()].contains(&down)
+    }
+
+    /// Ends the check of `status`, so that the following steps do not report its findings again.
+    pub(super) fn accept_status(&mut self, findings: &[Finding]) {
         self.false_alarms
             .extend(findings.iter().map(|finding| finding.summary.clone()));
+        // A prune or a restart of Docker may change the wording.
+        self.crashed
+            .values_mut()
+            .for_each(|symptom| *symptom = Symptom::Stopped);
         if !findings.is_empty() {
-            self.has_failed_deploy = false;
             self.crashed.clear();
-        }
-        findings
-    }
-
-    /// Returns a problem that `status` has to report.
-    fn problem(&self) -> Option<&'static str> {
-        if !self.crashed.is_empty() {
-            return Some("a crash");
-        }
-        self.has_failed_deploy.then_some("a failed deploy")
-    }
-
-    fn false_alarms_in(&self, outputs: &[String]) -> Vec<Finding> {
-        let mut alarms = BTreeMap::new();
-        for output in outputs.iter().filter(|output| !output.contains(QUIET)) {
-            let mut lines =
-                Vec::from_iter(output.lines().filter(|line| line.starts_with(['!', '✗'])));
-            if lines.is_empty() {
-                lines.push(output);
-            }
-            if self
-                .last_failed_call
-                .is_some_and(|time| time.elapsed() < FAILED_CALLS_SHOWN)
-            {
-                lines.retain(|line| !line.contains(" is failing: "));
-            }
-            for line in lines {
-                // The rest of a line lists details, which differ between occurrences.
-                let headline = line.split(": ").next().unwrap_or(line);
-                alarms.insert(
-                    format!("all works, but status says: {}", without_numbers(headline)),
-                    line,
-                );
+            if let Progress::Unfinished(_) = self.progress {
+                self.progress = Progress::Partial;
             }
         }
-        alarms.retain(|summary, _| !self.false_alarms.contains(summary));
-        Vec::from_iter(
-            alarms
-                .into_iter()
-                .map(|(summary, line)| Finding::new(Invariant::Status, summary, line)),
-        )
     }
 
     /// Writes to each of these stores, if its service responds.
-    pub(super) fn write(&mut self, hosts: &Hosts<'_>, stores: &[Store]) {
+    pub(super) fn write(&self, hosts: &Hosts<'_>, stores: &[Store]) {
         let containers = hosts.containers();
         let first = |service| {
-            containers
+            let mut working = containers
                 .iter()
-                .find(|container| container.service == service)
+                .filter(|container| !container.version.is_broken);
+            working.find(|container| container.service == service)
         };
         let mut requests = Vec::new();
         for &store in stores {
             let Some(writer) = first(store.writer()) else {
                 continue;
             };
-            let name = hosts.queue.writes().next(store);
+            let write = hosts.queue.writes().next(store);
             if store != Store::Results {
-                requests.push((store, name));
-            } else if self.services.contains_key(&Service::Worker) {
+                requests.push((store, write));
+            } else if self.is_confirmed(writer) {
                 // No caller decides which worker is the right one, so only one that a command has confirmed gets jobs.
-                let response = hosts.exec(writer.place, &writer.id, &format!("store {name}"));
-                if response == name {
-                    hosts
-                        .queue
-                        .writes()
-                        .acknowledge(&name, store, Promise::IsServed);
+                let response = hosts.exec(writer.place, &writer.id, &format!("store {write}"));
+                if response == write {
+                    hosts.queue.writes().acknowledge(&write, Promise::IsServed);
                 }
             }
         }
@@ -217,7 +180,7 @@ impl Expectation {
         };
         let urls = requests
             .iter()
-            .map(|(store, name)| format!("{}?{name}", url(store.writer().name())));
+            .map(|(store, write)| format!("{}?{write}", url(store.writer().name())));
         let responses = call(
             hosts,
             web.place,
@@ -225,17 +188,43 @@ impl Expectation {
             WRITE_SECONDS,
             &Vec::from_iter(urls),
         );
-        for ((store, name), (_, response)) in requests.iter().zip(responses) {
-            if response.contains(name) {
-                hosts
-                    .queue
-                    .writes()
-                    .acknowledge(name, *store, Promise::IsServed);
+        for ((_, write), (_, response)) in requests.iter().zip(responses) {
+            if response.contains(write) {
+                hosts.queue.writes().acknowledge(write, Promise::IsServed);
             } else {
-                self.last_failed_call = Some(Instant::now());
+                hosts.queue.writes().note_failure();
             }
         }
     }
+}
+
+/// Asks the servers among the `confirmed` containers for their data, from a container of `web`.
+fn call_servers(
+    hosts: &Hosts<'_>,
+    web: &Container,
+    confirmed: &[Container],
+    writes: &Writes,
+    unseen: &mut Vec<String>,
+) -> Vec<Finding> {
+    let mut servers = vec![Service::Db, Service::App, Service::Proxy];
+    servers.retain(|service| {
+        confirmed
+            .iter()
+            .any(|container| container.service == *service)
+    });
+    let urls = Vec::from_iter(servers.iter().map(|service| url(service.name())));
+    let responses = call(hosts, web.place, &web.id, CALL_SECONDS, &urls);
+    let mut findings = Vec::new();
+    for (service, (_, response)) in servers.into_iter().zip(responses) {
+        if response.contains(service.name()) {
+            findings.extend(compare_data(service, &response, writes, unseen));
+        } else {
+            let summary = format!("web does not reach {}", service.name());
+            let details = format!("on {}: {response:?}", web.place.name());
+            findings.push(Finding::new(Invariant::Deployed, summary, details));
+        }
+    }
+    findings
 }
 
 /// Calls `web` by the name of its service, and by that of its container.
@@ -255,80 +244,16 @@ fn call_from_another_project(hosts: &Hosts<'_>, place: Place) -> Vec<Finding> {
     findings
 }
 
-fn compare_containers(service: Service, state: &State, containers: &[&Container]) -> Vec<Finding> {
-    let name = service.name();
-    let finding =
-        |summary: String, details: String| Finding::new(Invariant::Deployed, summary, details);
-    let places = Vec::from_iter(containers.iter().map(|container| container.place));
-    let State::Running {
-        code,
-        secret,
-        placement,
-    } = state
-    else {
-        let summary = format!("{name} runs although it was taken down");
-        return Vec::from_iter(
-            (!places.is_empty()).then(|| finding(summary, format!("on {places:?}"))),
-        );
-    };
-    let mut findings = Vec::new();
-    let placed = Vec::from_iter(
-        Place::ALL
-            .into_iter()
-            .filter(|place| placement.runs(service, *place)),
-    );
-    if places != placed {
-        let summary = format!("{name} does not have one container on each of its hosts");
-        findings.push(finding(
-            summary,
-            format!("it runs on {places:?}, expected {placed:?}"),
-        ));
-    }
-    let variables = match service {
-        Service::Web => vec![
-            ("image", "RELEASE", code.tag.to_string()),
-            (
-                "secret",
-                "DATABASE_URL",
-                format!("postgres://shop:{secret}@db/shop"),
-            ),
-        ],
-        Service::Worker => vec![("version", "VERSION", code.worker.to_string())],
-        Service::Db | Service::App | Service::Proxy => Vec::new(),
-    };
-    for container in containers {
-        for (what, variable, expected) in &variables {
-            let found = container.variables.get(*variable);
-            if found != Some(expected) {
-                let details = format!(
-                    "{found:?} on {}, expected {expected:?}",
-                    container.place.name()
-                );
-                findings.push(finding(format!("{name} has the wrong {what}"), details));
-            }
-        }
-        if container
-            .variables
-            .get("BROKEN")
-            .is_some_and(|value| !value.is_empty())
-        {
-            findings.push(finding(
-                format!("{name} is deployed although it crashes"),
-                String::new(),
-            ));
-        }
-    }
-    findings
-}
-
 fn compare_data(
     service: Service,
-    files: &BTreeSet<String>,
+    contents: &BTreeSet<String>,
     writes: &Writes,
     unseen: &mut Vec<String>,
 ) -> Vec<Finding> {
+    let whole = contents.iter().filter_map(|write| name_if_whole(write));
+    let files = BTreeSet::from_iter(whole.map(str::to_owned));
     let mut findings = Vec::new();
-    for (store, names) in writes.unseen_by(service, files) {
+    for (store, names) in writes.unseen_by(service, &files) {
         unseen.extend_from_slice(&names);
         let summary = format!(
             "{} runs without some of its {}",
@@ -351,13 +276,6 @@ pub(super) fn settle(within: Duration, mut look: impl FnMut() -> Vec<Finding>) -
         // A look starts several processes, so the pauses grow.
         thread::sleep(start.elapsed() / 3);
     }
-}
-
-fn status(hosts: &Hosts<'_>, place: Place) -> String {
-    hosts
-        .shell(place)
-        .attempts("sidecar status")
-        .unwrap_or_else(|output| output)
 }
 
 fn url(name: &str) -> String {

@@ -7,11 +7,17 @@ use super::events::Event;
 /// The rule that a finding breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Invariant {
-    /// Every acknowledged write exists on some host, unless the user has confirmed its deletion.
+    /// Every acknowledged write exists whole on some host, unless the user has confirmed its deletion.
     Data,
     /// After exit code 0, the containers have the expected image, secret and data, and every caller reaches them.
     Deployed,
-    /// `status` is quiet when everything works as intended, and only then.
+    /// After a failure or an interruption, the same holds for the documented state.
+    Rollback,
+    /// A command that says that it has changed no container has not.
+    Unchanged,
+    /// A command exits with the documented code.
+    Exit,
+    /// `status` is quiet when everything works as intended, and names a service that has crashed or failed.
     Status,
     /// A suggested fix resolves the problem.
     Advice,

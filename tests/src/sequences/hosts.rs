@@ -9,11 +9,14 @@ use std::{
 };
 
 use rustix::process::Signal;
+use serde_json::Value;
 
 use super::{
     project::{ARCHIVE_VOLUME, BASE_IMAGE, Place, SHARED_NETWORK, Service, Tag},
     queue::Queue,
-    writes::Writes,
+    snapshot::{ContainerRun, Snapshot},
+    state::{Instance, Instances, Version},
+    writes::{Writes, name_if_whole},
 };
 use crate::{Agent, Engine, Image, Lab, Laptop, ProjectDirectory, SETTLED, eventually, tools};
 
@@ -33,7 +36,18 @@ pub(super) struct Container {
     pub(super) id: String,
     pub(super) service: Service,
     pub(super) place: Place,
-    pub(super) variables: BTreeMap<String, String>,
+    pub(super) version: Version,
+}
+
+/// Returns the instances of a service among these containers.
+pub(super) fn instances(containers: &[Container], service: Service) -> Instances {
+    let own = containers
+        .iter()
+        .filter(|container| container.service == service);
+    Instances::from_iter(own.map(|container| Instance {
+        place: container.place,
+        version: container.version.clone(),
+    }))
 }
 
 struct Server<'lab> {
@@ -67,7 +81,7 @@ impl<'lab> Hosts<'lab> {
         two.docker(&["load", "--input", &archive]);
         let servers = [(0, one), (1, two)].map(|(number, engine)| {
             engine.import(&Image::of_files(lab, &[(&tools::require("busybox"), "bin/cp")]), "busybox", &[]);
-engine.cli(&format!("network create {SHARED_NETWORK}"));
+            engine.cli(&format!("network create {SHARED_NETWORK}"));
             engine.cli(&format!(
                 "run -d --name {CALLER} --network {SHARED_NETWORK} --restart always -e ROLE={CALLER} {BASE_IMAGE}"
             ));
@@ -173,36 +187,51 @@ engine.cli(&format!("network create {SHARED_NETWORK}"));
 
     /// Returns the running containers of the services, without stand-ins.
     pub(super) fn containers(&self) -> Vec<Container> {
-        let mut containers = Vec::new();
-        for place in Place::ALL {
+        let of_service = |(place, details): (Place, Value)| {
+            let variables = variables(&details);
+            let mut services = Service::ALL.into_iter();
+            let service =
+                services.find(|service| variables.get("ROLE") == Some(&service.name()))?;
+            (details["Path"] == PROGRAM).then(|| Container {
+                id: text(&details["Id"]),
+                service,
+                place,
+                version: Version::from_variables(&variables),
+            })
+        };
+        Vec::from_iter(self.inspect_containers(false).filter_map(of_service))
+    }
+
+    /// Describes all containers of the project, also stand-ins and stopped ones.
+    pub(super) fn snapshot(&self) -> Snapshot {
+        let describe = |(place, details): (Place, Value)| {
+            let labels = &details["Config"]["Labels"];
+            let state = &details["State"];
+            let is_broken = Version::from_variables(&variables(&details)).is_broken;
+            (labels["com.docker.compose.project"] == "shop").then(|| ContainerRun {
+                place,
+                name: text(&details["Name"]),
+                id: text(&details["Id"]),
+                is_running: state["Running"] == true,
+                started_at: (!is_broken).then(|| text(&state["StartedAt"])),
+            })
+        };
+        Snapshot(self.inspect_containers(true).filter_map(describe).collect())
+    }
+
+    fn inspect_containers(&self, includes_stopped: bool) -> impl Iterator<Item = (Place, Value)> {
+        Place::ALL.into_iter().flat_map(move |place| {
             let engine = &self.server(place).engine;
-            for id in engine.containers(false) {
-                // A rollback that outlasts its command may have removed the container by now.
-                let Ok(details) = engine.try_inspect(&id) else {
-                    continue;
-                };
-                let entries = details["Config"]["Env"].as_array().into_iter().flatten();
-                let pairs = entries.filter_map(|entry| entry.as_str()?.split_once('='));
-                let variables = BTreeMap::from_iter(
-                    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())),
-                );
-                let role = variables.get("ROLE").map(String::as_str);
-                let service = Service::ALL
-                    .into_iter()
-                    .find(|service| role == Some(service.name()));
-                if let Some(service) = service
-                    && details["Path"] == PROGRAM
-                {
-                    containers.push(Container {
-                        id,
-                        service,
-                        place,
-                        variables,
-                    });
-                }
-            }
-        }
-        containers
+            let ids = engine.containers(includes_stopped).into_iter();
+            // A container may have been removed since it was listed.
+            ids.filter_map(move |id| Some((place, engine.try_inspect(&id).ok()?)))
+        })
+    }
+
+    /// Returns whether a host still works for a command of the laptop.
+    pub(super) fn has_session(&self) -> bool {
+        let mut hosts = self.servers.iter().map(|server| server.shell.host);
+        hosts.any(|host| !host.processes("session").is_empty())
     }
 
     /// Runs the program of a container with these arguments. Returns its output, or Docker's error.
@@ -213,7 +242,7 @@ engine.cli(&format!("network create {SHARED_NETWORK}"));
         outcome.unwrap_or_else(|error| error)
     }
 
-    /// Returns the names of the writes in all volumes and home directories, backups included.
+    /// Returns the names of the whole writes in all volumes and home directories, backups included.
     pub(super) fn stored_writes(&self) -> BTreeSet<String> {
         let mut directories = Vec::<PathBuf>::new();
         for server in &self.servers {
@@ -226,13 +255,25 @@ engine.cli(&format!("network create {SHARED_NETWORK}"));
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                     directories.push(entry.path());
-                } else if name.starts_with("write-") {
+                } else if name.starts_with("write-")
+                    && fs::read_to_string(entry.path())
+                        .is_ok_and(|text| name_if_whole(text.trim_end()) == Some(&name))
+                {
                     names.insert(name);
                 }
             }
         }
         names
     }
+}
+
+fn variables(container: &Value) -> BTreeMap<&str, &str> {
+    let entries = container["Config"]["Env"].as_array().into_iter().flatten();
+    BTreeMap::from_iter(entries.filter_map(|entry| entry.as_str()?.split_once('=')))
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
 }
 
 fn run_instruction() -> String {

@@ -4,15 +4,19 @@
 //!
 //! | invariant | checked by |
 //! |---|---|
-//! | every acknowledged write exists on some host, unless the user has confirmed its deletion | `writes` |
+//! | every acknowledged write exists whole on some host, unless the user has confirmed its deletion | `writes` |
+//! | a command exits with the documented code | `ending` |
 //! | after exit code 0, the containers have the expected image, secret and data, and every caller reaches them | `expectation` |
-//! | `status` is quiet when everything works as intended, and only then | `expectation` |
+//! | after a failure or an interruption, the same holds for the documented state | `rollback` |
+//! | a command that says that it has changed no container has not | `snapshot` |
+//! | `status` is quiet when everything works as intended, and names a service that has crashed or failed | `status` |
 //! | a suggested fix resolves the problem, and no output contains the secret | `sequence` |
 //!
 //! The expected state comes from the test's own record of writes and versions. A sequence continues after a finding.
 
 mod advice;
 mod command;
+mod ending;
 mod events;
 mod expectation;
 mod findings;
@@ -20,7 +24,11 @@ mod hosts;
 mod planner;
 mod project;
 mod queue;
+mod rollback;
 mod sequence;
+mod snapshot;
+mod state;
+mod status;
 mod writes;
 
 use std::{
@@ -93,12 +101,13 @@ impl Sequences {
 
     fn run_plans(&self, sample: Option<usize>) -> Vec<String> {
         let seed = variable("SEQUENCES_SEED").unwrap_or(1);
+        tell(&format!("SEQUENCES_SEED={seed}"));
         let start = Instant::now();
         let mut random = Random(seed);
         let mut missing = possible_pairs();
         let mut results = Vec::new();
         for round in 0..ROUNDS_MAX {
-            let seeds = seed * 1000 + round * 100..;
+            let seeds = (round * 100..).map(|number| derive_seed(seed, number));
             let sequences = seeds.zip(plan(missing.clone(), &mut random));
             let mut planned =
                 Vec::from_iter(sequences.map(|(seed, events)| Planned { seed, events }));
@@ -119,7 +128,7 @@ impl Sequences {
         let pairs = possible_pairs().len();
         let steps: usize = results.iter().map(|(outcome, _)| outcome.steps.len()).sum();
         tell(&format!(
-            "{} of {pairs} pairs in {steps} steps and {:.0?}",
+            "{} of {pairs} pairs in {steps} steps and {:.0?}, with SEQUENCES_SEED={seed}",
             pairs - missing.len(),
             start.elapsed()
         ));
@@ -232,6 +241,22 @@ fn run_sequence(hosts: &mut Hosts<'_>, program: &Path, seed: u64, events: &[Even
     outcome
 }
 
+/// Returns the seed of a sequence of a run, or that of a step of a sequence.
+fn derive_seed(seed: u64, number: u64) -> u64 {
+    seed.wrapping_mul(1000).wrapping_add(number)
+}
+
 fn tell(line: &str) {
     writeln!(io::stderr(), "{line}").expect("the output is open");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn largest_seed_gives_each_step_its_own_seed() {
+        let sequence = derive_seed(u64::MAX, 999);
+        assert_ne!(derive_seed(sequence, 0), derive_seed(sequence, 1));
+    }
 }

@@ -58,6 +58,10 @@ impl Service {
     /// The services that move with their data. The proxy moves with the app.
     pub(super) const STATEFUL: [Self; 3] = [Self::Db, Self::App, Self::Worker];
 
+    pub(super) fn is_stateful(self) -> bool {
+        Self::STATEFUL.contains(&self)
+    }
+
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Web => "web",
@@ -194,13 +198,17 @@ impl Code {
             .or_else(|| self.tag.is_broken.then_some(Service::Web))
     }
 
+    pub(super) fn breaks(&self, service: Service) -> bool {
+        self.broken == Some(service) || (service == Service::Web && self.tag.is_broken)
+    }
+
     pub(super) fn set_broken(&mut self, service: Option<Service>) {
         self.tag.is_broken = service == Some(Service::Web);
         self.broken = service.filter(|service| *service != Service::Web);
     }
 }
 
-/// Returns the name and the text of each file of a checkout. `queue` is the URL from which the worker takes its jobs.
+/// Returns the name and the text of each file of a checkout. `queue` is the URL from which `web` and the worker take their writes.
 pub(super) fn files(code: &Code, layout: &Layout, queue: &str) -> [(&'static str, String); 3] {
     [
         (
@@ -219,7 +227,7 @@ fn compose_file(code: &Code, layout: &Layout, queue: &str) -> Value {
         "services": {
             "web": {
                 "image": "shop:${TAG}",
-                "environment": { "DATABASE_URL": "postgres://shop:${DB_PASSWORD}@db/shop" },
+                "environment": { "DATABASE_URL": "postgres://shop:${DB_PASSWORD}@db/shop", "QUEUE": queue },
                 "networks": ["default", SHARED_NETWORK],
             },
             "db": {

@@ -1,9 +1,11 @@
 //! One sequence: a user who runs commands and follows their advice, and the checks after each step.
 
 mod checkouts;
+mod commands;
 mod fixes;
 
 use std::{
+    collections::BTreeSet,
     fmt::Write as _,
     mem,
     time::{Duration, Instant},
@@ -11,31 +13,28 @@ use std::{
 
 use self::{checkouts::Checkouts, fixes::Failure};
 use super::{
-    command::{Action, Checkout, Command, EXIT_UNHEALTHY, Interruption, Variables},
+    command::{Action, Checkout, Command, Interruption, Variables},
+    derive_seed,
+    ending::Signal,
     events::{Crash, DataPath, Event, Situation},
-    expectation::{Expectation, State, settle},
+    expectation::{Expectation, settle},
     findings::{Finding, Invariant, Outcome, Step},
-    hosts::Hosts,
-    project::{Layout, Place, Service},
+    hosts::{Hosts, instances},
+    project::{Layout, Place, Service, Tag},
+    status::{Status, Symptom},
     writes::Store,
 };
 use crate::faults::Random;
 
 /// The start of every value of the secret.
 const SECRET: &str = "hidden-password-";
-/// The words with which a command says that it has refused to run.
-const UNCHANGED: &str = "nothing was changed";
 /// The number of steps in a deploy of `web`, roughly.
 const DEPLOY_STEPS: usize = 11;
 
 /// The time in which containers have to work when Docker starts them, without a deploy.
 const DOCKER_START_DELAY: Duration = Duration::from_secs(30);
-
-/// The result of a command.
-struct Ending {
-    code: i32,
-    output: String,
-}
+/// The time in which `status` has to follow a change.
+const STATUS_DELAY: Duration = Duration::from_secs(20);
 
 pub(super) struct Sequence<'run, 'lab> {
     hosts: &'run Hosts<'lab>,
@@ -46,6 +45,8 @@ pub(super) struct Sequence<'run, 'lab> {
     stores: Vec<Store>,
     checkouts: Checkouts<'run, 'lab>,
     secret_number: u32,
+    /// The tags that the hosts may have stored for a command without variables.
+    stored_tags: BTreeSet<Tag>,
     last_command: Command,
     /// The intended failure of the last event, for [`Event::FollowAdvice`].
     failure: Option<Failure>,
@@ -77,6 +78,7 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
             stores,
             checkouts: Checkouts::new(hosts, layout),
             secret_number: 1,
+            stored_tags: BTreeSet::new(),
             last_command: Command::new(Action::Up),
             failure: None,
             expectation: Expectation::default(),
@@ -102,22 +104,25 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
         let start = Instant::now();
         self.note(&format!("\n## {} {event}", self.steps.len()));
         // A replay with another program makes the same choices, however many the earlier steps have needed.
-        self.random = Random(self.seed * 1000 + self.steps.len() as u64);
+        self.random = Random(derive_seed(self.seed, self.steps.len() as u64));
         let failure = self.failure.take();
         self.cause(event, failure);
 
         self.check_writes();
         let delay = mem::take(&mut self.start_delay);
         self.check_containers(delay);
-        let findings = self.expectation.check_status(self.hosts);
-        self.findings.extend(findings);
+        self.check_status();
         self.expectation.write(self.hosts, &self.stores);
 
         let findings = mem::take(&mut self.findings);
         for finding in &findings {
             self.note(&format!("FINDING {finding}"));
         }
-        self.note(&format!("({:.0?})", start.elapsed()));
+        let writes = self.hosts.queue.writes().count();
+        self.note(&format!(
+            "({:.0?}, {writes} writes so far)",
+            start.elapsed()
+        ));
         self.steps.push(Step {
             event,
             needed_fix: mem::take(&mut self.needed_fix),
@@ -174,7 +179,11 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
             Event::CtrlC | Event::Crash(Crash::Laptop) => {
                 checkouts.release(None);
                 command.interruption = Some(Interruption {
-                    signal: if event == Event::CtrlC { "INT" } else { "KILL" },
+                    signal: if event == Event::CtrlC {
+                        Signal::Interrupt
+                    } else {
+                        Signal::Kill
+                    },
                     after_steps: 1 + self.random.below(DEPLOY_STEPS),
                 });
             }
@@ -213,76 +222,20 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
             return;
         };
         self.run_on_host(container.place, &format!("docker kill {}", container.id));
-        if let Some(state) = self.expectation.services.remove(&service) {
-            self.expectation.crashed.insert(service);
+        let expected = self.expectation.services.remove(&service);
+        if let Some(expected) = expected.filter(|_| !container.version.is_broken) {
+            let symptom = match instances(&containers, service).working().places().len() {
+                _ if service == Service::Worker => Symptom::Stopped,
+                1 => Symptom::Down,
+                _ => Symptom::Degraded,
+            };
+            self.expectation.crashed.insert(service, symptom);
             self.failure = Some(Failure::Crash {
                 service,
                 place: container.place,
-                state,
+                expected,
             });
         }
-    }
-
-    /// Runs a command once, and notes what it has promised.
-    fn run(&mut self, command: &Command) -> Ending {
-        let commit = self.checkouts.prepare(command.checkout);
-        let code = *self.checkouts.code_mut(command.checkout);
-        let secret = format!("{SECRET}{}", self.secret_number);
-        let line = command.line(&code, &secret);
-        let output = self.hosts.laptop().attempts(&command.script(&line));
-        let output = output.unwrap_or_else(|output| {
-            format!("{output}\nsidecar: no exit within the time limit\n-1")
-        });
-        let (output, exit) = output
-            .rsplit_once('\n')
-            .expect("the script prints the exit code");
-        let ending = Ending {
-            code: exit.parse().expect("the exit code is a number"),
-            output: output.trim_end().to_owned(),
-        };
-        self.note(&format!(
-            "{:?} at {commit:.8}$ {line}\n{}\nexit code {exit}",
-            command.checkout, ending.output
-        ));
-        self.check_secrecy(&ending.output);
-        self.last_command = Command {
-            interruption: None,
-            ..command.clone()
-        };
-        if ending.code != 0 && ending.output.contains(UNCHANGED) {
-            return ending;
-        }
-
-        if command.action == Action::DownVolumes {
-            self.hosts.queue.writes().delete_project_volumes();
-            self.hosts.create_archive();
-        }
-        let running = State::Running {
-            code,
-            secret,
-            placement: self.checkouts.layout.placement,
-        };
-        let expectation = &mut self.expectation;
-        expectation.has_failed_deploy = ending.code == EXIT_UNHEALTHY;
-        if command.action == Action::UpWeb {
-            expectation.crashed.remove(&Service::Web);
-        } else {
-            expectation.crashed.clear();
-        }
-        match command.action {
-            _ if ending.code != 0 => expectation.services.clear(),
-            Action::Up => {
-                expectation.services = Service::ALL
-                    .map(|service| (service, running.clone()))
-                    .into();
-                self.checkouts.mark_deployed(commit);
-            }
-            Action::UpWeb => drop(expectation.services.insert(Service::Web, running)),
-            Action::Down | Action::DownVolumes => {
-                expectation.services = Service::ALL.map(|service| (service, State::Down)).into();
-            }
-        }
-        ending
     }
 
     fn run_on_host(&mut self, place: Place, script: &str) -> String {
@@ -330,12 +283,34 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
                 finding.summary += ", after the suggested `data: false`";
             }
         }
-        if !findings.is_empty() {
+        if findings.is_empty() {
+            self.expectation.narrow_to(&self.hosts.containers());
+        } else {
             // The following steps start from a state that no command has promised.
             self.expectation.services.clear();
             self.hosts.queue.writes().leave_behind(&unseen);
         }
         self.findings.extend(findings);
+    }
+
+    fn check_status(&mut self) {
+        let hosts = self.hosts;
+        let mut statuses = Vec::new();
+        let mut outputs = Vec::new();
+        let findings = settle(STATUS_DELAY, || {
+            statuses = Vec::from(Place::ALL.map(|place| status(hosts, place, "")));
+            outputs.extend(statuses.iter().map(|status| status.output.clone()));
+            self.expectation
+                .status_differences(&statuses, &hosts.queue.writes())
+        });
+        self.expectation.accept_status(&findings);
+        self.findings.extend(findings);
+        for problem in BTreeSet::from_iter(statuses.iter().flat_map(Status::problems)) {
+            self.note(&format!("status: {problem}"));
+        }
+        // The screen shortens its lines, and leaves out problems that do not fit.
+        outputs.extend(Place::ALL.map(|place| status(hosts, place, "--json").output));
+        self.check_secrecy(&outputs.join("\n"));
     }
 
     fn find(
@@ -350,5 +325,16 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
 
     fn note(&mut self, text: &str) {
         writeln!(self.transcript, "{text}").expect("a string accepts any text");
+    }
+}
+
+fn status(hosts: &Hosts<'_>, place: Place, flags: &str) -> Status {
+    let outcome = hosts
+        .shell(place)
+        .attempts(&format!("sidecar status {flags}"));
+    Status {
+        place,
+        is_success: outcome.is_ok(),
+        output: outcome.unwrap_or_else(|output| output),
     }
 }

@@ -1,8 +1,17 @@
-//! The record of acknowledged writes. Pure.
+//! The record of acknowledged writes.
+//!
+//! A write is the text `write-STORE-SERIAL.PAYLOAD.CHECKSUM`. Its file has the first part as its name, and all of it as its content.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Instant,
+};
 
 use super::project::Service;
+use crate::faults::Random;
+
+/// Length of a payload, in letters.
+const PAYLOAD_LENGTH: usize = 48;
 
 /// A place in which the project keeps data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,17 +78,47 @@ pub(super) struct Writes {
     last_serial: u64,
     /// By the name of the write, which is that of its file.
     acknowledged: BTreeMap<String, (Store, Promise)>,
+    /// The time of the last write that got no acknowledgement.
+    pub(super) last_failure: Option<Instant>,
 }
 
 impl Writes {
-    /// Returns the name of a new write.
+    /// Returns a new write.
     pub(super) fn next(&mut self, store: Store) -> String {
         self.last_serial += 1;
-        format!("write-{}-{}", store.name(), self.last_serial)
+        let mut random = Random(self.last_serial);
+        let letters = (0..PAYLOAD_LENGTH).map(|_| char::from(b'a' + random.below(26) as u8));
+        let text = format!(
+            "write-{}-{}.{}",
+            store.name(),
+            self.last_serial,
+            String::from_iter(letters)
+        );
+        format!("{text}.{}", checksum(&text))
     }
 
-    pub(super) fn acknowledge(&mut self, name: &str, store: Store, promise: Promise) {
+    /// Returns a new write to one of these stores, if there are any.
+    pub(super) fn next_among(&mut self, stores: &[Store]) -> Option<String> {
+        let index = (!stores.is_empty()).then(|| Random(self.last_serial).below(stores.len()))?;
+        Some(self.next(stores[index]))
+    }
+
+    pub(super) fn acknowledge(&mut self, write: &str, promise: Promise) {
+        let name =
+            name_if_whole(write).expect("a container acknowledges the write that it was given");
+        let store = Store::ALL
+            .into_iter()
+            .find(|store| name.contains(store.name()));
+        let store = store.expect("the name of a write has its store");
         self.acknowledged.insert(name.to_owned(), (store, promise));
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.acknowledged.len()
+    }
+
+    pub(super) fn note_failure(&mut self) {
+        self.last_failure = Some(Instant::now());
     }
 
     /// Forgets the writes whose deletion the user has confirmed with `down --volumes`.
@@ -89,12 +128,12 @@ impl Writes {
             .retain(|_, (store, _)| !deleted.contains(store));
     }
 
-    /// Returns the writes that are not among the files of the hosts.
+    /// Returns the writes that are not among the whole files of the hosts.
     pub(super) fn lost(&self, files: &BTreeSet<String>) -> Missing {
         self.missing(files, |_, _| true)
     }
 
-    /// Returns the writes that a service should see, but that are not among its files.
+    /// Returns the writes that a service should see, but that are not among its whole files.
     pub(super) fn unseen_by(&self, service: Service, files: &BTreeSet<String>) -> Missing {
         self.missing(files, |store, promise| {
             promise == Promise::IsServed && store.is_read_by(service)
@@ -130,6 +169,17 @@ impl Writes {
     }
 }
 
+/// Returns the name of a write if its checksum is right.
+pub(super) fn name_if_whole(write: &str) -> Option<&str> {
+    let (text, found) = write.rsplit_once('.')?;
+    let (name, _payload) = text.split_once('.')?;
+    (found == checksum(text)).then_some(name)
+}
+
+fn checksum(text: &str) -> String {
+    format!("{:08x}", crc32fast::hash(text.as_bytes()))
+}
+
 /// Names of writes, by their store.
 pub(super) type Missing = BTreeMap<Store, Vec<String>>;
 
@@ -138,11 +188,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn truncated_or_altered_write_is_not_whole() {
+        let write = Writes::default().next(Store::Orders);
+        assert_eq!(name_if_whole(&write), Some("write-orders-1"));
+        for length in 0..write.len() {
+            assert_eq!(name_if_whole(&write[..length]), None);
+        }
+        assert_eq!(name_if_whole(&write.replacen('.', ".x", 1)), None);
+    }
+
+    #[test]
     fn confirmed_deletion_spares_the_external_volume_and_the_bind_mount() {
         let mut writes = Writes::default();
         for store in Store::ALL {
-            let name = writes.next(store);
-            writes.acknowledge(&name, store, Promise::IsServed);
+            let write = writes.next(store);
+            writes.acknowledge(&write, Promise::IsServed);
         }
         writes.delete_project_volumes();
         let lost = Vec::from_iter(writes.lost(&BTreeSet::new()).into_keys());

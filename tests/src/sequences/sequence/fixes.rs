@@ -1,14 +1,14 @@
 //! How the user follows advice, and what counts as advice that does not help.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use super::{DOCKER_START_DELAY, Ending, Sequence, UNCHANGED};
+use super::{DOCKER_START_DELAY, Sequence};
 use crate::sequences::{
     advice::{Advice, Fix},
     command::{Action, Command, Variables},
-    expectation::State,
     findings::{Invariant, without_numbers},
     project::{BASE_IMAGE, Place, Service},
+    state::Expected,
     writes::Store,
 };
 
@@ -23,7 +23,7 @@ pub(super) enum Failure {
     Crash {
         service: Service,
         place: Place,
-        state: State,
+        expected: Expected,
     },
 }
 
@@ -38,22 +38,26 @@ impl Sequence<'_, '_> {
 
     fn continue_with(&mut self, mut command: Command, mut tried: Tried) {
         for _ in 0..ATTEMPTS_MAX {
-            let Ending { code, output } = self.run(&command);
-            let has_to_fail = command.has_to_fail(self.checkouts.code_mut(command.checkout));
-            if code != 0
-                && !output.contains(UNCHANGED)
-                && (has_to_fail || command.interruption.is_some())
-            {
+            let ending = self.run(&command);
+            let (has_failed, is_refusal) = (!ending.is_success(), ending.is_refusal());
+            let output = ending.output;
+            let code = self.checkouts.code_mut(command.checkout);
+            let has_to_fail = command.broken_service(code).is_some() || ending.signal.is_some();
+            if has_failed && !is_refusal && has_to_fail {
                 command.interruption = None;
                 self.failure = Some(Failure::Command(command, output));
                 return;
             }
-            self.needed_fix |= code != 0;
+            if has_failed && !is_refusal {
+                // The next command would hide the state after this one.
+                self.check_containers(Duration::ZERO);
+            }
+            self.needed_fix |= has_failed;
             let findings = self.findings.len();
             if self.follow(&output, &mut command, &mut tried) {
                 continue;
             }
-            if code != 0 && self.findings.len() == findings {
+            if has_failed && self.findings.len() == findings {
                 let mut lines = output.lines();
                 let error =
                     lines.find(|line| line.starts_with('✗') || line.starts_with("sidecar: "));
@@ -85,7 +89,7 @@ impl Sequence<'_, '_> {
             Some(Failure::Crash {
                 service,
                 place,
-                state,
+                expected,
             }) => {
                 let output =
                     self.run_on_host(place, &format!("sidecar explain shop/{}", service.name()));
@@ -114,7 +118,7 @@ impl Sequence<'_, '_> {
                             place,
                             advice.command("docker start ").unwrap_or_default(),
                         );
-                        self.expectation.services.insert(service, state);
+                        self.expectation.services.insert(service, expected);
                         self.expectation.crashed.remove(&service);
                         self.start_delay = DOCKER_START_DELAY;
                     }
