@@ -104,6 +104,7 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     ("deploy the project again", Some(Fix::Redeploy)),
     ("docker start ", Some(Fix::StartContainer)),
     ("ignore this for a new service or a staging copy", None),
+    ("if its data is lost, use --force to switch to", None),
     ("has newer data, copy it again", None),
     // The last line repeats this after a success, and has other advice after a failure.
     ("→ to roll it back", None),

@@ -102,6 +102,12 @@ impl Ending {
         self.is_refusal() || self.output.contains(" is up to date on ")
     }
 
+    pub(super) fn has_steps(&self) -> bool {
+        self.output
+            .lines()
+            .any(|line| StepLine::parse(line).is_some())
+    }
+
     /// Returns the steps of a service on a host, up to any signal.
     pub(super) fn steps(&self, service: Service, place: Place) -> Vec<StepLine<'_>> {
         let lines = self.output.lines().take_while(|line| *line != SIGNAL_MARK);

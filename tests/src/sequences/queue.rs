@@ -11,17 +11,33 @@ use std::{
     time::Duration,
 };
 
-use super::writes::{Promise, Store, Writes};
+use super::{
+    project::Service,
+    writes::{Promise, Store, Writes},
+};
 use crate::{Host, PATIENCE};
 
 const PORT: u16 = 8400;
+/// The delay before each write to a service that moves. It is short enough for writes to meet the stop and the copy.
+const INTERVAL_DURING_MOVE: Duration = Duration::from_millis(200);
+/// The delay for other services, which saves processor time.
+const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The writes in the background.
 #[derive(Debug, Default)]
 pub(super) struct Load {
     pub(super) stores: Vec<Store>,
-    /// The delay before each write to a service.
-    pub(super) interval: Duration,
+    pub(super) moving: Vec<Service>,
+}
+
+impl Load {
+    fn interval(&self, service: &str) -> Duration {
+        if self.moving.iter().any(|moving| moving.name() == service) {
+            INTERVAL_DURING_MOVE
+        } else {
+            INTERVAL
+        }
+    }
 }
 
 /// An HTTP server.
@@ -133,7 +149,7 @@ impl Shared {
 
     /// Waits until the load has a write for this service. Returns `None` when the queue stops.
     fn await_write_to(&self, service: &str) -> Option<String> {
-        let interval = lock(&self.control).load.interval;
+        let interval = lock(&self.control).load.interval(service);
         thread::sleep(interval);
         let mut control = lock(&self.control);
         while !control.is_stopped {

@@ -37,7 +37,20 @@ impl Change<'_> {
     fn of_stateful_service(&self) -> Option<Expected> {
         let (before, target) = (self.before.clone(), self.target.clone());
         let was_working = !before.is_empty() && !before.has_broken();
+        let has_step = |action| {
+            self.ending
+                .output
+                .contains(&format!("{}: {action}", self.service.name()))
+        };
         if !target.has_broken() {
+            // Another service has failed before this one was healthy on its new host.
+            if has_step("roll back the move") {
+                return was_working.then(|| Expected::exactly(before));
+            }
+            // After an interruption, the new host stays the home even if the service has not started there.
+            if self.ending.signal.is_some() && has_step("make ") {
+                return Some(Expected(vec![target, Instances::default()]));
+            }
             if target
                 .places()
                 .into_iter()

@@ -1,6 +1,6 @@
 //! One run of a command under load, and the state that its ending promises.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use super::{SECRET, Sequence};
 use crate::{
@@ -11,17 +11,12 @@ use crate::{
         expectation::{Progress, settle},
         findings::{Finding, Invariant},
         hosts::{Container, instances},
-        project::{Code, Place, Service},
+        project::{Code, Service},
         queue::Load,
         rollback::Change,
         state::{Expected, Instances},
     },
 };
-
-/// The interval of writes to a service during a move. It is shorter than any step, so that each step meets a write.
-const WRITE_INTERVAL_OF_MOVE: Duration = Duration::from_millis(150);
-/// The interval during other commands, which saves processor time.
-const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Sequence<'_, '_> {
     /// Runs a command once, checks its ending, and notes what it has promised.
@@ -30,7 +25,7 @@ impl Sequence<'_, '_> {
         let code = *self.checkouts.code_mut(command.checkout);
         let line = command.line(&code, &self.secret());
         let (before, snapshot) = (self.hosts.containers(), self.hosts.snapshot());
-        let load = self.load(command, &before);
+        let load = self.load(&before);
         let ending = self
             .hosts
             .queue
@@ -84,15 +79,14 @@ impl Sequence<'_, '_> {
     }
 
     /// Returns writes to the services that work when the command begins.
-    fn load(&self, command: &Command, containers: &[Container]) -> Load {
+    fn load(&self, containers: &[Container]) -> Load {
+        let places = |service| instances(containers, service).working().places();
         let mut stores = self.stores.clone();
-        stores.retain(|store| !instances(containers, store.writer()).working().is_empty());
-        let interval = if command.moves_data() {
-            WRITE_INTERVAL_OF_MOVE
-        } else {
-            WRITE_INTERVAL
-        };
-        Load { stores, interval }
+        stores.retain(|store| !places(store.writer()).is_empty());
+        let mut moving = Service::STATEFUL.to_vec();
+        moving
+            .retain(|&service| places(service) != [self.checkouts.layout.placement.home(service)]);
+        Load { stores, moving }
     }
 
     fn execute(&self, command: &Command, line: &str) -> Ending {
@@ -195,8 +189,8 @@ impl Sequence<'_, '_> {
             let mut tags = self.stored_tags.iter();
             code.tag = tags.rfind(|tag| tag.is_broken).copied().unwrap_or(code.tag);
         }
-        if command.deployed_services().is_empty() {
-            // The manual promises nothing after a `down` that fails.
+        if command.deployed_services().is_empty() || ending.code.is_none() {
+            // The manual promises nothing after a `down` that fails, or a command that hangs.
             return self.expectation.services.clear();
         }
         for &service in command.deployed_services() {
@@ -215,11 +209,12 @@ impl Sequence<'_, '_> {
         let unfinished = if ending.code == Some(EXIT_UNHEALTHY) {
             command.broken_service(&code)
         } else {
-            // Each interrupted deploy has a new version of `web`. The hosts know of the deploy once a step has begun.
-            let has_begun = !ending.steps(Service::Web, Place::One).is_empty();
-            let is_done = instances(&self.hosts.containers(), Service::Web)
-                == self.target(Service::Web, &code);
-            (ending.signal.is_some() && has_begun && !is_done).then_some(Service::Web)
+            // The hosts know of the deploy once one of its steps has begun.
+            let after = self.hosts.containers();
+            let mut services = command.deployed_services().iter().copied();
+            let outdated =
+                services.find(|&service| instances(&after, service) != self.target(service, &code));
+            outdated.filter(|_| ending.signal.is_some() && ending.has_steps())
         };
         if let Some(service) = unfinished {
             self.expectation.progress = Progress::Unfinished(service);
