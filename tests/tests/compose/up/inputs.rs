@@ -205,12 +205,12 @@ fn label_file_counts_as_it_is_sent() {
         checkout.write("labels", "team=shop\npublic=true\n");
         checkout.types(UP);
         assert_eq!(public(), "true");
-        assert_says(&checkout.types(UP), &["up to date"]);
         checkout.write("labels", "team=shop\n");
         checkout.types(UP);
         assert!(public().is_null());
+        let id = engine.inspect("web")["Id"].clone();
         checkout.write("labels", "# A comment.\nteam=shop\n");
         checkout.types(UP);
-        assert_says(&checkout.types(UP), &["up to date"]);
+        assert_eq!(engine.inspect("web")["Id"], id);
     });
 }

@@ -205,34 +205,77 @@ fn repeated_move_keeps_what_the_failed_container_wrote() {
     });
 }
 
+/// Counts the starts of a container. Docker's pauses double from 0.1 s, so the ninth start comes
+/// after about 26 s.
+fn crashes_until_start(number: u32) -> String {
+    format!("echo >>/starts; [ $$(/bin/busybox wc -l </starts) -ge {number} ] || exit 1")
+}
+
+/// Deploys a stateful `web` on `one`, and prepares its move with a script and further settings.
+fn prepare_move_of_web(checkout: &ProjectDirectory<'_>, script: &str, settings: &str) {
+    let write = |script: &str, settings: &str| {
+        let settings = format!(
+            "restart: always, expose: [80], volumes: ['rows:/data'], \
+             command: [/bin/sh, -c, '{script}; /bin/busybox httpd -f'], {settings}"
+        );
+        write_web(checkout, &settings, "rows: {}");
+    };
+    write("true", "");
+    checkout.types(UP);
+    in_web(checkout, "echo orders >/data/rows");
+    checkout.write("sidecar.yaml", "hosts: {one: [], two: [web]}");
+    write(script, settings);
+}
+
 #[test]
 fn move_of_a_crashing_server_ends_early_unless_the_user_sets_a_timeout() {
     on_hosts(|_, checkout, [_, _], _| {
-        let running = |script: &str| {
-            let settings = format!(
-                "restart: always, expose: [80], volumes: ['rows:/data'], \
-                 command: [/bin/busybox, sh, -c, '{script}']"
-            );
-            write_web(checkout, &settings, "rows: {}");
-        };
-        running("httpd -f");
-        checkout.types(UP);
-        in_web(checkout, "echo orders >/data/rows");
-        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web]}");
-        // Docker's pauses double from 0.1 s, so the ninth start comes after about 26 s.
-        running("echo >>/starts; [ $$(wc -l </starts) -ge 9 ] && httpd -f");
+        prepare_move_of_web(checkout, &crashes_until_start(9), "");
         assert_says(
             &checkout.attempts(MOVE).unwrap_err(),
             &["the move was rolled back", "add --timeout 1m"],
         );
         assert_eq!(in_web(checkout, "cat /data/rows"), "orders");
         checkout.types(&format!("{MOVE} --timeout 1m"));
-
-        checkout.types("ssh one docker volume rm shop_rows");
-        checkout.write("sidecar.yaml", "hosts: {one: [web], two: []}");
-        running("echo >>/starts; [ $$(wc -l </starts) -ge 5 ] && sleep 20 && httpd -f");
-        checkout.types(MOVE);
         assert_eq!(in_web(checkout, "cat /data/rows"), "orders");
+    });
+}
+
+#[test]
+fn moved_server_may_start_slowly_after_some_crashes() {
+    on_hosts(|_, checkout, [_, _], _| {
+        let script = format!("{}; /bin/busybox sleep 20", crashes_until_start(5));
+        prepare_move_of_web(checkout, &script, "");
+        checkout.types(MOVE);
+    });
+}
+
+#[test]
+fn moved_server_may_crash_within_its_start_period() {
+    on_hosts(|_, checkout, [_, _], _| {
+        let check = "healthcheck: {test: [CMD, /bin/busybox, pidof, busybox], interval: 1s, start_period: 1m}";
+        prepare_move_of_web(checkout, &crashes_until_start(9), check);
+        checkout.types(MOVE);
+    });
+}
+
+#[test]
+fn single_service_deploys_after_an_unfinished_move_of_another() {
+    on_hosts(|_, checkout, [one, _], _| {
+        checkout.write("compose.yaml", &shop_with("true"));
+        checkout.write("sidecar.yaml", ON_ONE);
+        checkout.types(UP);
+        store(one, "orders");
+        // Without a running container to return to, the failed move is not rolled back.
+        one.types("docker kill shop-db-1");
+        checkout.write("compose.yaml", &shop_with("exit 1"));
+        checkout.write("sidecar.yaml", ON_TWO);
+        assert_says(&checkout.attempts(MOVE).unwrap_err(), &["not rolled back"]);
+        checkout.types("sidecar down");
+        checkout.write("compose.yaml", &shop_with("true"));
+        checkout.types(&format!("{UP} web"));
+        checkout.types(UP);
+        assert_eq!(page_of(checkout, "db"), "orders");
     });
 }
 

@@ -23,6 +23,12 @@ impl ComposeService {
         }
     }
 
+    /// Time that the `healthcheck` allows for the start.
+    pub(super) fn start_period(&self) -> Duration {
+        let period = self.healthcheck.start_period.as_deref();
+        period.and_then(parse_duration).unwrap_or_default()
+    }
+
     /// Time for which a new container has to stay healthy.
     pub(super) fn configured_monitor_period(&self) -> Duration {
         let monitor = self.deploy.update_config.monitor.as_deref();

@@ -139,6 +139,7 @@ impl Port {
 #[serde(default)]
 pub(crate) struct Healthcheck {
     pub(crate) test: Option<Vec<String>>,
+    pub(crate) start_period: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]

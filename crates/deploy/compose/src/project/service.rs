@@ -29,7 +29,7 @@ pub struct ComposeService {
     pub platform: Value,
     pub command: Value,
     pub(crate) entrypoint: Value,
-    healthcheck: Healthcheck,
+    pub(crate) healthcheck: Healthcheck,
     pub container_name: Option<String>,
     pub hostname: Option<String>,
     pub labels: Map<String, Value>,

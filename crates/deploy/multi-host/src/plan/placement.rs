@@ -8,7 +8,7 @@ use sys::text::{format_list, suggest::similar_names};
 
 use super::facts::{Host, UpOptions, all_services};
 use crate::{
-    messages::HostOnlyEnvOrSecretFile,
+    messages::{HostOnlyEnvOrSecretFile, ProtocolRevision},
     project::{SidecarYamlSettings, settings::unknown_name_message},
 };
 
@@ -31,6 +31,27 @@ pub fn assign_placements(hosts: &mut [Host], settings: &SidecarYamlSettings, opt
             .cloned()
             .collect();
     }
+}
+
+/// Removes from each placement the stopped services that only an unfinished move has left there:
+/// their data is on another host, and `sidecar.yaml` does not list them here. Returns whether there
+/// was one, in which case the hosts have to repeat their checks. Version 0.6.0 cannot do that.
+pub fn drop_moved_services(hosts: &mut [Host], project: &str) -> bool {
+    let mut has_dropped = false;
+    for host in hosts {
+        let has_moved = |name: &String| {
+            let home = host.service(name).and_then(|service| service.home.as_ref());
+            let mut containers = host.containers(project);
+            home.is_some_and(|home| *home != host.description.name)
+                && !host.listed.contains(name)
+                && !containers.any(|own| own.service == *name && own.is_running)
+                && host.description.revision >= ProtocolRevision::V0_7
+        };
+        let (moved, staying): (Vec<_>, _) = host.placement.iter().cloned().partition(has_moved);
+        host.placement = staying;
+        has_dropped |= !moved.is_empty();
+    }
+    has_dropped
 }
 
 /// Fails if the services already run under another project name. This happens if the project is

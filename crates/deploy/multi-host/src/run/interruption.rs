@@ -57,7 +57,7 @@ fn describe_interruption_of_step(step: &RunStep, hosts: &[Host]) -> Option<Strin
     match step {
         RunStep::Copy(_) => None,
         RunStep::Move(planned) => Some(format!(
-            "cancelling the move, and restarting {} on {}",
+            "cancelling the move, and restarting {} on {} unless its copy is complete",
             format_list(&planned.services),
             hosts[planned.from].destination
         )),

@@ -97,6 +97,9 @@ pub(super) fn run_preflight_checks(
     files::upload_project_to_all_hosts(hosts, checkout, &manifest);
     placement::assign_placements(&mut hosts.facts, settings, options);
     request_preflight_reports(hosts, options, ProtocolRevision::default());
+    if placement::drop_moved_services(&mut hosts.facts, project) {
+        request_preflight_reports(hosts, options, ProtocolRevision::V0_7);
+    }
     let versions = compare_versions(hosts, checkout, &manifest, options);
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
     let wrong_names = placement::check_service_names(facts, settings, options);

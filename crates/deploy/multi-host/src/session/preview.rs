@@ -150,3 +150,33 @@ fn replace_in_json_strings(value: &mut Value, old: &str, new: &str) {
         _ => {}
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn label_file_stays_only_if_the_host_has_the_sent_content() {
+        let directory = tempfile::tempdir().unwrap();
+        let (on_host, scratch) = (directory.path().join("labels"), directory.path().join("up"));
+        let sent = scratch
+            .join(MIRROR_SUBDIRECTORY)
+            .join(on_host.strip_prefix("/").unwrap());
+        fs::create_dir_all(sent.parent().unwrap()).unwrap();
+        fs::write(&sent, "team=shop").unwrap();
+        for (old, expected) in [
+            (None, json!({})),
+            (Some("team=shop\npublic=true"), json!({})),
+            (Some("team=shop"), json!({ "label_file": [&on_host] })),
+        ] {
+            if let Some(text) = old {
+                fs::write(&on_host, text).unwrap();
+            }
+            let mut document = json!({ "services": { "web": { "label_file": [&sent] } } });
+            rewrite_scratch_mirror_paths(&mut document, &scratch, sent.parent().unwrap());
+            assert_eq!(document["services"]["web"], expected, "{old:?}");
+        }
+    }
+}

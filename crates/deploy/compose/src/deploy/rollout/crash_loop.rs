@@ -3,11 +3,12 @@
 //! Its clients have no instance until the move is rolled back. So it gets the whole timeout only
 //! if waiting can help, or if a rollback is not possible.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use api_types::Instance;
+use catalog::Timestamp;
 
-use super::task::RolloutTask;
+use super::{health::BECOME_HEALTHY_TIMEOUT, task::RolloutTask};
 use crate::{
     deploy::effects::{AgentApi, ContainerEngine},
     project::LocalContainer,
@@ -18,6 +19,10 @@ use crate::{
 const MOVED_CRASH_LOOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Fewer crashes are not a loop: a server may exit once or twice while it recovers its files.
 const CRASH_LOOP_RESTARTS_MIN: u64 = 3;
+
+pub(super) fn is_in_crash_loop(container: &LocalContainer) -> bool {
+    container.restarts >= CRASH_LOOP_RESTARTS_MIN
+}
 
 impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Whether a container that has just crashed should fail its move before the timeout.
@@ -32,28 +37,37 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let mut earlier = self.release.containers_before_deploy(name);
         let has_crashed_again =
             earlier.all(|own| own.id != container.id || own.restarts < container.restarts);
+        let start_period = self.release.service(name).start_period();
         may_end_early
-            && self.began.elapsed() >= MOVED_CRASH_LOOP_TIMEOUT
-            && container.restarts >= CRASH_LOOP_RESTARTS_MIN
+            && self.began.elapsed() >= MOVED_CRASH_LOOP_TIMEOUT.max(start_period)
+            && is_in_crash_loop(container)
             && has_crashed_again
-            && self.were_callees_healthy(name)
+            && self.are_callees_ready(name)
             && !self.may_have_answered_calls(container).await
     }
 
     /// Whether each service that `name` depends on or refers to had a healthy instance when this
-    /// stage began.
-    fn were_callees_healthy(&self, name: &str) -> bool {
+    /// stage began. A new one does not count: a database opens its port before it has recovered.
+    fn are_callees_ready(&self, name: &str) -> bool {
         let (plan, project) = (self.release.plan, self.release.plan.project);
         let is_callee = |other: &&String| {
             let is_used = project.services[name].depends_on.contains_key(*other)
                 || project.mentions_hostname_of(name, other);
             is_used && *other != name && !project.is_job(other)
         };
+        let settled = Timestamp::from(SystemTime::now()).minus(BECOME_HEALTHY_TIMEOUT);
+        let is_ready = |instance: &Instance| {
+            instance.is_alive()
+                && instance
+                    .created
+                    .parse()
+                    .is_ok_and(|at: Timestamp| at <= settled)
+        };
         plan.service_names().filter(is_callee).all(|callee| {
             let mut instances = plan
                 .cluster
                 .instances_of(self.release.qualified_name(callee));
-            instances.any(Instance::is_alive)
+            instances.any(is_ready)
         })
     }
 

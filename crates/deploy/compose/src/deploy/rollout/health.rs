@@ -9,7 +9,10 @@ use problem::{CommandExitCode, Error, Problem};
 use sys::text::{pluralize, values::format_duration};
 use tokio::time::{Instant, timeout};
 
-use super::task::{CONTAINER_POLL_INTERVAL, RolloutTask};
+use super::{
+    crash_loop::is_in_crash_loop,
+    task::{CONTAINER_POLL_INTERVAL, RolloutTask},
+};
 use crate::{
     deploy::{
         effects::{ActionOutcome, AgentApi, ContainerEngine, HealthCheckResult},
@@ -21,7 +24,7 @@ use crate::{
 
 /// How long a deploy waits for a container without a `healthcheck` to become healthy, if
 /// `--timeout` is not given.
-const BECOME_HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const BECOME_HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a dependency on another host to become healthy. That host may still be
 /// pulling its images.
 const DEPENDENCY_HEALTHY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -434,11 +437,11 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 self.show_progress_detail(&no_healthy_instance_message(
                     &self.release.qualified_name(&container.service),
                 ));
-            } else if let Some(HealthIssue::Final(reason)) = self
+            } else if let Some(issue @ (HealthIssue::CrashLoop(_) | HealthIssue::Final(_))) = self
                 .diagnose_container_health(&container, &container, RestartTolerance::Restarts)
                 .await
             {
-                return Err(self.fail_with_logs(&container, &reason).await);
+                return Err(self.health_error(&container, issue).await);
             }
             Ok((Instant::now() >= deadline).then_some(false))
         };
@@ -465,6 +468,11 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 format!("{reason} (it exited {} times)", container.restarts),
                 "if it needs more attempts to start, add --timeout 1m",
             ),
+            // The last poll may have caught the container between two crashes.
+            HealthIssue::Pending(reason) if is_in_crash_loop(container) => {
+                let exit = self.describe_instant_exit(container).await;
+                (late(exit.unwrap_or(reason)), "")
+            }
             HealthIssue::Pending(reason) => (late(reason), ""),
             HealthIssue::Port(reason) => (
                 late(reason),
@@ -531,6 +539,14 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         }
         let exit = describe_last_exit(&last_run);
         Some(format!("the container {exit}, and Docker restarted it"))
+    }
+
+    async fn describe_instant_exit(&self, container: &LocalContainer) -> Option<String> {
+        let last_run = self.engine.container_last_run(&container.id).await;
+        let has_port = !self.required_ports(container).is_empty();
+        let baseline = self.fetch_pre_deploy_baseline(&container.service).await;
+        let exit = baseline.explain_instant_exit(&last_run, has_port)?;
+        Some(format!("the container {exit}"))
     }
 }
 
