@@ -133,6 +133,17 @@ impl UploadRecord {
         }
     }
 
+    /// Updates the list of deleted files, after `path` has got this content.
+    fn note_file_change(&mut self, path: &str, content: Option<&FileContentIdAndMode>) {
+        self.deleted.retain(|other| other != path);
+        // Build output has new names in each release, which would push out all others.
+        if content.is_none() && !self.manifest.is_under_include_path(path) {
+            self.deleted.push(path.to_owned());
+            self.deleted
+                .drain(..self.deleted.len().saturating_sub(DELETED_FILES_MAX));
+        }
+    }
+
     pub(super) fn unfinished_change(&self, path: &str) -> Option<&FileChange> {
         let position = self
             .changes
@@ -274,10 +285,9 @@ impl ProjectDirectory {
     ) -> io::Result<()> {
         let is_selected =
             |name: &String| services.is_none_or(|services| services.contains(&name.as_str()));
+        let (changes, contents) = (self.record.changes.clone(), self.contents_directory());
         let mut due = Vec::new();
-        for change in self
-            .record
-            .changes
+        for change in changes
             .iter()
             .filter(|change| change.services.iter().any(is_selected))
         {
@@ -288,9 +298,7 @@ impl ProjectDirectory {
             };
             due.push((change, wanted.as_ref()));
         }
-        self.apply_file_changes(&due, &|_, content| {
-            self.contents_directory().join(&content.id)
-        })?;
+        self.apply_file_changes(&due, &|_, content| contents.join(&content.id))?;
         if phase != MountedFileUpdatePhase::Success || due.is_empty() {
             return Ok(());
         }
@@ -301,35 +309,22 @@ impl ProjectDirectory {
     }
 
     pub(super) fn forget_applied_file_changes(&mut self) -> io::Result<()> {
-        let UploadRecord {
-            manifest,
-            changes,
-            deleted,
-            ..
-        } = &mut self.record;
-        for change in changes.extract_if(.., |change| change.services.is_empty()) {
-            deleted.retain(|path| *path != change.path);
-            // Build output has new names in each release, which would push out all others.
-            if change.found.is_some()
-                && change.after.is_none()
-                && !manifest.is_under_include_path(&change.path)
-            {
-                deleted.push(change.path);
-            }
-        }
-        deleted.drain(..deleted.len().saturating_sub(DELETED_FILES_MAX));
+        self.record
+            .changes
+            .retain(|change| !change.services.is_empty());
         self.save()
     }
 
     /// Writes or deletes files so that they have their wanted contents. `source` returns the path
     /// from which to copy a content.
     pub(super) fn apply_file_changes(
-        &self,
+        &mut self,
         due: &[(&FileChange, Option<&FileContentIdAndMode>)],
         source: &dyn Fn(&str, &FileContentIdAndMode) -> PathBuf,
     ) -> io::Result<()> {
         let root =
             ConfinedDirectory::new(self.root.clone(), self.record.uploaded_and_pending_paths());
+        let deleted_before = self.record.deleted.clone();
         // Delete first, since a deleted file may be in the way of a new directory.
         let deleted = due.iter().filter(|(_, wanted)| wanted.is_none());
         for (change, wanted) in deleted
@@ -347,7 +342,9 @@ impl ProjectDirectory {
                 wanted,
                 self.detect_sqlite_use(&change.path, &self.record.manifest),
             ) {
-                (_, SqliteJournalActivity::Written) | (None, SqliteJournalActivity::Opened) => {}
+                (_, SqliteJournalActivity::Written) | (None, SqliteJournalActivity::Opened) => {
+                    continue;
+                }
                 (Some(wanted), _) => root.write_file(
                     &change.path,
                     &mut root::open(&source(&change.path, wanted))?,
@@ -355,6 +352,7 @@ impl ProjectDirectory {
                 )?,
                 (None, SqliteJournalActivity::None) => root.remove(&change.path)?,
             }
+            self.record.note_file_change(&change.path, *wanted);
         }
         // Remove emptied directories: Prisma, for example, treats one as a broken migration.
         let emptied = deleted.filter_map(|(change, _)| {
@@ -365,6 +363,10 @@ impl ProjectDirectory {
         });
         for (directory, kept) in BTreeSet::from_iter(emptied) {
             root.remove_empty_parents(directory, kept);
+        }
+        // Save at once: the service may consume a returned file even if its deploy fails.
+        if self.record.deleted != deleted_before {
+            self.save()?;
         }
         Ok(())
     }

@@ -280,10 +280,16 @@ fn file_returns_to_a_data_directory_only_if_an_upload_has_deleted_it() {
     write(&site.root().join("data/rows"), "precious");
 
     assert!(deploy(&inbox).unwrap_err().contains("data directory"));
-    deploy(&default).unwrap();
-    assert_eq!(site.read("data/default").as_deref(), Some("1"));
+    site.send(&default).unwrap();
+    site.follow(MountedFileUpdatePhase::Start);
+    site.follow(MountedFileUpdatePhase::Rollback);
+    assert_eq!(site.read("data/default"), None);
 
+    // The next version consumes the file, and then fails.
+    site.send(&default).unwrap();
+    site.follow(MountedFileUpdatePhase::Start);
     fs::remove_file(site.root().join("data/default")).unwrap();
+    site.follow(MountedFileUpdatePhase::Rollback);
     deploy(&default).unwrap();
     assert_eq!(site.read("data/default"), None);
 }

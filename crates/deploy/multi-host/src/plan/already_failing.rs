@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use api_types::DeployProgress;
 use compose::options::{DeployStage, DeployStageKind};
 use deploy_state::ServiceStatus;
-use problem::{CommandExitCode, Error};
 
 use super::schedule::RunStep;
 
@@ -41,40 +40,16 @@ impl AlreadyFailingServices {
         self.services.is_empty()
     }
 
-    /// Completes the error of a deploy in which only the already failing services have failed.
-    /// They failed with the earlier commit too, so returning to it would only undo the changes to
-    /// the others. `command` repeats the deploy. Any other error is returned as it is.
-    pub fn advise_on_failure(
-        &self,
-        mut error: Error,
-        statuses: &[ServiceStatus],
-        command: &str,
-    ) -> Error {
-        let others = Vec::from_iter(statuses.iter().filter(|status| {
+    /// Whether the deploy succeeded apart from the already failing services: there are such
+    /// services, at least one other service was updated, and all others work.
+    pub fn other_services_succeeded(&self, statuses: &[ServiceStatus]) -> bool {
+        let mut others = statuses.iter().filter(|status| {
             status.progress != DeployProgress::Excluded && !self.services.contains(&status.service)
-        }));
-        // A service that is still pending waits for its removal, which a failure skips.
-        let has_failed = |status: &&ServiceStatus| {
-            status.progress != DeployProgress::Pending && status.difference.is_some()
-        };
-        if self.is_empty()
-            || error.exit != CommandExitCode::Unhealthy
-            || others.iter().any(has_failed)
-        {
-            return error;
-        }
-        if error.problem.command.is_empty() {
-            let earlier = std::mem::take(&mut error.problem.remedy);
-            error = error
-                .with_remedy("fix the cause, and then run")
-                .prepend_to_remedy(&earlier);
-            error.problem.command = command.to_owned();
-        }
-        let has_passed = |status: &&ServiceStatus| status.progress == DeployProgress::Passed;
-        if others.iter().any(has_passed) && others.iter().all(|other| other.difference.is_none()) {
-            return error.prepend_to_remedy("the other services were deployed");
-        }
-        error
+        });
+        let has_passed = |status: &ServiceStatus| status.progress == DeployProgress::Passed;
+        !self.is_empty()
+            && others.clone().any(has_passed)
+            && others.all(|status| status.difference.is_none())
     }
 
     /// Splits the steps so that each already failing service has steps of its own. Each new step

@@ -185,7 +185,10 @@ pub fn run(
     );
     if let Err(error) = outcome {
         let statuses = verify::last_reported_statuses(&hosts.facts);
-        return Err(failing.advise_on_failure(error, &statuses, &options.command));
+        if error.exit == CommandExitCode::Unhealthy && failing.other_services_succeeded(&statuses) {
+            return Err(error.prepend_to_remedy("the other services were deployed"));
+        }
+        return Err(error);
     }
     verify::show_restart_warnings(hosts);
     record_successful_deploy(hosts, versions, options);
