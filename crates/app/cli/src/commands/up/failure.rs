@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, env, path::Path};
 
+use api_types::DeployProgress;
 use compose::files::git;
 use multi_host::plan::{
     Host,
@@ -28,34 +29,50 @@ pub(super) fn with_recovery_advice(
         let mut services = hosts.iter().flat_map(|host| &host.report.services);
         let has_older_jobs = services.any(|service| service.is_job)
             && old.is_some_and(|old| git::is_head_behind(checkout, old));
-        problem.remedy += &format!(
-            "{separator}{}",
-            recovery_advice(old, rollback, has_older_jobs)
-        );
-        problem.command = rollback
-            .command
-            .clone()
-            .unwrap_or_else(current_command_line);
+        // Such a service fails with the earlier commit too. That commit may also lack a hot fix,
+        // whose deploy did not count as a success.
+        let mut statuses = hosts.iter().flat_map(|host| &host.statuses);
+        let has_earlier_failure = statuses.any(|status| {
+            status.progress != DeployProgress::Excluded && status.baseline.was_failing()
+        });
+        let (advice, command) = if has_earlier_failure {
+            (
+                format!("{}, and then run", repair_advice(old, has_older_jobs)),
+                None,
+            )
+        } else {
+            (
+                recovery_advice(old, rollback, has_older_jobs),
+                rollback.command.clone(),
+            )
+        };
+        problem.remedy += &format!("{separator}{advice}");
+        problem.command = command.unwrap_or_else(current_command_line);
     }
     error
 }
 
-/// Returns the advice after a failed deploy. It suggests `--no-jobs` only for rolling back. When
-/// deploying the new version again, that flag could skip a new migration, and the new code would
-/// then run on the old schema.
+/// Returns the advice on how to make this checkout deploy. It suggests `--no-jobs` only for rolling
+/// back. When deploying the new version again, that flag could skip a new migration, and the new
+/// code would then run on the old schema.
+fn repair_advice(old_commit: Option<&str>, has_older_jobs: bool) -> String {
+    match old_commit {
+        Some(old) if has_older_jobs => format!(
+            "this checkout is older than the deployed {old}, so add --no-jobs if a migration \
+             rejects the newer schema; otherwise fix the cause"
+        ),
+        _ => "fix the cause".to_owned(),
+    }
+}
+
+/// Returns the advice after a failed deploy: to repair it, or to roll back.
 fn recovery_advice(
     old_commit: Option<&str>,
     rollback: &RollbackAdvice,
     has_older_jobs: bool,
 ) -> String {
     let note = stateful_downgrade_warning(&rollback.stateful);
-    let repair = match old_commit {
-        Some(old) if has_older_jobs => format!(
-            "this checkout is older than the deployed {old}, so add --no-jobs if a migration \
-             rejects the newer schema; otherwise fix the cause"
-        ),
-        _ => "fix the cause".to_owned(),
-    };
+    let repair = repair_advice(old_commit, has_older_jobs);
     let version = old_commit.map_or_else(
         || "a working version".to_owned(),
         |old| format!("the previously deployed commit {old}"),
