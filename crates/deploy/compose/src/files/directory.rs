@@ -98,6 +98,9 @@ pub(super) struct FileChange {
     pub(super) after: Option<FileContentIdAndMode>,
     /// The services that mount the file and have not yet passed their checks with the new content.
     pub(super) services: Vec<String>,
+    /// Whether `after` has been written, and not rolled back since.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_applied: bool,
     /// The mounted directory that contains the file. When the file is deleted, its empty parent
     /// directories are removed up to, but not including, this directory. If `None`, no directory is
     /// removed.
@@ -285,22 +288,34 @@ impl ProjectDirectory {
     ) -> io::Result<()> {
         let is_selected =
             |name: &String| services.is_none_or(|services| services.contains(&name.as_str()));
-        let (changes, contents) = (self.record.changes.clone(), self.contents_directory());
-        let mut due = Vec::new();
-        for change in changes
-            .iter()
-            .filter(|change| change.services.iter().any(is_selected))
-        {
-            let wanted = if phase == MountedFileUpdatePhase::Rollback {
+        let is_rollback = phase == MountedFileUpdatePhase::Rollback;
+        let (mut due, mut has_selected) = (Vec::new(), false);
+        for change in &mut self.record.changes {
+            if !change.services.iter().any(is_selected) {
+                continue;
+            }
+            has_selected = true;
+            // Write a file only once, since the new container may consume it.
+            if is_rollback || !change.is_applied {
+                due.push(change.clone());
+            }
+            change.is_applied = !is_rollback;
+        }
+        if !has_selected {
+            return Ok(());
+        }
+        let due = Vec::from_iter(due.iter().map(|change| {
+            let wanted = if is_rollback {
                 &change.before
             } else {
                 &change.after
             };
-            due.push((change, wanted.as_ref()));
-        }
+            (change, wanted.as_ref())
+        }));
+        let contents = self.contents_directory();
         self.apply_file_changes(&due, &|_, content| contents.join(&content.id))?;
-        if phase != MountedFileUpdatePhase::Success || due.is_empty() {
-            return Ok(());
+        if phase != MountedFileUpdatePhase::Success {
+            return self.save();
         }
         for change in &mut self.record.changes {
             change.services.retain(|name| !is_selected(name));
@@ -316,7 +331,7 @@ impl ProjectDirectory {
     }
 
     /// Writes or deletes files so that they have their wanted contents. `source` returns the path
-    /// from which to copy a content.
+    /// from which to copy a content. The caller saves the record.
     pub(super) fn apply_file_changes(
         &mut self,
         due: &[(&FileChange, Option<&FileContentIdAndMode>)],
@@ -324,7 +339,6 @@ impl ProjectDirectory {
     ) -> io::Result<()> {
         let root =
             ConfinedDirectory::new(self.root.clone(), self.record.uploaded_and_pending_paths());
-        let deleted_before = self.record.deleted.clone();
         // Delete first, since a deleted file may be in the way of a new directory.
         let deleted = due.iter().filter(|(_, wanted)| wanted.is_none());
         for (change, wanted) in deleted
@@ -363,10 +377,6 @@ impl ProjectDirectory {
         });
         for (directory, kept) in BTreeSet::from_iter(emptied) {
             root.remove_empty_parents(directory, kept);
-        }
-        // Save at once: the service may consume a returned file even if its deploy fails.
-        if self.record.deleted != deleted_before {
-            self.save()?;
         }
         Ok(())
     }

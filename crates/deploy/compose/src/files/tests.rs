@@ -295,6 +295,18 @@ fn file_returns_to_a_data_directory_only_if_an_upload_has_deleted_it() {
 }
 
 #[test]
+fn file_that_the_new_container_consumes_is_written_once() {
+    let site = Site::new();
+    site.send(&files(&[("data/first", "1")])).unwrap();
+    site.follow(MountedFileUpdatePhase::Success);
+    site.send(&files(&[("data/second", "1")])).unwrap();
+    site.follow(MountedFileUpdatePhase::Start);
+    fs::remove_file(site.root().join("data/second")).unwrap();
+    site.follow(MountedFileUpdatePhase::Success);
+    assert_eq!(site.read("data/second"), None);
+}
+
+#[test]
 fn link_made_on_the_host_is_followed() {
     let site = Site::new();
     let disk = site.home.path().join("disk");

@@ -459,6 +459,7 @@ impl Upload {
             found,
             after,
             services,
+            is_applied: false,
         }
     }
 
@@ -645,6 +646,9 @@ impl Upload {
             .collect();
         directory.apply_file_changes(&due, &|path, _| self.received_or_existing_file_path(path))?;
         self.is_installed = true;
+        for (change, (_, waits)) in directory.record.changes.iter_mut().zip(&self.changes) {
+            change.is_applied = !waits;
+        }
         directory.forget_applied_file_changes()
     }
 }
