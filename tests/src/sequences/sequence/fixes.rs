@@ -145,7 +145,10 @@ impl Sequence<'_, '_> {
             };
             let problem = without_numbers(advice.problem());
             let earlier = tried_before.get(&problem).map_or(&[][..], Vec::as_slice);
-            if let Some(fix) = earlier.last() {
+            // That fix has two steps, and says so.
+            let is_second_step = earlier == [Fix::NameAnonymousVolume]
+                && fixes.contains(&Fix::RecoverAnonymousVolume);
+            if let Some(fix) = earlier.last().filter(|_| !is_second_step) {
                 let summary = format!("{fix:?} does not help with: {problem}");
                 self.find(Invariant::Advice, summary, advice.line);
             }
