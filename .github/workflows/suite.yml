@@ -34,3 +34,6 @@ jobs:
           program="$(packaging/build)"
           released="$(tests/scripts/released-program --optimised)"
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/scripts/sequences "$program" "$released"
+        env:
+          # Each run tries other sequences. A finding prints the command that replays it.
+          SEQUENCES_SEED: ${{ github.run_id }}
