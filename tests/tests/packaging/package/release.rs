@@ -141,12 +141,12 @@ fn release_has_all_files_of_each_available_architecture() {
         }
     }
 
+    // Only the minimal build has a limit.
+    run("truncate --size 30000000 x86_64 aarch64");
     run("truncate --size 20000000 minimal-x86_64 minimal-aarch64");
-    refuses("expected at most 19999999");
+    refuses("has 20000000 bytes, expected at most 19999999");
     run("touch different");
     refuses("differs when it is built in another directory");
-    run("truncate --size 24117249 x86_64 aarch64");
-    refuses("expected at most 24117248");
     run("touch sources/uncommitted");
     refuses("not committed");
     // A refusal leaves the previous release in place.
