@@ -67,6 +67,7 @@ fn dockerfile_builds_the_packed_image() {
     site.build(&lab);
     let packed = describe_image(&lab, &site);
     assert_parts(&packed, "./usr/local/bin/sidecar 755 0");
+    assert_parts(&packed, "./usr/share/doc/sidecar/copyright 644 0");
     site.engine.cli("image rm --force sidecar");
     site.run("docker build --quiet --tag sidecar ..", &[]);
     assert_eq!(describe_image(&lab, &site), packed);

@@ -1,10 +1,16 @@
-//! `packaging/release` in a copy of the sources. Stand-ins replace the compiler, cargo-deny and the scripts `platforms` and
-//! `headline`; all packing is real.
+//! `packaging/release` in a copy of the sources. Stand-ins replace the compiler, the programs of `packaging/tools`, and the scripts
+//! `platforms` and `headline`; all packing is real.
 
 use std::{fs, path::Path, process::Command};
 
 use blackbox::{Page, project, require};
 use serde_json::Value;
+
+use crate::fixtures::source::assert_parts;
+
+const MAINTAINER: &str = "Release test <test@example.org>";
+/// Parts of the licence texts in every file of a release.
+const NOTICES: &str = "The sidecar developers … tokio … Apache License … Rust's standard library";
 
 /// Makes a repository of the sources, small static programs, and the stand-ins. The program for the other architecture
 /// differs in the machine of its ELF header.
@@ -12,7 +18,8 @@ const PREPARE: &str = r#"
 mkdir -p sources/tests/scripts bin library
 (cd "$1" && tar -c .cargo .gitignore Cargo.* LICENSE *.md crates docker docs examples packaging \
     tests/Cargo.toml tests/src tests/tests tests/benches) | tar -x -C sources
-echo 'int puts(const char *); int main() { return puts("sidecar 1.2.3 (0a1b2c3d)") < 0; }' | cc -static -s -x c -o x86_64 -
+echo 'int puts(const char *); int main() { return puts("sidecar 1.2.3 (0a1b2c3d)") < 0; }' |
+    cc -static -s -x c -o x86_64 - '-Wl,--package-metadata={"glibc":"2.99"}'
 cp x86_64 aarch64
 [ "$(uname -m)" = x86_64 ] && set -- aarch64 '\267' || set -- x86_64 '\076'
 printf "$2" | dd of="$1" bs=1 seek=18 conv=notrunc status=none
@@ -32,6 +39,8 @@ cat > sources/tests/scripts/headline <<END
 #!/bin/sh
 grep -s '^left out: ' $PWD/denied || echo "figures of \$("\$SIDECAR_BIN")"
 END
+printf '#!/bin/sh\ncat %s/crates.txt\n' "$PWD" > bin/cargo-about
+cp sources/packaging/licenses/crates.txt .
 cat > bin/cargo-zigbuild <<END
 #!/bin/sh
 echo Mach-O | install -D /dev/stdin \$CARGO_TARGET_DIR/aarch64-apple-darwin/release/sidecar
@@ -58,6 +67,7 @@ fn shell(directory: &Path, script: &str) -> Result<String, String> {
         .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", "cc")
         .env("CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER", "cc")
         .env("COMPRESSION", "none")
+        .env("MAINTAINER", MAINTAINER)
         .output()
         .expect("sh can be started");
     let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -78,12 +88,18 @@ fn release_has_all_files_of_each_available_architecture() {
         let script = format!("PATH=$STAND_INS {variables} sources/packaging/release");
         shell(directory.path(), &script)
     };
-    let refuses = |reason: &str| {
-        let output = release("").expect_err(reason);
+    let refuses_with = |variables: &str, reason: &str| {
+        let output = release(variables).expect_err(reason);
         assert!(output.contains(reason), "{output}");
     };
+    let refuses = |reason: &str| refuses_with("", reason);
     run(PREPARE);
 
+    refuses_with("MAINTAINER=nobody", "expected a name and an email address");
+    refuses_with("COMPLETE=yes MAINTAINER=", "left out: the package's");
+    run("echo new-crate >> crates.txt");
+    refuses("out of date: run packaging/notices");
+    run("cp sources/packaging/licenses/crates.txt .");
     run("echo platform fails > denied");
     refuses("platform fails");
     run("echo advisories > denied");
@@ -100,7 +116,8 @@ fn release_has_all_files_of_each_available_architecture() {
 
     run("rm denied; mkdir library/aarch64-unknown-linux-gnu library/x86_64-unknown-linux-gnu");
     run("mkdir library/aarch64-apple-darwin");
-    let output = release("").expect("a complete release");
+    refuses_with("COMPLETE=yes PLATFORMS=no", "left out: the checks of other");
+    let output = release("COMPLETE=yes").expect("a complete release");
     assert!(!output.contains("left out"), "{output}");
     assert!(output.contains("figures of sidecar 1.2.3"), "{output}");
     let is_reproduced = first.lines().all(|line| output.contains(line));
@@ -110,6 +127,7 @@ fn release_has_all_files_of_each_available_architecture() {
         run(&format!(
             r#"cd sources/dist
             [ "$(dpkg-deb --field sidecar_1.2.3_{architecture}.deb Architecture)" = {architecture} ]
+            [ "$(dpkg-deb --field sidecar_1.2.3_{architecture}.deb Maintainer)" = '{MAINTAINER}' ]
             tar -xOf {target}.tar.gz sidecar | cmp - ../../{processor}
             tar -xOf {target}-minimal.tar.gz sidecar | cmp - ../../minimal-{processor}
             tar -xOf sidecar-1.2.3-image-{architecture}.tar --wildcards '*.json' | grep '"{architecture}"'"#
@@ -128,8 +146,21 @@ fn release_has_all_files_of_each_available_architecture() {
         assert_eq!(tokio["licenses"][0]["expression"], "MIT");
         assert_eq!(tokio["hashes"][0]["alg"], "SHA-256");
         assert_eq!(find("proptest"), None, "only tests use it");
+        let copyright = "usr/share/doc/sidecar/copyright";
+        for extract in [
+            format!("dpkg-deb --fsys-tarfile *_{architecture}.deb | tar -xO ./{copyright}"),
+            format!("tar -xOf *-{architecture}.tar --wildcards '*.tar' | tar -xO {copyright}"),
+            format!("tar -xOf {target}.tar.gz LICENSE NOTICES"),
+            format!("tar -xOf {target}-minimal.tar.gz LICENSE NOTICES"),
+        ] {
+            let notices = run(&format!("cd sources/dist; {extract}"));
+            assert_parts(&notices, NOTICES);
+            assert_parts(notices, "Version: 2.99 … GNU LESSER GENERAL PUBLIC LICENSE");
+        }
     }
 
+    let notices = run("tar -xOf sources/dist/*-apple-darwin.tar.gz LICENSE NOTICES");
+    assert_parts(notices, NOTICES);
     let for_macos = run("tar -xOf sources/dist/sidecar-*-aarch64-apple-darwin.tar.gz sidecar");
     assert_eq!(for_macos, "Mach-O\n");
 
