@@ -8,10 +8,6 @@ on:
 permissions:
   contents: read
 
-env:
-  # Warnings are errors, so a new Rust could fail any change. The full suite uses the newest one.
-  RUSTUP_TOOLCHAIN: 1.95.0
-
 jobs:
   test:
     runs-on: ubuntu-24.04
@@ -22,8 +18,32 @@ jobs:
           # The tests build earlier releases from the history.
           fetch-depth: 0
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+      - uses: ./.github/actions/rust
+      - run: .ci/as-root .ci/run
+
+  dependencies:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/rust
+      - run: packaging/tools cargo-about cargo-deny
+      # A new advisory must not fail an unrelated change, so advisories are checked every night and for a release.
+      - run: cargo-deny --locked check bans licenses sources
+      - run: packaging/notices --check
+
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/rust
+      - run: .ci/oldest-rust
+      - run: tests/scripts/platforms oldest
 
   macos:
     runs-on: macos-15
@@ -32,5 +52,5 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: ./.github/actions/rust
       - run: .ci/macos

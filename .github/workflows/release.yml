@@ -5,7 +5,7 @@ on:
     tags: ["v*"]
 
 permissions:
-  contents: write
+  contents: read
 
 jobs:
   suite:
@@ -14,12 +14,23 @@ jobs:
   release:
     needs: suite
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 360
+    permissions:
+      contents: write
     steps:
       - uses: actions/checkout@v5
         with:
+          # The headline figures need a build of the previous release.
+          fetch-depth: 0
           persist-credentials: false
+      - uses: ./.github/actions/rust
+        with:
+          # Nothing from an earlier run gets into a release.
+          cache: "false"
       - run: .ci/release
+        env:
+          # The repository's variable, or else its owner.
+          MAINTAINER: ${{ vars.MAINTAINER || format('{0} <{0}@users.noreply.github.com>', github.repository_owner) }}
       - run: .ci/draft "$GITHUB_REF_NAME"
         env:
           GH_TOKEN: ${{ github.token }}

@@ -19,7 +19,8 @@ jobs:
           # The tests build earlier releases from the history.
           fetch-depth: 0
           persist-credentials: false
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/run
+      - uses: ./.github/actions/rust
+      - run: .ci/as-root tests/run
 
   sequences:
     runs-on: ubuntu-24.04
@@ -29,11 +30,12 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/scripts/install
+      - uses: ./.github/actions/rust
       - run: |
           program="$(packaging/build)"
           released="$(tests/scripts/released-program --optimised)"
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/scripts/sequences "$program" "$released"
+          .ci/as-root tests/scripts/install
+          .ci/as-root tests/scripts/sequences "$program" "$released"
         env:
           # Each run tries other sequences. A finding prints the command that replays it.
           SEQUENCES_SEED: ${{ github.run_id }}
