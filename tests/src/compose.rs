@@ -27,6 +27,12 @@ pub(crate) fn stable_plugins() -> PathBuf {
     fetched("stable-compose", "stable-compose")
 }
 
+/// The program of that Compose, for tests that run it by itself. The `docker-compose` of the system may be version 1, which
+/// cannot recreate a container on Docker 28.
+pub fn stable_compose() -> PathBuf {
+    stable_plugins().join("docker-compose")
+}
+
 /// A project on one host.
 #[derive(Debug)]
 pub struct ProjectDirectory<'lab> {
@@ -76,7 +82,7 @@ impl<'lab> ProjectDirectory<'lab> {
 
     /// Gives its `docker` the Compose of the distribution's stable release.
     pub fn use_stable_compose(&self) {
-        self.use_plugins(&[&stable_plugins().join("docker-compose")]);
+        self.use_plugins(&[&stable_compose()]);
     }
 
     /// Replaces the `sidecar` of its commands.

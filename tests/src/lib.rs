@@ -64,7 +64,7 @@ mod wait;
 pub use agent::{API_PORT, Agent, AgentBuilder, GOSSIP_PORT, Instance, PROXY_IP, Route, Status};
 pub use binary::{builds, minimal_sidecar, sidecar, stripped};
 pub use browser::{Browser, Key};
-pub use compose::{ProjectDirectory, plugins};
+pub use compose::{ProjectDirectory, plugins, stable_compose};
 pub use deploys::{Deploys, Round};
 pub use documentation::{Block, Note, Page, project};
 pub use echo::{echo, upgrade, websocket_echo};

@@ -5,7 +5,7 @@ use std::{fs, path::Path, time::Duration};
 
 use blackbox::{
     Agent, AgentBuilder, Engine, Exit, Lab, PROXY_IP, Status, Traffic, eventually, haproxy_target,
-    project, require, sidecar,
+    project, require, sidecar, stable_compose,
 };
 use serde_json::{Value, json};
 
@@ -266,23 +266,20 @@ fn playbook_replaces_a_container_or_keeps_the_old_one() {
 
 #[test]
 fn compose_replaces_containers_or_keeps_the_old_ones() {
-    require("docker-compose");
+    let compose = stable_compose().display().to_string();
     let site = Site::start();
     site.lab.write("compose.yaml", &example("compose.yaml"));
-    let script = format!("COMPOSE=docker-compose\n{}", example("compose.sh"));
+    let script = format!("COMPOSE={compose}\n{}", example("compose.sh"));
     site.deploy_twice(2, &script);
 
     // A stopped replica is replaced, a job is none, and the replicas of a cancelled run go.
     site.run(
-        &format!("docker-compose up --detach --no-recreate --scale {SERVICE}=4"),
+        &format!("{compose} up --detach --no-recreate --scale {SERVICE}=4"),
         0,
     );
     let old = site.engine.containers(false);
     site.engine.docker(&["kill", &old[0]]);
-    site.run(
-        &format!("docker-compose run --detach --name job {SERVICE}"),
-        0,
-    );
+    site.run(&format!("{compose} run --detach --name job {SERVICE}"), 0);
     site.run(&script, 0);
     site.engine.cli("kill job");
     site.engine.cli("rm job");

@@ -333,14 +333,14 @@ fn docker_pages_work_as_shown() {
 
 /// Replaces the second host's agent with that of the annotated Compose file, whose service the first host then reaches.
 fn replace_agent_by_compose(reader: &Reader<'_>) {
-    require("docker-compose");
     let blocks = Page::read("docs/start/install.md").part("## The agent in a Compose file");
     let [file, commands, ..] = &blocks[..] else {
         panic!("{blocks:#?}");
     };
     reader.puts(1, "compose.yaml", &file.text);
-    // Debian has Compose as a program, not as a plug-in.
-    let commands = commands.text.replace("docker compose", "docker-compose");
+    // Debian 12 has no plug-in for Compose.
+    let compose = blackbox::stable_compose().display().to_string();
+    let commands = commands.text.replace("docker compose", &compose);
     let script = format!("docker stop sidecar\ndocker rm sidecar\n{commands}");
     reader.types(1, &script, 0).expect("Compose starts both");
     eventually("the other host reaches the service", SETTLED, || {

@@ -6,7 +6,9 @@ use std::{
     process::Command,
 };
 
-use blackbox::{API_PORT, Engine, Host, Lab, Request, project, require, sidecar, stripped};
+use blackbox::{
+    API_PORT, Engine, Host, Lab, Request, project, require, sidecar, stable_compose, stripped,
+};
 
 use crate::fixtures::check::{ensure, wait};
 
@@ -82,9 +84,9 @@ impl<'lab> Site<'lab> {
 
     /// Runs a command of Compose for the project `docker`. `join` is the value of `SIDECAR_JOIN`.
     pub(super) fn compose(&self, files: &[&str], command: &str, join: &str) {
-        require("docker-compose");
+        let compose = stable_compose().display().to_string();
         let files = files.join(" --file ");
-        let line = format!("docker-compose --project-name docker --file {files} {command}");
+        let line = format!("{compose} --project-name docker --file {files} {command}");
         self.run(&line, &[("SIDECAR_JOIN", join)]);
     }
 
