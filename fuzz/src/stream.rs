@@ -33,8 +33,10 @@ pub fn run(input: &[u8]) {
 
     let whole = read([stream], &filter);
     let mut at: Vec<usize> = cuts
-        .chunks_exact(2)
-        .map(|cut| usize::from(u16::from_le_bytes([cut[0], cut[1]])) % (stream.len() + 1))
+        .as_chunks()
+        .0
+        .iter()
+        .map(|cut| usize::from(u16::from_le_bytes(*cut)) % (stream.len() + 1))
         .collect();
     at.extend([0, stream.len()]);
     at.sort_unstable();

@@ -289,8 +289,8 @@ pub(super) fn read_datagram(datagram: &[u8], cluster: &str) -> Result<Vec<Messag
     }
     let (table, mut parts) = rest.split_at_checked(table_bytes).ok_or(Problem::Short)?;
     let mut messages = Vec::new();
-    for length in table.chunks_exact(2) {
-        let length = usize::from(u16::from_be_bytes([length[0], length[1]]));
+    for length in table.as_chunks().0 {
+        let length = usize::from(u16::from_be_bytes(*length));
         let part = take(&mut parts, length)?;
         messages.push(read_message(part, cluster)?);
     }

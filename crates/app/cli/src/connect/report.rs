@@ -89,7 +89,7 @@ mod tests {
             service: service.to_owned(),
             port: Some(number),
             udp: false,
-            local_port: Some(number).filter(|_| state != PortState::Unasked),
+            local_port: (state != PortState::Unasked).then_some(number),
             state,
             detail: detail.to_owned(),
         }

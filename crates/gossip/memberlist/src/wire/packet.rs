@@ -145,8 +145,8 @@ impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
                 actual,
             });
         };
-        for (index, length) in table[1..].chunks_exact(2).enumerate() {
-            let length = usize::from(u16::from_be_bytes([length[0], length[1]]));
+        for (index, length) in table[1..].as_chunks().0.iter().enumerate() {
+            let length = usize::from(u16::from_be_bytes(*length));
             let Some((part, after)) = rest.split_at_checked(length) else {
                 let (lost, missing) = (parts - index, length - rest.len());
                 return self.record_error(WireError::CompoundTruncated { lost, missing });

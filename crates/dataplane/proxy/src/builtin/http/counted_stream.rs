@@ -105,7 +105,7 @@ impl AsyncRead for ByteCountingStream {
             bytes.extend(received.iter().take(missing));
             let is_complete = bytes.len() == H2_FRAME_HEADER_BYTES;
             drop(bytes);
-            self.sniffed = Some(beginning).filter(|_| !is_complete);
+            self.sniffed = (!is_complete).then_some(beginning);
         }
         Poll::Ready(Ok(()))
     }
