@@ -1,6 +1,6 @@
 //! A server with a port for each kind of traffic, and its clients. It runs as `lab-protocols`, on a host or in a container.
 //!
-//! The web server is [`backend`](crate::backend). All other ports echo their input.
+//! The web server is [`backend`]. All other ports echo their input.
 
 use std::{
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
