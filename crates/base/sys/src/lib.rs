@@ -6,6 +6,7 @@ pub mod files;
 pub mod journal;
 pub mod json;
 pub mod log;
+pub mod platform;
 pub mod process;
 #[cfg(any(test, feature = "testing"))]
 pub mod release_fixtures;

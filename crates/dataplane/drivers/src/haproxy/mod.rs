@@ -27,6 +27,9 @@ mod error;
 mod instances;
 mod plane;
 pub(crate) mod process;
+pub(crate) mod process_table;
+#[cfg(test)]
+pub(crate) mod ps_tests;
 mod reconciliation;
 pub(crate) mod runtime;
 mod settings;

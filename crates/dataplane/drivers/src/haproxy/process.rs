@@ -3,15 +3,19 @@
 //!
 //! HAProxy is a daemon that outlives the agent. A pid file outlives its process, and process IDs
 //! are reused. A process therefore counts as HAProxy, and may receive signals, only if its command
-//! line names the files that the agent uses for HAProxy. The agent can read command lines only on
-//! Linux. On other systems the state is unknown and no process receives signals.
+//! line names the files that the agent uses for HAProxy.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{io, path::Path, sync::Arc};
 
 use rustix::process::Pid;
-use sys::subprocess::reaper::ProcessReaper;
+use sys::{platform::Platform, subprocess::reaper::ProcessReaper};
 
-use super::{HaproxyConfig, HaproxyMode, error::HaproxyError, signals::UnsignallableWorkers};
+use super::{
+    HaproxyConfig, HaproxyMode,
+    error::HaproxyError,
+    process_table::{ListedProcess, ProcessTable},
+    signals::UnsignallableWorkers,
+};
 
 /// Configuration file of runtime mode, in its directory.
 pub(crate) const RUNTIME_CONFIG_FILE: &str = "current/haproxy.cfg";
@@ -23,6 +27,7 @@ const PID_FILE_BYTES_MAX: u64 = 64 * 1024;
 pub(crate) struct HaproxyProcess {
     pub(crate) config: Arc<HaproxyConfig>,
     pub(super) orphans: ProcessReaper,
+    pub(super) table: ProcessTable,
 }
 
 impl HaproxyProcess {
@@ -37,6 +42,7 @@ impl HaproxyProcess {
         Self {
             config: Arc::new(config),
             orphans: ProcessReaper::default(),
+            table: ProcessTable::of(Platform::CURRENT),
         }
     }
 
@@ -46,39 +52,50 @@ impl HaproxyProcess {
     /// Also registers the PIDs with the reaper, which collects the processes when they exit. This
     /// cannot wait, because a reload overwrites the pid file and a later read could miss a process.
     pub(crate) fn pids(&self) -> Vec<Pid> {
-        let mut pids = read_pids(&self.config.pid_file);
-        pids.retain(|pid| {
-            let arguments = command_line_of(*pid);
-            let (is_ours, has_exited) = (
-                self.is_managed_haproxy(*pid, &arguments),
-                arguments.is_empty(),
-            );
-            if is_ours || has_exited {
+        self.try_pids().unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot identify HAProxy's processes");
+            Vec::new()
+        })
+    }
+
+    fn try_pids(&self) -> io::Result<Vec<Pid>> {
+        let mut running = Vec::new();
+        for pid in read_pids(&self.config.pid_file) {
+            let process = self.table.read(pid, &self.command_line_paths())?;
+            let is_ours = self.is_managed_haproxy(&process);
+            if is_ours || process.arguments.is_empty() {
                 // If the agent is PID 1 of a container, it inherits every HAProxy daemon and has to
                 // reap it. The daemon's PID is also the ID of the process group that contains its
                 // workers.
-                self.orphans.reap_group_orphans_on_exit(*pid);
+                self.orphans.reap_group_orphans_on_exit(pid);
             }
-            is_ours
-        });
-        pids
+            running.extend(is_ours.then_some(pid));
+        }
+        Ok(running)
+    }
+
+    /// Returns the paths that the command line of this HAProxy may contain.
+    pub(crate) fn command_line_paths(&self) -> [&Path; 3] {
+        let config = &self.config;
+        [&config.dir, &config.config_file, &config.pid_file].map(AsRef::as_ref)
     }
 
     /// Returns whether HAProxy is running. `None` if that is unknown, for example because a custom
     /// reload command has not written a pid file.
     pub(super) fn is_running(&self) -> Option<bool> {
         let is_known = self.config.reload_command.is_none() || self.config.pid_file.exists();
-        (cfg!(target_os = "linux") && is_known).then(|| !self.pids().is_empty())
+        let pids = is_known.then(|| self.try_pids())?.ok()?;
+        Some(!pids.is_empty())
     }
 
-    fn is_managed_haproxy(&self, pid: Pid, arguments: &[String]) -> bool {
+    fn is_managed_haproxy(&self, process: &ListedProcess) -> bool {
         let config = &self.config;
         if config.mode == HaproxyMode::Runtime {
-            return path_after_option(arguments, "-C") == Some(&config.dir);
+            return path_after_option(&process.arguments, "-C") == Some(&config.dir);
         }
-        let mut paths = arguments.iter().map(Path::new);
+        let mut paths = process.arguments.iter().map(Path::new);
         paths.any(|path| path == config.config_file || path == config.pid_file)
-            && process_name_matches(pid, &config.binary)
+            && self.table.has_name(process, &config.binary)
     }
 
     /// Checks that `file` is a valid HAProxy configuration. A custom verify command is run with
@@ -105,7 +122,10 @@ impl HaproxyProcess {
         let mut line = self.command_line("-D", &config.config_file);
         line.extend(["-p".to_owned(), config.pid_file.display().to_string()]);
         line.extend(options.iter().map(ToString::to_string));
-        let running = self.pids();
+        // A daemon that started without the PIDs would leave its predecessor running forever.
+        let running = self.try_pids().map_err(|error| {
+            HaproxyError::Command(format!("cannot identify the running HAProxy: {error}"))
+        })?;
         if !running.is_empty() {
             line.push("-sf".to_owned());
             line.extend(running.iter().map(ToString::to_string));
@@ -135,24 +155,10 @@ pub(crate) fn read_pids(pid_file: &Path) -> Vec<Pid> {
     content.split_whitespace().filter_map(pid).collect()
 }
 
-/// Returns the command line of a process; empty if it has exited.
-pub(crate) fn command_line_of(pid: Pid) -> Vec<String> {
-    let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    line.split_terminator('\0').map(str::to_owned).collect()
-}
-
 /// Returns the path that follows an option.
 pub(crate) fn path_after_option<'a>(arguments: &'a [String], name: &str) -> Option<&'a Path> {
     let index = arguments.iter().position(|argument| argument == name)?;
     arguments.get(index + 1).map(Path::new)
-}
-
-/// Whether a process's name matches the file name of `program`. The kernel truncates process names
-/// to 15 bytes.
-fn process_name_matches(pid: Pid, program: &str) -> bool {
-    let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    let program = program.rsplit('/').next().unwrap_or_default();
-    name.trim_end().bytes().eq(program.bytes().take(15))
 }
 
 #[cfg(test)]
@@ -160,6 +166,7 @@ fn process_name_matches(pid: Pid, program: &str) -> bool {
 mod tests {
 
     use std::{
+        fs,
         io::{BufRead as _, BufReader},
         process::{Child, Command, Stdio},
     };

@@ -9,18 +9,17 @@
 use std::{
     fs,
     net::{IpAddr, SocketAddr},
-    os::unix::fs::MetadataExt as _,
     path::Path,
     time::{Duration, Instant},
 };
 
-use net::port_owner;
 use rustix::process::Pid;
 use sys::files::user_file;
 
 use crate::haproxy::{
     HaproxyConfig,
     process::{self, HaproxyProcess, RUNTIME_CONFIG_FILE, path_after_option},
+    process_table::ListedProcess,
     runtime::{LOCK_FILE, check_can_bind},
     signals,
 };
@@ -36,37 +35,12 @@ const HAPROXY_CONFIG_BYTES_MAX: u64 = 64 << 20;
 /// connections continue. If `uses_haproxy` is set, this agent uses HAProxy itself, and the process
 /// that belongs to `config` keeps running.
 pub(super) fn stop_leftover_processes(config: &HaproxyConfig, uses_haproxy: bool, bind: IpAddr) {
-    // Identify a process's network namespace by the inode of its `net/dev` file, which differs for
-    // each namespace. Unlike `ns/net`, that file is also visible for other users' processes.
-    let namespace = |pid: Pid| Some(fs::metadata(format!("/proc/{pid}/net/dev")).ok()?.ino());
-    let own_namespace = namespace(rustix::process::getpid());
     let used = HaproxyProcess::new(config.clone());
-    let mut leftovers = Vec::new();
-    // Filter by process name first, because reading the command line of a hung process can block.
-    let is_related = |number: &u32| {
-        let name = port_owner::process_name(*number);
-        name.contains("haproxy") || name.contains("sidecar") || config.binary.ends_with(&name)
-    };
-    let related = port_owner::process_ids().filter(is_related);
-    let pids = related.filter_map(|number| Pid::from_raw(number.cast_signed()));
-    for pid in pids.filter(|pid| namespace(*pid) == own_namespace) {
-        let arguments = process::command_line_of(pid);
-        let mut command = arguments.iter().take(2);
-        if command.any(|name| name.ends_with("haproxy-api")) {
-            return;
-        }
-        // With a custom reload command, the agent cannot tell which HAProxy the command controls.
-        // Assume that it may be any HAProxy that was not started in runtime mode.
-        let is_reloaded = used.config.reload_command.is_some()
-            && path_after_option(&arguments, "-f") != Some(Path::new(RUNTIME_CONFIG_FILE));
-        if !(uses_haproxy && (is_reloaded || used.pids().contains(&pid))) {
-            leftovers.extend(
-                last_port_if_leftover_haproxy(pid, &arguments, config, bind)
-                    .map(|port| (pid, port)),
-            );
-        }
-    }
-    for (pid, port) in leftovers {
+    #[cfg(target_os = "linux")]
+    let related = related_processes_in_procfs(&config.binary);
+    #[cfg(not(target_os = "linux"))]
+    let related = related_processes_in_ps(&used);
+    for (pid, port) in find_leftovers(related, config, uses_haproxy.then_some(&used), bind) {
         tracing::info!(%pid, "ending the HAProxy of an earlier agent with other settings");
         signals::soft_stop(pid);
         let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
@@ -74,6 +48,68 @@ pub(super) fn stop_leftover_processes(config: &HaproxyConfig, uses_haproxy: bool
             std::thread::sleep(PORT_RELEASE_POLL_INTERVAL);
         }
     }
+}
+
+/// Whether a process of this name may be a HAProxy or `haproxy-api`.
+fn is_related_name(name: &str, binary: &str) -> bool {
+    name.contains("haproxy") || name.contains("sidecar") || binary.ends_with(name)
+}
+
+#[cfg(target_os = "linux")]
+fn related_processes_in_procfs(binary: &str) -> impl Iterator<Item = ListedProcess> {
+    use std::os::unix::fs::MetadataExt as _;
+
+    use net::port_owner;
+
+    use crate::haproxy::process_table::ProcessTable;
+
+    // Identify a process's network namespace by the inode of its `net/dev` file, which differs for
+    // each namespace. Unlike `ns/net`, that file is also visible for other users' processes.
+    let namespace = |pid: Pid| Some(fs::metadata(format!("/proc/{pid}/net/dev")).ok()?.ino());
+    let own_namespace = namespace(rustix::process::getpid());
+    // Filter by process name first, because reading the command line of a hung process can block.
+    port_owner::process_ids()
+        .filter(move |number| is_related_name(&port_owner::process_name(*number), binary))
+        .filter_map(|number| Pid::from_raw(number.cast_signed()))
+        .filter(move |pid| namespace(*pid) == own_namespace)
+        .filter_map(|pid| ProcessTable::Procfs.read(pid, &[]).ok())
+}
+
+#[cfg(any(test, not(target_os = "linux")))]
+fn related_processes_in_ps(used: &HaproxyProcess) -> impl Iterator<Item = ListedProcess> {
+    let all = crate::haproxy::process_table::run_ps(&["-A"], &used.command_line_paths());
+    let all = all.inspect_err(|error| tracing::warn!(%error, "cannot search for an old HAProxy"));
+    let all = all.unwrap_or_default().into_iter();
+    all.filter(|process| is_related_name(process.program_name(), &used.config.binary))
+}
+
+/// Returns the leftover HAProxy processes among `related`, each with one of its ports. `used` is
+/// the HAProxy of this agent, if it has one.
+fn find_leftovers(
+    related: impl Iterator<Item = ListedProcess>,
+    config: &HaproxyConfig,
+    used: Option<&HaproxyProcess>,
+    bind: IpAddr,
+) -> Vec<(Pid, u16)> {
+    let mut leftovers = Vec::new();
+    for ListedProcess { pid, arguments } in related {
+        let mut command = arguments.iter().take(2);
+        if command.any(|name| name.ends_with("haproxy-api")) {
+            return Vec::new();
+        }
+        let is_used = used.is_some_and(|used| {
+            // With a custom reload command, the agent cannot tell which HAProxy the command
+            // controls. Assume that it may be any HAProxy that was not started in runtime mode.
+            let is_reloaded = used.config.reload_command.is_some()
+                && path_after_option(&arguments, "-f") != Some(Path::new(RUNTIME_CONFIG_FILE));
+            is_reloaded || used.pids().contains(&pid)
+        });
+        if !is_used {
+            let port = last_port_if_leftover_haproxy(pid, &arguments, config, bind);
+            leftovers.extend(port.map(|port| (pid, port)));
+        }
+    }
+    leftovers
 }
 
 /// If the process is a HAProxy that an agent left behind, returns the last port that its
@@ -121,4 +157,25 @@ fn last_port_if_leftover_haproxy(
 fn is_locked_by_an_agent(dir: &Path) -> bool {
     let lock = dir.join(LOCK_FILE);
     lock.is_file() && fs::File::open(lock).is_ok_and(|file| file.try_lock().is_err())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::haproxy::{HaproxyMode, ps_tests::RealHaproxy};
+
+    #[tokio::test]
+    #[ignore = "needs HAProxy and ps; tests/run and .ci/macos run it"]
+    async fn unused_haproxy_is_found_with_ps() {
+        let haproxy = RealHaproxy::new(HaproxyMode::Classic);
+        let (pid, process) = (haproxy.start().await, &haproxy.process);
+        fs::write(&process.config.config_file, "bind 192.168.168.168:10100\n").unwrap();
+        let find = |used| {
+            // Other tests run HAProxy and `haproxy-api` too.
+            let related = related_processes_in_ps(process).filter(|listed| listed.pid == pid);
+            find_leftovers(related, &process.config, used, [192, 168, 168, 168].into())
+        };
+        assert_eq!(find(None), [(pid, 10100)]);
+        assert_eq!(find(Some(process)), []);
+    }
 }

@@ -29,7 +29,6 @@
 //! itself, because agents of earlier releases rely on that.
 
 mod fallback;
-#[cfg(target_os = "linux")]
 mod leftover_haproxy;
 #[cfg(target_os = "linux")]
 mod legacy_rules;
@@ -179,7 +178,6 @@ impl StartupPortTakeover {
 
     fn stop_leftover_haproxy(&self) {
         // With no data plane configured, leave HAProxy running, as `haproxy-api` may control it.
-        #[cfg(target_os = "linux")]
         if let Some(bind) = self.bind {
             let is_used = self.kind == DataPlaneKind::Haproxy;
             tokio::task::block_in_place(|| {

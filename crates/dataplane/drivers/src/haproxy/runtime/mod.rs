@@ -32,5 +32,4 @@ pub(super) use self::{
     published::ports_reserved_for_containers,
     state::{read_service_ports_by_pool, read_worker_identity},
 };
-#[cfg(target_os = "linux")]
 pub(crate) use self::{layout::check_can_bind, start_files::LOCK_FILE};
