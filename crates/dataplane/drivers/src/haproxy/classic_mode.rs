@@ -9,16 +9,19 @@
 //! The routes normally move traffic back to recovered nearby instances gradually. In this mode such
 //! instances get their full weight at once, because each step would cost a reload.
 //!
-//! With the built-in template, a connection is dropped if the instance does not read from it for 25
-//! s, just as if its host were dead. With HAProxy 2.2, or with custom reload or verify commands,
-//! TCP keepalive times are not configured, so idle connections to a dead host stay open.
+//! With the built-in template on Linux, a connection is dropped if the instance does not read from
+//! it for 25 s, just as if its host were dead. With HAProxy 2.2, or with custom reload or verify
+//! commands, TCP keepalive times are not configured, so idle connections to a dead host stay open.
 
 use std::{fmt::Display, path::Path, time::SystemTime};
 
 use catalog::Timestamp;
 use problem::{Problem, ProblemReporter};
 use routes::{Routes, RoutingView};
-use sys::files::{file_fingerprint::FileFingerprint, user_file};
+use sys::{
+    files::{file_fingerprint::FileFingerprint, user_file},
+    platform::Platform,
+};
 use tokio::{task::block_in_place, time::Instant};
 use tracing::{debug, info};
 
@@ -253,7 +256,7 @@ fn read_template(config: &HaproxyConfig) -> Result<(String, String), String> {
     let Some(path) = &config.template_file else {
         return Ok((
             "haproxy.cfg".to_owned(),
-            template::BUILT_IN_TEMPLATE.to_owned(),
+            template::built_in_template(Platform::CURRENT),
         ));
     };
     let bytes =

@@ -14,12 +14,24 @@ use std::{
 use catalog::Timestamp;
 use gotemplate::{Functions, ParameterType, PlainStruct, Template, Value};
 use problem::shell_quote;
+use sys::platform::Platform;
 
 use super::{capacity::MaxconnAndThreadLimits, instances::TemplateCatalog};
 use catalog::template_context::{GO_TYPE_NAME, TemplateInstance, timestamp_to_value};
 
 /// Default template.
-pub(super) const BUILT_IN_TEMPLATE: &str = include_str!("default.cfg.tmpl");
+const BUILT_IN_TEMPLATE: &str = include_str!("default.cfg.tmpl");
+/// Server option of the default template that needs Linux's `TCP_USER_TIMEOUT`. Elsewhere HAProxy
+/// rejects it as an unknown keyword.
+const TCP_USER_TIMEOUT_OPTION: &str = " tcp-ut 25s";
+
+/// Returns the default template for the HAProxy of `platform`.
+pub(super) fn built_in_template(platform: Platform) -> String {
+    match platform {
+        Platform::Linux => BUILT_IN_TEMPLATE.to_owned(),
+        Platform::MacOs => BUILT_IN_TEMPLATE.replace(TCP_USER_TIMEOUT_OPTION, ""),
+    }
+}
 
 /// Template data that does not come from the cluster.
 #[derive(Debug, Clone)]

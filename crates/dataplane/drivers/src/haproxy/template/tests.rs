@@ -244,7 +244,7 @@ fn builtin_template_has_the_proxies_of_go_sidecar() {
         service("node-a", "a1b2c3d4e5f6", "Team/web", &[(10100, 32790)]),
         service("node-b", "b1b2c3d4e5f6", "Team/web", &[(10100, 31000)]),
     ]);
-    let text = text(BUILT_IN_TEMPLATE, &catalog);
+    let text = text(&built_in_template(Platform::Linux), &catalog);
     let proxy = "\
 listen -eam-web-10100
     mode http
@@ -265,6 +265,15 @@ backend grpc--eam-web-10100
     assert!(text.contains("/var/run/haproxy_stats.sock mode 660 level admin"));
     // Databases and WebSockets may be idle for long.
     assert_contains(&text, "    timeout tunnel 24h\n");
+}
+
+#[test]
+fn builtin_template_for_macos_has_no_tcp_user_timeout() {
+    let catalog = catalog([service("a", "1", "web", &[(10100, 32790)])]);
+    let text = text(&built_in_template(Platform::MacOs), &catalog);
+    assert!(!text.contains("tcp-ut"), "{text}");
+    assert_contains(&text, " 10.0.0.1:32790 weight 100 cookie a-32790\n");
+    assert_contains(&text, " 10.0.0.1:32790 weight 100 proto h2\n");
 }
 
 #[test]
