@@ -2,11 +2,14 @@
 //!
 //! On every host, clients reach services at `192.168.168.168:<ServicePort>`. That address is not
 //! routed between hosts; containers on a bridge reach it through their own host. If no interface
-//! has the address, this module adds it to the loopback interface by netlink. On systems other than
-//! Linux it only returns the command that adds it.
+//! has the address, this module adds it to the loopback interface: by netlink on Linux, and with
+//! `ifconfig` on macOS.
 //!
 //! The address is never removed: an agent that stops cannot know which other programs use it
 //! (another agent, HAProxy or Envoy on this host, established connections).
+
+#[cfg(any(test, not(target_os = "linux")))]
+mod ifconfig;
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
@@ -14,6 +17,7 @@ use std::{
 };
 
 use problem::{Problem, ProblemReporter};
+use sys::platform::Platform;
 use tracing::{info, warn};
 
 use crate::interfaces::interfaces;
@@ -33,7 +37,8 @@ pub fn assign_bind_address_or_fall_back(wanted: IpAddr, plane: &str) -> (IpAddr,
         Ok(true) => {
             #[cfg(target_os = "linux")]
             write_added_address_marker(wanted);
-            format!("{wanted}, which was added to lo")
+            let interface = loopback_interface_name(Platform::CURRENT);
+            format!("{wanted}, which was added to {interface}")
         }
         Ok(false) => wanted.to_string(),
     };
@@ -137,7 +142,21 @@ pub fn cannot_add_address_problem(wanted: IpAddr, reason: &str) -> Problem {
         .with_cause(format!(
             "it cannot be added, so services are at {used}: {reason}"
         ))
-        .with_remedy("give the agent CAP_NET_ADMIN, or add the address and restart the agent")
+        .with_remedy(missing_privilege_remedy(Platform::CURRENT))
+}
+
+fn missing_privilege_remedy(platform: Platform) -> &'static str {
+    match platform {
+        Platform::Linux => "give the agent CAP_NET_ADMIN, or add the address and restart the agent",
+        Platform::MacOs => "start the agent with sudo, or add the address and restart the agent",
+    }
+}
+
+fn loopback_interface_name(platform: Platform) -> &'static str {
+    match platform {
+        Platform::Linux => "lo",
+        Platform::MacOs => "lo0",
+    }
 }
 
 /// Builds the problem report for a bind address that no interface has.
@@ -146,7 +165,10 @@ pub fn missing_bind_address_problem(wanted: IpAddr) -> Problem {
         "bind-ip",
         format!("no interface has the bind address {wanted}"),
     )
-    .with_command(format!("sudo {}", shell_command_to_add_address(wanted)))
+    .with_command(format!(
+        "sudo {}",
+        shell_command_to_add_address(wanted, Platform::CURRENT)
+    ))
 }
 
 /// Whether this host already has the address. Unlike [`add_to_loopback_if_missing`], this never
@@ -161,16 +183,18 @@ pub fn is_present_or_addable(wanted: IpAddr) -> bool {
 }
 
 /// Returns the shell command with which a privileged user can add the address to this host.
-fn shell_command_to_add_address(wanted: IpAddr) -> String {
-    let (family, prefix_bits) = if wanted.is_ipv4() {
-        ("inet", 32)
-    } else {
-        ("inet6", 128)
-    };
-    if cfg!(target_os = "linux") {
-        format!("ip address add {wanted}/{prefix_bits} dev lo")
-    } else {
-        format!("ifconfig lo0 {family} {wanted}/{prefix_bits} alias")
+fn shell_command_to_add_address(wanted: IpAddr, platform: Platform) -> String {
+    let prefix_bits = if wanted.is_ipv4() { 32 } else { 128 };
+    match platform {
+        Platform::Linux => format!("ip address add {wanted}/{prefix_bits} dev lo"),
+        Platform::MacOs => format!("ifconfig {}", ifconfig_arguments(wanted)),
+    }
+}
+
+fn ifconfig_arguments(wanted: IpAddr) -> String {
+    match wanted {
+        IpAddr::V4(_) => format!("lo0 inet {wanted}/32 alias"),
+        IpAddr::V6(_) => format!("lo0 inet6 {wanted}/128 alias"),
     }
 }
 
@@ -187,7 +211,7 @@ pub fn check_can_add_address() -> Result<(), String> {
     }
     #[cfg(not(target_os = "linux"))]
     {
-        Err("this system's interfaces can only be changed by its administrator".to_owned())
+        ifconfig::check_may_add_address(rustix::process::geteuid())
     }
 }
 
@@ -232,19 +256,20 @@ fn is_assigned(wanted: IpAddr) -> bool {
     can_bind(wanted)
 }
 
-#[cfg(target_os = "linux")]
 fn add_to_loopback(wanted: IpAddr) -> Result<(), String> {
+    #[cfg(target_os = "linux")]
     crate::linux::rtnetlink::add_to_loopback(wanted).map_err(|error| error.to_string())?;
+    #[cfg(not(target_os = "linux"))]
+    ifconfig::add_alias(
+        std::process::Command::new("/sbin/ifconfig"),
+        rustix::process::geteuid(),
+        wanted,
+    )?;
     if can_bind(wanted) {
         Ok(())
     } else {
         Err("it was added but cannot be bound".to_owned())
     }
-}
-
-#[cfg(not(target_os = "linux"))]
-fn add_to_loopback(_wanted: IpAddr) -> Result<(), String> {
-    Err("this system's interfaces can only be changed by its administrator".to_owned())
 }
 
 #[cfg(test)]
@@ -308,15 +333,26 @@ mod tests {
         let v6 = "fd00::168".parse().unwrap();
         assert_eq!(loopback_of_same_family(v4).to_string(), "127.0.0.1");
         assert_eq!(loopback_of_same_family(v6).to_string(), "::1");
-        let command = shell_command_to_add_address(v4);
-        if cfg!(target_os = "linux") {
-            assert_eq!(command, "ip address add 192.168.168.168/32 dev lo");
-            assert_eq!(
-                shell_command_to_add_address(v6),
-                "ip address add fd00::168/128 dev lo"
-            );
-        } else {
-            assert_eq!(command, "ifconfig lo0 inet 192.168.168.168/32 alias");
+        for (wanted, platform, command) in [
+            (
+                v4,
+                Platform::Linux,
+                "ip address add 192.168.168.168/32 dev lo",
+            ),
+            (v6, Platform::Linux, "ip address add fd00::168/128 dev lo"),
+            (
+                v4,
+                Platform::MacOs,
+                "ifconfig lo0 inet 192.168.168.168/32 alias",
+            ),
+        ] {
+            assert_eq!(shell_command_to_add_address(wanted, platform), command);
         }
+    }
+
+    #[test]
+    fn remedy_names_a_capability_only_on_linux() {
+        assert!(missing_privilege_remedy(Platform::Linux).contains("CAP_NET_ADMIN"));
+        assert!(!missing_privilege_remedy(Platform::MacOs).contains("CAP_"));
     }
 }
