@@ -6,6 +6,7 @@ use api::schema;
 use problem::{DiagnosticStep, shell_quote};
 use serde::Serialize;
 use serde_json::json;
+use sys::platform::Platform;
 
 use super::{
     Config, ConfigError, HIDDEN_SECRET_PLACEHOLDER, Setting, ValueOrigin, user_directories,
@@ -74,7 +75,8 @@ impl fmt::Debug for Setting {
 impl Setting {
     /// Returns whether the value is the default.
     pub fn is_default(&self) -> bool {
-        find_variable(self.name).is_some_and(|variable| variable.default == self.value)
+        find_variable(self.name)
+            .is_some_and(|variable| variable.default_on(Platform::CURRENT) == self.value)
     }
 
     /// Returns the value for the API, with commands hidden.

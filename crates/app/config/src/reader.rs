@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use keys::token;
 use net::http_client::without_credentials;
-use sys::subprocess::command::SECRET_ENV_VARS;
+use sys::{platform::Platform, subprocess::command::SECRET_ENV_VARS};
 
 use super::{
     ConfigError, FlagValues, HIDDEN_SECRET_PLACEHOLDER, Setting, ValueOrigin,
@@ -27,6 +27,8 @@ const TRAILING_COMMENT_HINT: &str =
 pub struct SettingsReader<'a> {
     flags: &'a FlagValues,
     pub(super) environment: &'a BTreeMap<String, String>,
+    /// The system whose defaults apply.
+    pub(super) platform: Platform,
     pub(super) settings: Vec<Setting>,
     pub errors: Vec<ConfigError>,
     /// Warnings about valid values.
@@ -38,6 +40,7 @@ impl<'a> SettingsReader<'a> {
         Self {
             flags,
             environment,
+            platform: Platform::CURRENT,
             settings: Vec::new(),
             errors: Vec::new(),
             warnings: Vec::new(),
@@ -47,7 +50,7 @@ impl<'a> SettingsReader<'a> {
     /// Returns the value of a setting, and records it for printing. No part of a secret appears in
     /// a recorded setting or in an error.
     pub fn read_setting<T>(&mut self, row: &SettingRow<T>) -> T {
-        let EnvVariableSpec { name, default, .. } = row.variable;
+        let (name, default) = (row.name(), row.variable.default_on(self.platform));
         let (mut text, given_as, origin) = self.find_raw_value(&row.variable);
         if let Some(error) = ConfigError::for_invalid_character(&given_as, &text) {
             self.errors.push(error);
@@ -128,8 +131,8 @@ impl<'a> SettingsReader<'a> {
                 );
             }
         }
-        let (default, name) = (variable.default.into(), variable.name.into());
-        (default, name, ValueOrigin::Default)
+        let default = variable.default_on(self.platform);
+        (default.into(), variable.name.into(), ValueOrigin::Default)
     }
 
     /// Returns a parsed value, or records why `text` is invalid.

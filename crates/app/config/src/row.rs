@@ -1,6 +1,8 @@
 //! Definition of one setting: a row of the table in [`super::variables`], or of the table of
 //! `sidecar haproxy-api`.
 
+use sys::platform::Platform;
+
 use super::parse::Parsed;
 
 /// A setting with the parser of its value.
@@ -23,6 +25,8 @@ pub struct EnvVariableSpec {
     pub flag: Option<CliFlag>,
     /// Default value as text; empty for "none".
     pub default: &'static str,
+    /// Replaces `default` on macOS.
+    macos_default: Option<&'static str>,
     /// Description of the setting, for `sidecar help variables`.
     pub help: &'static str,
     /// Whether the value is a shell command. Quotes around a command are not stripped, and the API
@@ -68,6 +72,7 @@ pub const fn setting_row<T>(
         haproxy_api_name: None,
         flag: None,
         default,
+        macos_default: None,
         help: "",
         is_command: false,
         is_unset_if_empty: false,
@@ -87,6 +92,11 @@ impl<T> SettingRow<T> {
 
     pub(super) const fn with_haproxy_api_env_name(mut self, name: &'static str) -> Self {
         self.variable.haproxy_api_name = Some(name);
+        self
+    }
+
+    pub(super) const fn with_macos_default(mut self, default: &'static str) -> Self {
+        self.variable.macos_default = Some(default);
         self
     }
 
@@ -125,6 +135,14 @@ impl<T> SettingRow<T> {
 }
 
 impl EnvVariableSpec {
+    /// Returns the default value on `platform`, as text.
+    pub fn default_on(&self, platform: Platform) -> &'static str {
+        match platform {
+            Platform::Linux => self.default,
+            Platform::MacOs => self.macos_default.unwrap_or(self.default),
+        }
+    }
+
     /// Returns the name of the flag without dashes; empty if there is none.
     pub fn flag_name(&self) -> &'static str {
         self.flag.map_or("", |flag| flag.long)

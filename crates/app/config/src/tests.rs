@@ -3,6 +3,7 @@ use std::net::Ipv4Addr;
 use discovery::{SourceName, docker::Encryption, kubernetes::ApiAccess};
 use drivers::haproxy::{HaproxyMode, PreallocatedBackendCounts};
 use expect_test::expect;
+use sys::platform::Platform;
 
 use super::{
     testing::{config_from_variables, environment_map, try_config_from_variables},
@@ -196,7 +197,7 @@ fn settings_without_an_effect_cause_a_warning() {
     let with_haproxy = config_from_variables(&[user, group, ("SIDECAR_PROXY", "haproxy")]);
     assert_eq!(with_haproxy.warnings, [""; 0]);
     assert_eq!(
-        config_from_variables(&[("HAPROXY_USER", "haproxy")]).warnings,
+        config_from_variables(&[("HAPROXY_PID_FILE", "/var/run/haproxy.pid")]).warnings,
         [""; 0]
     );
 }
@@ -309,11 +310,27 @@ fn haproxy_defaults_are_go_sidecars_paths_and_runtime_mode() {
     assert_eq!(haproxy.mode, HaproxyMode::Runtime);
     assert_eq!(&haproxy.config_file, "/etc/haproxy.cfg");
     assert_eq!(&haproxy.pid_file, "/var/run/haproxy.pid");
-    assert_eq!((&*haproxy.user, &*haproxy.group), ("haproxy", ""));
+    assert_eq!(haproxy.group, "");
     assert_eq!(haproxy.ports, [10000..=10999]);
     assert_eq!((haproxy.pools.http, haproxy.pools.tcp), (512, 512));
     haproxy.mode = HaproxyMode::Classic;
     assert_eq!(&haproxy.admin_socket(), "/var/run/haproxy_stats.sock");
+}
+
+#[test]
+fn haproxy_user_and_directory_default_to_those_of_the_platform() {
+    let set = [("HAPROXY_USER", "haproxy"), ("SIDECAR_HAPROXY_DIR", "/own")];
+    for (platform, variables, user, dir) in [
+        (Platform::Linux, &[][..], "haproxy", "/run/sidecar"),
+        (Platform::MacOs, &[], "daemon", "/var/run/sidecar"),
+        (Platform::MacOs, &set, "haproxy", "/own"),
+    ] {
+        let (flags, environment) = (FlagValues::default(), environment_map(variables));
+        let mut reader = SettingsReader::new(&flags, &environment);
+        reader.platform = platform;
+        let haproxy = reader.read_haproxy_config();
+        assert_eq!((&*haproxy.user, haproxy.dir), (user, dir.into()));
+    }
 }
 
 #[test]

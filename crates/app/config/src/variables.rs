@@ -19,6 +19,7 @@ use keys::token::JoinToken;
 use memberlist::{CLUSTER_NAME_BYTES_MAX, Keyring, Subnet, wire::LABEL_BYTES_MAX};
 use net::connector::Address;
 use proxy::client_acl::AllowedClient;
+use sys::platform::Platform;
 use tracing::Level;
 
 use super::{
@@ -161,7 +162,9 @@ table! {
     HAPROXY_PID_FILE: PathBuf = setting_row("HAPROXY_PID_FILE", "/var/run/haproxy.pid", path)
         .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_PIDFILE")
         .help("Classic: file with HAProxy's process IDs; the admin socket haproxy_stats.sock is in the same directory");
+    // Homebrew creates no user for HAProxy.
     HAPROXY_USER: String = setting_row("HAPROXY_USER", "haproxy", single_word)
+        .with_macos_default("daemon")
         .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_USER")
         .help("User HAProxy runs as");
     HAPROXY_GROUP: String = setting_row("HAPROXY_GROUP", "", single_word)
@@ -174,7 +177,9 @@ table! {
         .help("HAProxy binary, by name or path");
     HAPROXY_HOLD_DOWN: Duration = setting_row("SIDECAR_HAPROXY_HOLD_DOWN", "1s", duration)
         .help("Classic: minimum time between reloads; the first change is applied at once");
+    // macOS has no `/run`, and its root directory is read-only.
     HAPROXY_DIR: PathBuf = setting_row("SIDECAR_HAPROXY_DIR", "/run/sidecar", path)
+        .with_macos_default("/var/run/sidecar")
         .help("Runtime: directory for HAProxy's configuration and sockets. Without root, the default is \
                $XDG_RUNTIME_DIR/sidecar/haproxy-PORT if /run/sidecar is unwritable");
     HAPROXY_PORTS: Vec<RangeInclusive<u16>> = setting_row("SIDECAR_HAPROXY_PORTS", "10000-10999",
@@ -356,7 +361,8 @@ pub fn help_text() -> String {
             others += &format!("\n{heading}:\n");
         }
         let flag = surround_if_non_empty(" (--", variable.flag_name(), ")");
-        let default = surround_if_non_empty(" [default: ", variable.default, "]");
+        let default = variable.default_on(Platform::CURRENT);
+        let default = surround_if_non_empty(" [default: ", default, "]");
         let fallbacks = surround_if_non_empty(" [fallback: ", &variable.fallbacks.join(", "), "]");
         let out = if COMMON_VARIABLES.contains(name) {
             &mut common
