@@ -4,12 +4,13 @@
 //! The rules are those of resolv.conf(5): name servers are queried in file order, moving on to the
 //! next after a timeout, SERVFAIL or REFUSED. Both `/etc/hosts` and `/etc/resolv.conf` are reread
 //! when they change. Existing resolver libraries differ: they query several servers at a time, or
-//! stop at the first REFUSED.
+//! stop at the first REFUSED. On macOS, a domain may have its own name servers (`split_dns`).
 
 mod hosts;
 mod order;
 mod query;
 mod settings;
+mod split_dns;
 #[cfg(test)]
 mod tests;
 mod tracker;
@@ -33,9 +34,11 @@ use self::{
     hosts::Hosts,
     query::{QueryAnswer, QueryError, query},
     settings::ResolvConf,
+    split_dns::{SplitDns, SplitDnsReader},
 };
 use crate::interfaces::source_address_for;
 use sys::files::file_fingerprint::FileFingerprint;
+use sys::platform::Platform;
 use sys::process::descriptors;
 
 /// Maximum time for which an answer is cached, even if its TTL is longer. The cache exists because
@@ -66,6 +69,8 @@ struct ReloadableResolverConfig {
     resolv_conf: PathBuf,
     hosts: PathBuf,
     port: u16,
+    /// `None` on Linux.
+    split_dns: Option<SplitDnsReader>,
     system: Mutex<Option<Arc<ResolverConfigAndCache>>>,
 }
 
@@ -74,6 +79,7 @@ struct ReloadableResolverConfig {
 #[derive(Debug)]
 struct ResolverConfigAndCache {
     fingerprints: [Option<FileFingerprint>; 2],
+    split_dns: Option<Arc<SplitDns>>,
     settings: ResolvConf,
     hosts: Hosts,
     cache: Mutex<HashMap<String, (Instant, ResolvedAddresses)>>,
@@ -112,16 +118,28 @@ pub struct ResolveError {
 
 impl Default for Resolver {
     fn default() -> Self {
-        Self::from_files("/etc/resolv.conf".into(), "/etc/hosts".into(), DNS_PORT)
+        let split_dns = (Platform::CURRENT == Platform::MacOs).then(SplitDnsReader::scutil);
+        Self::from_files(
+            "/etc/resolv.conf".into(),
+            "/etc/hosts".into(),
+            DNS_PORT,
+            split_dns,
+        )
     }
 }
 
 impl Resolver {
-    fn from_files(resolv_conf: PathBuf, hosts: PathBuf, port: u16) -> Self {
+    fn from_files(
+        resolv_conf: PathBuf,
+        hosts: PathBuf,
+        port: u16,
+        split_dns: Option<SplitDnsReader>,
+    ) -> Self {
         let inner = ReloadableResolverConfig {
             resolv_conf,
             hosts,
             port,
+            split_dns,
             system: Mutex::default(),
         };
         Self {
@@ -172,10 +190,14 @@ impl Resolver {
         if let Ok(address) = bare.parse() {
             return Ok(ResolvedAddresses::from_all_address_families(vec![address]));
         }
-        let system = self.inner.system_config();
-        let known = self
+        let mut system = self.inner.system_config();
+        let listed = self
             .static_addresses_overriding_dns(name)
-            .or_else(|| system.lookup_without_dns(name))
+            .or_else(|| system.lookup_without_dns(name));
+        if listed.is_none() {
+            system = self.inner.with_current_split_dns(system).await;
+        }
+        let known = listed
             .map(ResolvedAddresses::from_all_address_families)
             .or_else(|| system.cached_addresses(name));
         let mut addresses = match known {
@@ -228,6 +250,7 @@ impl Resolver {
     /// The SRV records of a name, by priority. Never empty.
     async fn srv_targets(&self, name: &str) -> Result<Vec<SRV>, ResolveError> {
         let system = self.inner.system_config();
+        let system = self.inner.with_current_split_dns(system).await;
         let answer =
             query_with_search_list(&system.settings, name, LookupRecordKind::Services).await?;
         let mut targets: Vec<SRV> = answer
@@ -253,13 +276,27 @@ fn is_srv_name(name: &str) -> bool {
 }
 
 impl ReloadableResolverConfig {
+    /// Returns `system`, or its successor if a VPN has changed the name servers.
+    async fn with_current_split_dns(
+        &self,
+        system: Arc<ResolverConfigAndCache>,
+    ) -> Arc<ResolverConfigAndCache> {
+        let Some(reader) = &self.split_dns else {
+            return system;
+        };
+        reader.refresh(self.port).await;
+        self.system_config()
+    }
+
     /// Returns the system's resolver configuration, rereading its files if they have changed.
     fn system_config(&self) -> Arc<ResolverConfigAndCache> {
         let fingerprints =
             [&self.resolv_conf, &self.hosts].map(|path| FileFingerprint::from_path(path));
         let mut system = sys::lock(&self.system);
+        let split_dns = self.split_dns.as_ref().map(SplitDnsReader::latest);
         if let Some(system) = &*system
             && system.fingerprints == fingerprints
+            && system.split_dns == split_dns
         {
             return system.clone();
         }
@@ -276,9 +313,14 @@ impl ReloadableResolverConfig {
         }
         // Treat a missing file as empty, so that the defaults apply, as in libc.
         let [resolv_conf, hosts] = files.map(Result::unwrap_or_default);
+        let mut settings = ResolvConf::parse(&resolv_conf, self.port);
+        if let Some(split_dns) = &split_dns {
+            split_dns.add_to(&mut settings);
+        }
         let fresh = Arc::new(ResolverConfigAndCache {
             fingerprints,
-            settings: ResolvConf::parse(&resolv_conf, self.port),
+            split_dns,
+            settings,
             hosts: Hosts::parse(&hosts),
             cache: Mutex::default(),
         });

@@ -56,14 +56,14 @@ pub(super) async fn query(
     kind: RecordType,
 ) -> Result<QueryAnswer, QueryError> {
     static NEXT_SERVER_INDEX: AtomicUsize = AtomicUsize::new(0);
-    let mut servers: Vec<(SocketAddr, String)> = settings
-        .servers
+    let addresses = settings.servers_for(name);
+    let mut servers: Vec<(SocketAddr, String)> = addresses
         .iter()
         .map(|server| (*server, String::new()))
         .collect();
     if settings.rotates {
         let rotation = NEXT_SERVER_INDEX.fetch_add(1, Ordering::Relaxed);
-        servers.rotate_left(rotation % settings.servers.len());
+        servers.rotate_left(rotation % addresses.len());
     }
     let mut message = Message::query();
     message.metadata.recursion_desired = true;

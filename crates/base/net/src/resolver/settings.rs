@@ -1,6 +1,7 @@
 //! `/etc/resolv.conf`, as resolv.conf(5) describes it.
 
 use std::{
+    cmp::Reverse,
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6},
     time::Duration,
 };
@@ -12,7 +13,7 @@ use crate::interfaces::interfaces;
 
 /// The limits that libc applies to resolv.conf: the number of name servers, and the options
 /// `timeout`, `attempts` and `ndots`. The search list has had no limit since glibc 2.26.
-const NAME_SERVERS_MAX: usize = 3;
+pub(super) const NAME_SERVERS_MAX: usize = 3;
 const QUERY_TIMEOUT_SECS_MAX: u32 = 30;
 const QUERY_ATTEMPTS_MAX: u32 = 5;
 const NDOTS_MAX: u32 = 15;
@@ -21,8 +22,10 @@ const NDOTS_MAX: u32 = 15;
 #[derive(Debug, Clone)]
 pub(super) struct ResolvConf {
     /// The name servers, in file order. Never empty.
-    pub(super) servers: Vec<SocketAddr>,
-    search: Vec<Name>,
+    servers: Vec<SocketAddr>,
+    /// The domains that have name servers of their own. The file itself cannot name any.
+    pub(super) domains: Vec<DomainServers>,
+    pub(super) search: Vec<Name>,
     dots: usize,
     /// Timeout for one query to one name server (`options timeout`).
     pub(super) timeout: Duration,
@@ -34,6 +37,14 @@ pub(super) struct ResolvConf {
     pub(super) is_tcp_only: bool,
     /// Whether to skip AAAA queries (`options no-aaaa`).
     pub(super) is_v4_only: bool,
+}
+
+/// The name servers of a domain and its subdomains.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct DomainServers {
+    pub(super) domain: Name,
+    /// Never empty.
+    pub(super) servers: Vec<SocketAddr>,
 }
 
 impl ResolvConf {
@@ -54,6 +65,7 @@ impl ResolvConf {
         }
         Self {
             servers,
+            domains: Vec::new(),
             search: search
                 .iter()
                 .filter_map(|domain| Name::from_ascii(domain).ok())
@@ -65,6 +77,14 @@ impl ResolvConf {
             is_tcp_only: config.use_vc,
             is_v4_only: config.no_aaaa,
         }
+    }
+
+    /// Returns the name servers of the first longest domain that contains `name`, or else the
+    /// default ones. Never empty.
+    pub(super) fn servers_for(&self, name: &Name) -> &[SocketAddr] {
+        let matching = self.domains.iter().filter(|own| own.domain.zone_of(name));
+        let longest = matching.min_by_key(|own| Reverse(own.domain.num_labels()));
+        longest.map_or(&self.servers, |own| &own.servers)
     }
 
     /// Returns the fully qualified names to try for `name`, according to the search list, in the
@@ -94,7 +114,7 @@ impl ResolvConf {
 }
 
 /// The socket address of a name server. A link-local address may name its interface.
-fn name_server_address(ip: &ScopedIp, port: u16) -> SocketAddr {
+pub(super) fn name_server_address(ip: &ScopedIp, port: u16) -> SocketAddr {
     match ip {
         ScopedIp::V6(ip, Some(scope)) => {
             let by_name = || interfaces().into_iter().find(|link| link.name == *scope);

@@ -138,7 +138,7 @@ async fn resolver(scripts: &[ServerBehaviour], resolv_conf: &str) -> (Resolver, 
     let (folder, port) = (tempfile::tempdir().unwrap(), serve(scripts).await);
     let [settings, hosts] = ["resolv.conf", "hosts"].map(|name| folder.path().join(name));
     std::fs::write(&settings, resolv_conf).unwrap();
-    (Resolver::from_files(settings, hosts, port), folder)
+    (Resolver::from_files(settings, hosts, port, None), folder)
 }
 
 async fn lookup(resolver: &Resolver, name: &str) -> String {
@@ -256,11 +256,66 @@ async fn changed_resolv_conf_and_hosts_are_reloaded() {
 async fn localhost_and_addresses_resolve_without_files_and_servers() {
     let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("missing");
-    let resolver = Resolver::from_files(missing.clone(), missing, 1);
+    let resolver = Resolver::from_files(missing.clone(), missing, 1, None);
     let addresses = resolver.lookup("app.LOCALHOST").await.unwrap();
     assert!(addresses.contains(&Ipv4Addr::LOCALHOST.into()));
     for text in ["10.0.0.1", "[fd00::1]", "fd00::1"] {
         assert_eq!(resolver.lookup(text).await.unwrap().len(), 1, "{text}");
     }
     assert!(resolver.lookup("not a name").await.is_err());
+}
+
+const VPN_CONNECTED: &str = "resolver #2\n  domain   : lab\n  nameserver[0] : 127.0.0.2\n";
+
+/// Starts a public name server and that of a VPN. Returns a resolver that reads the output of
+/// `scutil` from the file `scutil` in the directory, at this interval.
+async fn resolver_with_split_dns(interval: Duration) -> (Resolver, tempfile::TempDir) {
+    let public = zone(&[
+        ("db.lab.", &[v4("192.0.2.7")]),
+        ("web.org.", &[v4("192.0.2.8")]),
+    ]);
+    let seed = RData::SRV(SRV::new(1, 1, 7946, name("db.lab.")));
+    let private = zone(&[
+        ("db.lab.", &[v4("10.0.0.7")]),
+        ("_sidecar._tcp.lab.", &[seed]),
+    ]);
+    let port = serve(&[public, private].map(ServerBehaviour::Zone)).await;
+    let folder = tempfile::tempdir().unwrap();
+    let [settings, hosts, scutil] =
+        ["resolv.conf", "hosts", "scutil"].map(|name| folder.path().join(name));
+    std::fs::write(&settings, "nameserver 127.0.0.1\n").unwrap();
+    let reader = SplitDnsReader::new(vec!["/bin/cat".into(), scutil.into()], interval);
+    (
+        Resolver::from_files(settings, hosts, port, Some(reader)),
+        folder,
+    )
+}
+
+#[tokio::test]
+async fn names_follow_a_vpn_that_connects_and_disconnects() {
+    let (resolver, files) = resolver_with_split_dns(Duration::ZERO).await;
+    let scutil = files.path().join("scutil");
+    assert_eq!(lookup(&resolver, "db.lab").await, "192.0.2.7");
+
+    std::fs::write(&scutil, VPN_CONNECTED).unwrap();
+    let seeds = resolver
+        .lookup_socket_addresses("_sidecar._tcp.lab", 1)
+        .await;
+    assert_eq!(seeds.unwrap(), ["10.0.0.7:7946".parse().unwrap()]);
+    assert_eq!(lookup(&resolver, "db.lab").await, "10.0.0.7");
+    assert_eq!(lookup(&resolver, "web.org").await, "192.0.2.8");
+
+    // A failure of the command changes nothing.
+    std::fs::remove_file(&scutil).unwrap();
+    assert_eq!(lookup(&resolver, "db.lab").await, "10.0.0.7");
+    std::fs::write(&scutil, "DNS configuration\n").unwrap();
+    assert_eq!(lookup(&resolver, "db.lab").await, "192.0.2.7");
+}
+
+#[tokio::test]
+async fn split_dns_is_read_once_in_its_interval() {
+    let (resolver, files) = resolver_with_split_dns(Duration::MAX).await;
+    assert_eq!(lookup(&resolver, "web.org").await, "192.0.2.8");
+    std::fs::write(files.path().join("scutil"), VPN_CONNECTED).unwrap();
+    assert_eq!(lookup(&resolver, "db.lab").await, "192.0.2.7");
 }
