@@ -1,10 +1,13 @@
 //! Checks whether a firewall on this host drops packets from its containers to the services' bind
-//! address.
+//! address, and whether firewalld blocks the gossip port.
 //!
 //! Docker adds no rule for packets from containers to their host, so ufw and similar firewalls drop
 //! them. Firewall rules can match on anything, so the check does not try to interpret them. Instead
 //! it picks service ports that the host itself can reach, and connects to them as a container would
 //! (see `bridge_client`).
+
+mod firewalld;
+mod zones;
 
 use std::{
     collections::BTreeSet,
@@ -12,7 +15,8 @@ use std::{
     time::Duration,
 };
 
-use config::Config;
+use cluster_state::status::ReachabilityState;
+use config::{Config, advertise::advertise_address};
 use discovery::docker::{BridgeNetworks, bridge_networks};
 use net::{
     half_open,
@@ -29,6 +33,7 @@ use net::{
 };
 use problem::{DiagnosticStep, Problem, shell_quote};
 
+use self::firewalld::BlockedNetwork;
 use super::agent::RunningAgentResponses;
 use crate::api_client::agent::AgentClient;
 
@@ -52,6 +57,31 @@ const DOCKER_BRIDGE_PREFIX: &str = "br-";
 const PODMAN_BRIDGE_PREFIX: &str = "podman";
 /// Name prefix of the agent's own nftables tables.
 const AGENT_NFT_TABLE_PREFIX: &str = "sidecar_";
+/// Name of firewalld's nftables table.
+const FIREWALLD_NFT_TABLE: &str = "firewalld";
+
+/// Checks the gossip port on a host with firewalld. Returns `None` on other hosts, and without the
+/// privileges to see its table, with which `firewall-cmd` could ask for a password.
+pub(super) async fn check_gossip_port(
+    config: &Config,
+    running: Option<&RunningAgentResponses>,
+) -> Option<DiagnosticStep> {
+    if !input_chains().iter().any(InputChain::belongs_to_firewalld) {
+        return None;
+    }
+    let cluster = running.and_then(|running| running.local.cluster.as_ref());
+    let address = match cluster.and_then(|cluster| cluster.advertised) {
+        Some(advertised) => advertised.ip(),
+        None => advertise_address(config).ok()?,
+    };
+    if address.is_loopback() || config.gossip_bind.ip().is_loopback() {
+        return None;
+    }
+    let observed = cluster.map_or(ReachabilityState::Unknown, |cluster| {
+        cluster.reachability.state
+    });
+    firewalld::check_gossip_port(address, config.gossip_bind.port(), observed).await
+}
 
 /// Tests whether containers can reach the service ports. Returns `None` if there is nothing to
 /// test, or this process lacks the privileges.
@@ -92,15 +122,14 @@ pub(super) async fn check_container_firewall(
     });
     let tests: Vec<_> = tests.collect();
     let (mut is_tested, mut dropped) = (false, Vec::new());
-    let mut bridges = Vec::new();
     for (subnet, bridge, test) in tests {
         match test.await {
             Ok(Ok(reached)) => {
                 is_tested = true;
                 if reached != open {
-                    dropped.push(subnet);
                     let bridge = all.iter().find(|interface| interface.index == bridge);
-                    bridges.extend(bridge.map(|bridge| bridge.name.as_str()));
+                    let bridge = bridge.map_or("", |bridge| bridge.name.as_str());
+                    dropped.push(BlockedNetwork { subnet, bridge });
                 }
             }
             Ok(Err(error)) => tracing::debug!(subnet, %error, "cannot test a network"),
@@ -111,17 +140,24 @@ pub(super) async fn check_container_firewall(
         let what = format!("the firewall lets containers reach services at {bind_ip}");
         return is_tested.then(|| DiagnosticStep::ok("firewall", what));
     }
+    let subnets = Vec::from_iter(dropped.iter().map(|network| network.subnet.as_str()));
     let what = format!(
         "containers in {} cannot connect to services at {bind_ip}",
-        dropped.join(", ")
+        subnets.join(", ")
     );
-    let rule = firewall_allow_commands(
-        &input_chains(),
-        is_ufw_enabled(),
-        &bridge_name_patterns(&bridges),
-        bind_ip,
-    );
-    let problem = Problem::warning("firewall", what).with_command(rule);
+    let chains = input_chains();
+    let bridges = Vec::from_iter(dropped.iter().map(|network| network.bridge));
+    let patterns = bridge_name_patterns(&bridges);
+    let mut commands = firewall_allow_commands(&chains, is_ufw_enabled(), &patterns, bind_ip);
+    if chains.iter().any(InputChain::belongs_to_firewalld) {
+        let ruleset = firewalld::read_ruleset().await;
+        commands.extend(firewalld::allow_container_commands(
+            ruleset.as_ref(),
+            &dropped,
+            bind_ip,
+        ));
+    }
+    let problem = Problem::warning("firewall", what).with_command(commands.join(" && "));
     Some(
         problem
             .with_cause("the firewall of this host drops their packets")
@@ -178,6 +214,10 @@ impl InputChain {
     /// Whether the chain belongs to iptables, which uses nf_tables on current systems.
     fn belongs_to_iptables(&self) -> bool {
         self.family == "ip" && self.name == "INPUT"
+    }
+
+    fn belongs_to_firewalld(&self) -> bool {
+        self.table == FIREWALLD_NFT_TABLE
     }
 }
 
@@ -242,13 +282,13 @@ fn bridge_name_patterns(bridges: &[&str]) -> Vec<String> {
 
 /// Returns the firewall commands that allow packets to the address `to` from interfaces that match
 /// `patterns` (see [`bridge_name_patterns`]). Every chain needs a rule, because a packet has to
-/// pass all of them.
+/// pass all of them. firewalld's chain is left out, as a reload would remove a foreign rule.
 fn firewall_allow_commands(
     chains: &[InputChain],
     is_ufw: bool,
     patterns: &[String],
     to: Ipv4Addr,
-) -> String {
+) -> Vec<String> {
     let mut commands = Vec::new();
     // If nf_tables has no chains, assume legacy iptables.
     let has_iptables = chains.is_empty() || chains.iter().any(InputChain::belongs_to_iptables);
@@ -262,7 +302,9 @@ fn firewall_allow_commands(
             ));
         }
     }
-    for chain in chains.iter().filter(|chain| !chain.belongs_to_iptables()) {
+    let is_native =
+        |chain: &&InputChain| !chain.belongs_to_iptables() && !chain.belongs_to_firewalld();
+    for chain in chains.iter().filter(is_native) {
         let InputChain {
             family,
             table,
@@ -276,7 +318,7 @@ fn firewall_allow_commands(
             commands.push(format!("sudo nft {}", shell_quote(&rule)));
         }
     }
-    commands.join(" && ")
+    commands
 }
 
 #[cfg(test)]
@@ -307,11 +349,12 @@ mod tests {
             (vec![iptables()], false, by_iptables),
             (vec![iptables()], true, by_ufw),
             (vec![native()], false, by_nft),
+            (vec![chain("inet", "firewalld", "filter_INPUT")], false, ""),
             (vec![iptables(), native()], false, &both),
         ] {
             let to = Ipv4Addr::new(192, 168, 168, 168);
             assert_eq!(
-                firewall_allow_commands(&chains, is_ufw, &patterns, to),
+                firewall_allow_commands(&chains, is_ufw, &patterns, to).join(" && "),
                 expected,
                 "{chains:?}"
             );

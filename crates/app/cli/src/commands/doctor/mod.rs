@@ -189,6 +189,8 @@ async fn run_all_checks(
     if !is_in_other_netns {
         findings.extend(files::check_secret_files(&config, running.is_some()).await);
         #[cfg(target_os = "linux")]
+        findings.extend(firewall::check_gossip_port(&config, running.as_ref()).await);
+        #[cfg(target_os = "linux")]
         if let Some((agent, running)) = agent.zip(running) {
             findings.extend(firewall::check_container_firewall(&config, &agent, &running).await);
             findings.extend(gateways::check_container_gateways(&config).await);
