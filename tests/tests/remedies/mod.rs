@@ -5,6 +5,7 @@ mod api;
 mod checks;
 mod cluster;
 mod explain;
+mod firewalld;
 mod host;
 mod host_drain;
 mod keys;

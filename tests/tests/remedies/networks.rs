@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-const SHOP: &str = "-l ServiceName=shop -l ServicePort_80=9500 -l HealthCheck=Tcp";
+pub(super) const SHOP: &str = "-l ServiceName=shop -l ServicePort_80=9500 -l HealthCheck=Tcp";
 
 /// A host with the newest engine and a second host, with a gossip key, and a shell on the first.
 fn newest_dock() -> (Dock, Shell) {
@@ -37,7 +37,7 @@ fn newest_dock() -> (Dock, Shell) {
 }
 
 /// The line with which a container requests the page of the service.
-fn request_from(container: &str) -> String {
+pub(super) fn request_from(container: &str) -> String {
     let request = "printf 'GET / HTTP/1.0\\r\\n\\r\\n'; busybox sleep 1";
     format!(
         "docker exec {container} /bin/sh -c \"({request}) | busybox nc -w 2 {PROXY_IP} 9500\" | grep {PAGE}"
