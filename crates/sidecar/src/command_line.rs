@@ -143,7 +143,7 @@ pub enum StaticFileSubcommand {
     },
 }
 
-/// Returns the exit code for an invalid command line: [`Exit::Usage`] for client and deploy
+/// Returns the exit code for an invalid command line: [`CommandExitCode::Usage`] for client and deploy
 /// commands, and otherwise 1, as in Go Sidecar.
 pub fn usage_exit_code(mut words: impl Iterator<Item = OsString>) -> CommandExitCode {
     let is_client = |word: &str| {

@@ -1,4 +1,4 @@
-//! Queries all members for a project's [`Inventory`]. It is not gossiped, because only commands
+//! Queries all members for a project's data inventory. It is not gossiped, because only commands
 //! that move data need it.
 
 use std::{sync::Arc, time::Duration};

@@ -113,7 +113,7 @@ pub struct HealthConfig {
     /// Publishes the status of the checks.
     pub status_tx: watch::Sender<CheckStatuses>,
     /// Publishes the ports that this host reaches at a local address because it is behind NAT
-    /// ([`LocalHost::local_ports`]), and the addresses whose checks fail
+    /// ([`LocalHost::nat_local_addresses`]), and the addresses whose checks fail
     /// ([`LocalHost::failing_targets`]).
     pub host_tx: watch::Sender<LocalHost>,
     /// Publishes the instances' event listeners (webhooks).

@@ -35,7 +35,7 @@ pub struct ScrapeTarget {
     pub hostname: String,
     /// ID of the instance.
     pub id: String,
-    /// The version of the instance's image; see [`Service::version`].
+    /// The version of the instance's image; see [`Service::image_version`].
     pub version: String,
     /// Port inside the container.
     pub port: u16,

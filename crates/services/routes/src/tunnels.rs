@@ -30,7 +30,7 @@ pub struct Destination {
     /// The instance's port at the far end of the tunnel; `None` for a direct connection.
     pub tunnel: Option<TunneledPort>,
     /// If the destination is an unpublished port of a container on this host, identifies the
-    /// container that must still have the address ([`TunnelTarget::address_ownership`]).
+    /// container that must still have the address.
     pub address_ownership: Option<ContainerIpOwnershipEvidence>,
 }
 
@@ -69,7 +69,7 @@ pub struct TunnelProxyConfig {
     /// tunnel to reach one of the `targets`.
     pub is_expected: bool,
     /// The network namespaces of containers that can only be reached from inside, by IP address
-    /// ([`LocalHost::namespaces`]).
+    /// ([`LocalHost::isolated_container_namespaces`]).
     pub namespaces: BTreeMap<IpAddr, NetworkNamespace>,
 }
 

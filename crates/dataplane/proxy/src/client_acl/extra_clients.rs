@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum length of an interface name: `IFNAMSIZ` without the terminating NUL.
 const INTERFACE_NAME_BYTES_MAX: usize = 15;
 
-/// One entry of the [list of additional allowed clients](super::PRIVATE_CLIENTS_SETTING).
+/// One entry of the [list of additional allowed clients](super::PRIVATE_CLIENTS_ENV_VAR).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum AllowedClient {

@@ -55,7 +55,7 @@ fn address_of(row: &PushPullEntry) -> SocketAddr {
 
 impl Node {
     /// Checks that an incoming state exchange comes from this cluster. Call it before
-    /// [`Node::local_push_pull_state`] and [`Node::merge`].
+    /// [`Node::local_push_pull_state`] and [`Node::merge_push_pull`].
     ///
     /// # Errors
     /// The peer belongs to another cluster.
@@ -84,7 +84,7 @@ impl Node {
     }
 
     /// Checks that the reply from `from` to a state exchange comes from this cluster. Call it
-    /// before [`Node::merge`].
+    /// before [`Node::merge_push_pull`].
     ///
     /// # Errors
     /// The peer belongs to another cluster. If it is a seed, this node may move there.

@@ -24,7 +24,7 @@ pub struct Transmit {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamRequest {
     /// Exchange states with a member or a seed. The driver passes the peer's state to
-    /// [`Node::merge`], and reports nothing else.
+    /// [`Node::merge_push_pull`], and reports nothing else.
     PushPull {
         /// Address of the receiver.
         to: SocketAddr,

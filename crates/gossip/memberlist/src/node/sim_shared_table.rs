@@ -168,7 +168,7 @@ impl Node {
         }
     }
 
-    /// Like [`Node::merge`], for a state exchange between nodes of the same versions.
+    /// Like [`Node::merge_push_pull`], for a state exchange between nodes of the same versions.
     pub(crate) fn merge_shared_rows(
         &mut self,
         now: Instant,

@@ -131,7 +131,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// One to [`KEYS_MAX`] distinct keys. The first key is the primary one, and is used to encrypt. To
+/// One to [`KEYRING_KEYS_MAX`] distinct keys. The first key is the primary one, and is used to encrypt. To
 /// decrypt, all keys are tried in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
@@ -150,7 +150,7 @@ impl Keyring {
     ///
     /// # Errors
     ///
-    /// No key at all, or more than [`KEYS_MAX`].
+    /// No key at all, or more than [`KEYRING_KEYS_MAX`].
     pub fn from_keys(keys: impl IntoIterator<Item = Key>) -> Result<Self, KeyringError> {
         let mut distinct = Vec::new();
         for key in keys {

@@ -115,7 +115,7 @@ pub async fn take_project_data_inventory(
     Ok(inventory)
 }
 
-/// Returns the [identity](docker::Info::identifying_values) of a Docker daemon.
+/// Returns the identity of a Docker daemon.
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.
