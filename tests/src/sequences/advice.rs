@@ -54,11 +54,6 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     ("list it as `HOST: []`", Some(Fix::ListEmptyHost)),
     ("list two in sidecar.yaml", Some(Fix::ListHostAndMoveData)),
     ("has the current data, use --force", Some(Fix::UseOldCopy)),
-    // Beside `--move-data`, the test prefers that: the new copy may have later writes.
-    (
-        "keeps both copies; sidecar can only move",
-        Some(Fix::UseOldCopy),
-    ),
     ("to a backup directory: ssh", Some(Fix::BackUpOldCopy)),
     (
         "if this data is disposable, set `data: false`",

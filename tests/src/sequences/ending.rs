@@ -117,6 +117,13 @@ impl Ending {
         }))
     }
 
+    /// Returns whether a stateful service has started, and was not moved back afterwards.
+    pub(super) fn leaves_new_container(&self, service: Service) -> bool {
+        let steps = Place::ALL.map(|place| self.steps(service, place));
+        let has_done = |action| steps.iter().flatten().any(|step| step.has_done(action));
+        has_done("start") && !has_done("roll back the move")
+    }
+
     /// Compares the exit code with the documented one.
     pub(super) fn check_exit(&self, prospect: Prospect) -> Option<Finding> {
         let finding = |summary| Some(Finding::new(Invariant::Exit, summary, &self.output));

@@ -185,6 +185,11 @@ impl Sequence<'_, '_> {
         ending: &Ending,
     ) {
         self.expectation.progress = Progress::Partial;
+        if ending.leaves_new_container(Service::Db) {
+            // The user does not take a volume away from a database that has it.
+            let checkouts = &mut self.checkouts;
+            checkouts.deployed_layout.has_named_journal = checkouts.layout.has_named_journal;
+        }
         if command.variables == Variables::None {
             let mut tags = self.stored_tags.iter();
             code.tag = tags.rfind(|tag| tag.is_broken).copied().unwrap_or(code.tag);
