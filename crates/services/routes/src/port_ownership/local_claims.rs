@@ -672,12 +672,82 @@ fn service_port_claim_of<'a>(
     Some((claim, port))
 }
 
+impl PortClaimWait {
+    fn is_waiting_for_port_holder(&self, record: &Service) -> bool {
+        let holder = self.holder.as_ref();
+        holder.is_some_and(|(host, id)| *host == record.hostname && *id == record.id)
+    }
+
+    fn has_expired(&self, now: Instant) -> bool {
+        !self.is_holder_portless && self.until.is_none_or(|until| until <= now)
+    }
+
+    /// Extends the wait if the instance that held the port still exists but its record no longer
+    /// lists the port, as for a container in a restart loop. A reservation would not cover this
+    /// case, since a tombstone only reserves the ports that it still lists.
+    fn extend_if_holder_lost_port(
+        &mut self,
+        claim: &ServicePortClaim,
+        change: &CatalogInstanceChange,
+        now: Instant,
+    ) {
+        let record = &*change.service;
+        let claims =
+            Vec::from_iter(LocalPortClaims::service_port_claims_of(record).map(|(claim, _)| claim));
+        let has_port = claims.iter().any(|other| other.has_same_port(claim));
+        let is_other_service = record.name != claim.service;
+        let has_lapsed = self.has_holder_served && is_other_service && !has_port;
+        self.is_holder_portless = has_lapsed && claims.is_empty() && !record.is_tombstone();
+        if has_lapsed && change.previous != Status::Draining {
+            self.until = Some(now + RESERVATION_TTL);
+        }
+    }
+
+    /// Returns the local state of a claim that takes the port after this wait.
+    fn claim_state_on_taking_port(&self) -> LocalPortClaimState {
+        match self.is_holder_lost {
+            true => LocalPortClaimState::Acting,
+            false => LocalPortClaimState::Holding,
+        }
+    }
+
+    /// Returns this wait, updated with what the claim now has to wait for. That is `holder`, the
+    /// instance that holds the port, if there is one. Otherwise it is the end of `reservation`.
+    /// With neither, the wait keeps its deadline.
+    fn waiting_for_holder_or_reservation(
+        self,
+        holder: Option<&Service>,
+        reservation: Option<ServicePortReservation>,
+    ) -> Self {
+        match (holder, reservation) {
+            (Some(holder), _) => Self {
+                holder: Some((holder.hostname.clone(), holder.id.clone())),
+                has_holder_served: is_alive_or_draining(holder)
+                    || self.has_holder_served && self.is_waiting_for_port_holder(holder),
+                ..Self::default()
+            },
+            (None, _) if self.is_holder_portless => self,
+            (None, Some(reservation)) => Self {
+                // The end of a reservation may stem from another host's clock, so it cannot shorten
+                // the wait after a restart.
+                until: self.until.max(Some(reservation.until)),
+                is_holder_lost: reservation.is_holder_lost,
+                ..Self::default()
+            },
+            (None, None) => Self {
+                holder: None,
+                ..self
+            },
+        }
+    }
+}
+
 fn best_claimant_health(contenders: &[LocalPortClaimant<'_>]) -> PortClaimantHealth {
     let results = contenders.iter().map(|own| own.check);
     results.min().unwrap_or(PortClaimantHealth::Pending)
 }
 
 /// Whether the status of an instance shows that it serves or has served.
-pub(super) fn is_alive_or_draining(record: &Service) -> bool {
+fn is_alive_or_draining(record: &Service) -> bool {
     matches!(record.status, Status::Alive | Status::Draining)
 }

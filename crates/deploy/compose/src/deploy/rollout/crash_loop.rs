@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use api_types::Instance;
 use catalog::Timestamp;
 
-use super::{health::BECOME_HEALTHY_TIMEOUT, task::RolloutTask};
+use super::task::{BECOME_HEALTHY_TIMEOUT, RolloutTask};
 use crate::{
     deploy::effects::{AgentApi, ContainerEngine},
     project::LocalContainer,

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     crash_loop::is_in_crash_loop,
-    task::{CONTAINER_POLL_INTERVAL, RolloutTask},
+    task::{BECOME_HEALTHY_TIMEOUT, CONTAINER_POLL_INTERVAL, RolloutTask},
 };
 use crate::{
     deploy::{
@@ -22,9 +22,6 @@ use crate::{
     project::LocalContainer,
 };
 
-/// How long a deploy waits for a container without a `healthcheck` to become healthy, if
-/// `--timeout` is not given.
-pub(super) const BECOME_HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a dependency on another host to become healthy. That host may still be
 /// pulling its images.
 const DEPENDENCY_HEALTHY_TIMEOUT: Duration = Duration::from_secs(600);

@@ -18,6 +18,9 @@ use crate::{
     project::LocalContainer,
 };
 
+/// How long a deploy waits for a container without a `healthcheck` to become healthy, if
+/// `--timeout` is not given.
+pub(super) const BECOME_HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between polls of a container.
 pub(super) const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
