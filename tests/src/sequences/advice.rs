@@ -102,6 +102,7 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     ("→ run the command again", Some(Fix::RunAgain)),
     ("try again in a few seconds", Some(Fix::RunAgain)),
     ("deploy the project again", Some(Fix::Redeploy)),
+    ("deploy again to start it", Some(Fix::Redeploy)),
     ("docker start ", Some(Fix::StartContainer)),
     ("ignore this for a new service or a staging copy", None),
     ("if its data is lost, use --force to switch to", None),

@@ -225,9 +225,8 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
         let expected = self.expectation.services.remove(&service);
         if let Some(expected) = expected.filter(|_| !container.version.is_broken) {
             let symptom = match instances(&containers, service).working().places().len() {
-                _ if service == Service::Worker => Symptom::Stopped,
-                1 => Symptom::Down,
-                _ => Symptom::Degraded,
+                1 if service != Service::Worker => Symptom::Down,
+                _ => Symptom::Stopped,
             };
             self.expectation.crashed.insert(service, symptom);
             self.failure = Some(Failure::Crash {

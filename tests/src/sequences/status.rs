@@ -16,8 +16,6 @@ const MORE_PROBLEMS: &str = " more: `sidecar doctor`";
 pub(super) enum Symptom {
     /// The only container of a server has just crashed.
     Down,
-    /// One of its containers has just crashed, and another one serves.
-    Degraded,
     /// A container is stopped or missing.
     Stopped,
     /// A deploy has failed or was interrupted before the service had its new version.
@@ -33,7 +31,6 @@ impl Symptom {
         let runs = sentences.find(|sentence| sentence.starts_with(&format!(" {name} runs ")));
         match self {
             Self::Down => line.starts_with(&format!("✗ shop/{name} is down")),
-            Self::Degraded => line.contains(&format!("shop/{name} is degraded")),
             Self::Stopped => is_named || runs.is_some_and(|runs| runs.contains("no container")),
             Self::Unfinished => is_named || runs.is_some(),
         }
@@ -42,7 +39,6 @@ impl Symptom {
     fn describe(self) -> &'static str {
         match self {
             Self::Down => "is down after a crash",
-            Self::Degraded => "is degraded after a crash",
             Self::Stopped => "has crashed",
             Self::Unfinished => "has an unfinished deploy",
         }

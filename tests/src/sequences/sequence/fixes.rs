@@ -91,8 +91,12 @@ impl Sequence<'_, '_> {
                 place,
                 expected,
             }) => {
-                let output =
+                let mut output =
                     self.run_on_host(place, &format!("sidecar explain shop/{}", service.name()));
+                // `explain` follows the calls, which succeed if another container serves them.
+                if Advice::all_in(&output).is_empty() {
+                    output = self.run_on_host(place, "sidecar status");
+                }
                 // All its lines are about the same problem, so one fix has to do.
                 let advice = Advice::all_in(&output);
                 let fixes = advice.iter().flat_map(|advice| {
@@ -110,7 +114,7 @@ impl Sequence<'_, '_> {
                             .is_ok()
                 });
                 if fixes.is_empty() {
-                    return self.find(Invariant::Advice, "explain has no fix for a crash", &output);
+                    return self.find(Invariant::Advice, "there is no fix for a crash", &output);
                 }
                 match fixes[self.random.below(fixes.len())] {
                     (Fix::StartContainer, advice) => {
