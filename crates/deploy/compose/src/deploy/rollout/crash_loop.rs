@@ -33,13 +33,16 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             let mut reversible = changes.stage.iter().flat_map(|stage| &stage.reversible);
             changes.options.timeout.is_none() && reversible.any(|moved| moved == name)
         };
+        // A rollback also waits for services that the project no longer has.
+        if !may_end_early {
+            return false;
+        }
         // A crash from before this stage may have been the fault of a callee that was not up yet.
         let mut earlier = self.release.containers_before_deploy(name);
         let has_crashed_again =
             earlier.all(|own| own.id != container.id || own.restarts < container.restarts);
         let start_period = self.release.service(name).start_period();
-        may_end_early
-            && self.began.elapsed() >= MOVED_CRASH_LOOP_TIMEOUT.max(start_period)
+        self.began.elapsed() >= MOVED_CRASH_LOOP_TIMEOUT.max(start_period)
             && is_in_crash_loop(container)
             && has_crashed_again
             && self.are_callees_ready(name)
