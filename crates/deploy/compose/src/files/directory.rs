@@ -147,11 +147,22 @@ impl UploadRecord {
         }
     }
 
+    /// Notes that `path` has this content now, which completes a change that leads to it.
+    fn note_content(&mut self, path: &str, content: Option<&FileContentIdAndMode>) {
+        if let Some(position) = self.position_of_change(path) {
+            let change = &mut self.changes[position];
+            change.is_applied = change.after.as_ref() == content;
+        }
+    }
+
+    fn position_of_change(&self, path: &str) -> Option<usize> {
+        self.changes
+            .binary_search_by(|change| change.path.as_str().cmp(path))
+            .ok()
+    }
+
     pub(super) fn unfinished_change(&self, path: &str) -> Option<&FileChange> {
-        let position = self
-            .changes
-            .binary_search_by(|change| change.path.as_str().cmp(path));
-        Some(&self.changes[position.ok()?])
+        Some(&self.changes[self.position_of_change(path)?])
     }
 
     pub fn was_content_uploaded(&self, path: &str, found: &FileContentIdAndMode) -> bool {
@@ -299,7 +310,7 @@ impl ProjectDirectory {
             if is_rollback || !change.is_applied {
                 due.push(change.clone());
             }
-            change.is_applied = !is_rollback;
+            change.is_applied &= !is_rollback;
         }
         if !has_selected {
             return Ok(());
@@ -331,8 +342,20 @@ impl ProjectDirectory {
     }
 
     /// Writes or deletes files so that they have their wanted contents. `source` returns the path
-    /// from which to copy a content. The caller saves the record.
+    /// from which to copy a content. After a success, the caller saves the record.
     pub(super) fn apply_file_changes(
+        &mut self,
+        due: &[(&FileChange, Option<&FileContentIdAndMode>)],
+        source: &dyn Fn(&str, &FileContentIdAndMode) -> PathBuf,
+    ) -> io::Result<()> {
+        self.write_files(due, source).inspect_err(|_| {
+            // The next deploy needs to know which files were changed before the error. That error
+            // is the one to report.
+            self.save().ok();
+        })
+    }
+
+    fn write_files(
         &mut self,
         due: &[(&FileChange, Option<&FileContentIdAndMode>)],
         source: &dyn Fn(&str, &FileContentIdAndMode) -> PathBuf,
@@ -346,10 +369,12 @@ impl ProjectDirectory {
             .chain(due.iter().filter(|(_, wanted)| wanted.is_some()))
         {
             let found = root.content_id_and_mode(&change.path)?;
+            if found.as_ref() == *wanted {
+                self.record.note_content(&change.path, *wanted);
+                continue;
+            }
             // Skip a file that the service or a user has modified since the preflight check.
-            if found.as_ref() == *wanted
-                || found.is_some_and(|found| !change.has_version_with_blob_id(&found.id))
-            {
+            if found.is_some_and(|found| !change.has_version_with_blob_id(&found.id)) {
                 continue;
             }
             match (
@@ -366,6 +391,7 @@ impl ProjectDirectory {
                 )?,
                 (None, SqliteJournalActivity::None) => root.remove(&change.path)?,
             }
+            self.record.note_content(&change.path, *wanted);
             self.record.note_file_change(&change.path, *wanted);
         }
         // Remove emptied directories: Prisma, for example, treats one as a broken migration.

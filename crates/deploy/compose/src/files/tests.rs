@@ -307,6 +307,21 @@ fn file_that_the_new_container_consumes_is_written_once() {
 }
 
 #[test]
+fn file_that_is_skipped_at_the_start_is_written_after_the_checks() {
+    let site = Site::new();
+    site.send(&files(&[("conf/seed.db", "1")])).unwrap();
+    site.follow(MountedFileUpdatePhase::Success);
+    site.send(&files(&[("conf/seed.db", "2")])).unwrap();
+    let journal = site.root().join("conf/seed.db-journal");
+    write(&journal, "a transaction of the old container");
+    site.follow(MountedFileUpdatePhase::Start);
+    assert_eq!(site.read("conf/seed.db").unwrap(), "1");
+    fs::remove_file(journal).unwrap();
+    site.follow(MountedFileUpdatePhase::Success);
+    assert_eq!(site.read("conf/seed.db").unwrap(), "2");
+}
+
+#[test]
 fn link_made_on_the_host_is_followed() {
     let site = Site::new();
     let disk = site.home.path().join("disk");

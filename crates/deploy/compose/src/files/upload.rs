@@ -646,9 +646,6 @@ impl Upload {
             .collect();
         directory.apply_file_changes(&due, &|path, _| self.received_or_existing_file_path(path))?;
         self.is_installed = true;
-        for (change, (_, waits)) in directory.record.changes.iter_mut().zip(&self.changes) {
-            change.is_applied = !waits;
-        }
         directory.forget_applied_file_changes()
     }
 }
