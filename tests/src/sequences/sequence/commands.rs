@@ -110,7 +110,7 @@ impl Sequence<'_, '_> {
         }
     }
 
-    /// Waits for the hosts, whose rollback may outlast a command that a signal has ended.
+    /// Waits for the hosts, whose rollback may outlast an interrupted command.
     fn await_end_of_rollback(&mut self) {
         let summary = "a host does not finish after an interruption";
         let findings = settle(SETTLED, || {

@@ -36,7 +36,7 @@ pub(super) struct DeployRolloutFlags {
     #[arg(long)]
     pub(super) remove_orphans: bool,
     /// Time for a new container to become healthy; default: 60s, or as long as its health check
-    /// needs.
+    /// needs. Without it, a moved service that keeps crashing is rolled back after 15s.
     #[arg(long, value_name = "DURATION", value_parser = |text: &str| parse_duration_up_to(DURATION_FLAG_MAX, text))]
     pub(super) timeout: Option<Duration>,
     /// Time that a new container must stay healthy; default: 5s, or its update_config.monitor.
