@@ -1,5 +1,9 @@
 //! The manual page sidecar(1), in roff. Commands, flags, settings and exit codes come from the
 //! definitions that the help uses. Pure.
+//!
+//! clap_mangen is not used, because it writes one page per subcommand. This is a single page with
+//! all subcommands, and its variables, signals, files and exit codes would still need hand-written
+//! roff.
 
 use clap::{Arg, Command};
 use cli::terminal::EXIT_CODES_HELP;

@@ -1,5 +1,7 @@
 //! Start-up of the gossip node. Tunnels between proxies share its TCP port and its keys. Only Linux
 //! hosts accept tunnels.
+//!
+//! The keys of tunnels are derived here. Only these reach the proxy process, never a gossip key.
 
 use std::sync::Arc;
 

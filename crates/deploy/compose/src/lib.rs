@@ -11,6 +11,66 @@
 //!
 //! `plan`, `preflight` and `override_file` do no I/O. The `multi_host` crate also uses the modules
 //! `files`, `options`, `output` and `rules` on a laptop, so only these are built for macOS.
+//!
+//! Moving a service does not change the configuration of its clients, unless they call it directly.
+//! The next deploy repairs one that was killed. Files that exist only on a host are never lost.
+//!
+//! # A call by name
+//!
+//! 1. The override file labels the local services, and links service names to stand-ins. A local
+//!    service with the label `SidecarDirect` gets no links (`plan::direct`), so Docker alone
+//!    carries its calls.
+//! 2. In the agent, `discovery::docker::project` gives each labelled container named ports, and
+//!    `routes::project_routes` derives their routes.
+//! 3. A stand-in (`stand_in`) passes its listening sockets to the host's proxy.
+//! 4. The proxy accepts the clients (`proxy::builtin::stand_ins`), or lets them wait by dropping
+//!    their SYNs.
+//!
+//! # A deploy on one host
+//!
+//! `commands::deploy::phases` in the `cli` crate runs these phases:
+//!
+//! 1. `preparation` reads the project, runs the preflight checks and drafts the override file.
+//!    `sidecar compose` stops after writing that file.
+//! 2. `deploy::images` builds and pulls. `deploy::inspect` finds the outdated containers.
+//! 3. `deploy::steps` chooses a strategy for each service, and `deploy::batches` groups the steps
+//!    that can run together.
+//! 4. `deploy::rollout` runs the steps. It first records the old containers, which a rollback
+//!    restores. The agent withholds traffic from new instances (`cluster_state::replica::holds`),
+//!    and then keeps proxies from avoiding them (`watches` beside it). Jobs, and services that stop
+//!    first, take a lock from `cluster_state::locks`.
+//!
+//! # Where a deploy decides
+//!
+//! - Whether a mount is data, configuration, logs or a part of the host: `project::mount`.
+//! - Whether a service is stateful: `project::service`.
+//! - Whether a service would lose its data: `rules::data`, and `image_check` after the build.
+//! - Whether a sent file may replace the one on the host: `files::rule`.
+//! - Which service comes next: `rules::order`.
+//! - Whether a container's exit is a crash: `deploy_state::baseline`.
+//! - Whether the deploy may continue or report success: `rules::verification`.
+//! - How a failed replacement is rolled back: `deploy::rollout::rollback`.
+//!
+//! # What can delete a user's data
+//!
+//! sidecar deletes only what it can prove to be disposable. "Unknown" never means "unused" or
+//! "equal". A service's containers are removed without their volumes. Only the following functions,
+//! and two in `multi_host`, delete or overwrite a file or volume that may be a user's:
+//!
+//! - `ProjectDirectory::apply_file_changes` replaces and deletes files in the project directory.
+//!   `files::rule` requires that the old content was sent by `up`, is in Git, or gets a backup.
+//!   Another checkout's secret needs `--replace-secrets`. The content and SQLite's journals are
+//!   checked again at the moment of the change.
+//! - `remove_empty_parents` and `remove_empty_directories` in `files::root` delete directories.
+//!   They use `rmdir`, which fails unless a directory is empty.
+//! - `ProjectDirectory::save` deletes the file versions that were kept for a rollback, once no
+//!   unfinished change refers to them.
+//! - `OverrideFile::replace_with` and `OverrideFile::remove` change the override file, which must
+//!   have sidecar's header.
+//! - `volume_has_files_not_from_image` deletes anonymous volumes that Docker has just created for a
+//!   container that never ran.
+//!
+//! `PlacementStore::clear` and `ScratchDirectory` delete only sidecar's own volumes and files.
 
 pub mod files;
 pub mod options;

@@ -6,6 +6,9 @@
 //! [`crate::route_ack`].
 //!
 //! Members that do not support a query are skipped.
+//!
+//! A new query implements `PeerQuery` and gets a `QueryTopic`. It also needs a `Feature` in
+//! `member_meta`, so that released agents are not asked.
 
 use std::{
     fmt,

@@ -1,5 +1,8 @@
 //! Supervises the discovery sources: starts the configured ones, or auto-detects those that are
 //! available now or later.
+//!
+//! A new source is a module that sends `SourceEvent`s and is started here. It needs a variant of
+//! `SourceName`, an entry in `SourceName::ALL`, and settings in `config::sources`.
 
 use std::{io::ErrorKind, net::IpAddr, path::Path, time::Duration};
 

@@ -21,6 +21,9 @@
 //!
 //! A service that begins to use tunnels moves from HAProxy or Envoy to the built-in proxy, and back
 //! at a later restart of the agent.
+//!
+//! A new `InterceptionMode` needs a rule here, a socket in `proxy::builtin::listen::socket_opener`,
+//! and a flag in `wire_format` that a released proxy can ignore.
 
 use catalog::{LocalHost, Protocol, Service};
 use serde::{Deserialize, Serialize};

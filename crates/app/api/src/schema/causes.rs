@@ -1,5 +1,7 @@
 //! The reasons why a service is down or degraded, shared by the CLI, the web UI and the metrics. No
 //! I/O.
+//!
+//! A new cause also needs a code in `api_types::string_enums`.
 
 use routes::{ExclusionReason, RouteExclusion};
 use sys::text::format_list_up_to;

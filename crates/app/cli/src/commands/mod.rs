@@ -2,6 +2,10 @@
 //!
 //! One file per command. Each fetches API responses (`api_client`), formats them in a pure function
 //! and writes the text once (`terminal`).
+//!
+//! A new command needs a variant here, or in `deploy_command` if it deploys. The `sidecar` crate
+//! lists its name in `help`, and also in `missing_commands` if it needs Linux. A new response needs
+//! a type in `api::schema`, a path in `api::http::router` and a method in `api_client`.
 
 mod completions;
 #[cfg(target_os = "linux")]

@@ -24,6 +24,17 @@
 //! The crate [`routes`] decides which ports exist, their modes, and which service owns each. The
 //! module [`listen`] opens and closes the sockets, except those that `stand_ins` receives from
 //! stand-in containers.
+//!
+//! # The path of a request
+//!
+//! 1. `listen::listener` accepts the client.
+//! 2. In tcp mode, `tcp::connection` takes the connection. In http mode, `http` reads each request,
+//!    and `http::exchange` runs its attempts. Both ask `balance` for an endpoint, and report each
+//!    outcome to it.
+//! 3. `tcp::connection` connects to the endpoint, directly or through `tunnel::outbound`.
+//! 4. The other host accepts the tunnel at its gossip port (`drivers::worker::gossip_port`). There
+//!    `tunnel_server` connects to the instance.
+//! 5. The proxy on the client's host counts the call (`metrics::call`).
 
 mod access_log;
 mod balance;

@@ -5,6 +5,9 @@
 //!
 //! A call counts as at most one error. Each data plane reports which kinds of errors it cannot
 //! detect.
+//!
+//! A new counter for `sidecar top` needs a field here and in `builtin::metrics::call_meter`. It
+//! then passes through `traffic::table`, `traffic::summary` and `cli::commands::top`.
 
 mod histogram;
 mod undetectable_errors;

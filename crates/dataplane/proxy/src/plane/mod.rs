@@ -8,6 +8,11 @@
 //! built-in proxy. Each receives every routing update (`RoutingView`) and picks the routes that it
 //! serves. Each has its own task, so a slow HAProxy reload delays no UDP route. The host reports as
 //! served the oldest version of the routes that any data plane still uses.
+//!
+//! The loop checks each data plane every second, and retries while its report has an error.
+//!
+//! A new data plane belongs in this crate if it carries traffic, and otherwise in `drivers`. It
+//! needs a variant in `drivers::kinds`, in `api_types::string_enums` and in the module `status`.
 
 mod counters;
 mod predecessor;

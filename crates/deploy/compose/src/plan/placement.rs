@@ -1,5 +1,7 @@
 //! The *placement* records which services run on this host, and the other decisions of a run. It is
 //! stored in the override file's header, which also identifies the file as sidecar's.
+//!
+//! Stored data calls the placement the host's *choice*.
 
 use std::collections::{BTreeMap, BTreeSet};
 

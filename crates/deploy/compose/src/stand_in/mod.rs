@@ -8,6 +8,9 @@
 //! A *partner* is another service with one of the same hostnames. Normally, clients wait at a port
 //! while its service is unavailable. If a partner serves the same port, they are refused instead,
 //! so that they try the hostname's next IP address.
+//!
+//! A stand-in runs as long as its container, even across upgrades of the agent. It finds each new
+//! proxy at `stand-ins/proxy.sock` in the state directory.
 
 mod forwarder;
 mod health;

@@ -9,6 +9,10 @@
 //! - A port with a `ServicePort_` label does not have to be published.
 //! - Labels that have no effect or a dangerous value are reported with a suggested fix. The
 //!   submodules `remedy`, `typos` and `variables` detect such errors.
+//!
+//! A new label also belongs in `static_file::schema` and `kubernetes::objects`. If only this host
+//! needs it, it is a field of `Instance`. Otherwise it is a tag (`catalog::tags`), which older
+//! agents relay, and `routes::offered_ports` applies it.
 
 mod ports;
 mod remedy;

@@ -4,6 +4,9 @@
 //! Connections to a former primary must be closed, but those to the replicas behind a rotating
 //! reader endpoint may stay. A single change looks the same in both cases, so the rate of changes
 //! decides.
+//!
+//! After a failover, the record names the old address, and the proxy of every host closes its
+//! connections to it (`proxy::builtin::close_on_failure`).
 
 use std::{net::IpAddr, time::Duration};
 

@@ -6,6 +6,8 @@
 //!
 //! If no agent is running, the command tests whether one could start, without changing anything. It
 //! uses the settings of this shell or of the systemd service.
+//!
+//! A new problem of the agent needs the same check here, for hosts without an agent.
 
 mod agent;
 mod container;

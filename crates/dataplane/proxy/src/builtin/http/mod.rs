@@ -15,6 +15,8 @@
 //! Any request with up to 64 KiB of body is retried if the instance reports by HTTP/2 that it has
 //! not processed it. If an instance responds before it has read the request, the [`upload`]
 //! continues.
+//!
+//! A truncated response never looks complete to the client.
 
 mod counted_stream;
 mod date;

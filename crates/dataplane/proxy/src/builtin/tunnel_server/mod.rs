@@ -1,5 +1,7 @@
 //! Server side of tunnels: authenticates connections, and connects their streams to instances of
 //! this host. A guest's streams may be forwarded to other hosts.
+//!
+//! A member's stream leads only to a port that this host announces.
 
 mod datagrams;
 
