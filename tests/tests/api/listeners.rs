@@ -29,6 +29,7 @@ fn listeners(agent: &Agent) -> Value {
     v2_document(agent, "local").expect("the API responds")["listeners"].take()
 }
 
+/// A repeated request is complete, and a cookie ties the requests of a listener together.
 #[test]
 fn listeners_urls_get_changes_and_latest_state_after_outage() {
     let lab = Lab::new(&["solo"]);

@@ -69,6 +69,8 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
     shows("services api --all", &["Tombstone"]);
 }
 
+/// The faults are crashed and paused replicas, an awaited service, refused clients, and releases
+/// that differ.
 #[test]
 fn status_shows_the_faults_of_another_host() {
     let lab = Lab::new(&["front", "back"]);

@@ -29,6 +29,8 @@ fn ports(dock: &Dock, service: &str) -> Vec<String> {
     ports
 }
 
+/// A container without labels has its image's name and is not routed. Those with
+/// `SidecarDiscover=false` and those of `docker compose run` are skipped.
 #[test]
 fn labels_and_published_ports_become_records_and_routes() {
     let dock = Dock::alone();
@@ -123,6 +125,8 @@ fn tcp_check_fails_without_a_listener_behind_the_port_proxy() {
     assert_parts(&local(dock.agent())["checks"], "no process listens on");
 }
 
+/// They raise no problem and are never unhealthy. A server that does not speak HTTP gets at most
+/// one connection.
 #[test]
 fn containers_without_labels_are_left_alone() {
     let dock = Dock::alone();

@@ -42,6 +42,7 @@ fn expect_map(agent: &Agent, expected: impl IntoIterator<Item = String>) -> Valu
     })
 }
 
+/// The hosts pass only port 7946. A request through a tunnel counts once.
 #[test]
 fn ten_hosts_report_exactly_the_generated_calls() {
     let names = Vec::from_iter((1..=10).map(|number| format!("host-{number:02}")));

@@ -22,6 +22,7 @@ const SERVER: usize = 2;
 /// Requests per second on each host.
 const PER_SECOND: u32 = 30;
 
+/// The hosts pass only port 7946, and no packet between them has plain text of a service.
 #[test]
 fn unpublished_ports_survive_restarts_rotation_and_host_loss() {
     let lab = Lab::new(&NAMES);

@@ -202,6 +202,7 @@ fn call_during(lab: &Lab, glitch: Glitch, tally: &Tally, act: impl FnOnce()) -> 
     turns
 }
 
+/// This holds directly and through tunnels, and no request is repeated.
 #[test]
 fn traffic_fares_no_worse_than_without_sidecar() {
     let lab = Lab::new(&HOSTS);

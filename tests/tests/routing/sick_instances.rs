@@ -186,6 +186,8 @@ fn failing_instance_keeps_its_share_without_avoidance() {
     assert!((30..=70).contains(&percent), "{answered} of {calls}");
 }
 
+/// `status` on every host, `explain` and the log report it, although its service has less than 5%
+/// errors.
 #[test]
 fn avoided_instance_is_reported_until_it_recovers() {
     let site = Site::start("any", &[]);

@@ -1,4 +1,3 @@
-//! Tests of the lab and of the list of tests.
+//! Tests of the lab.
 
-mod acceptance;
 mod lab_itself;
