@@ -12,7 +12,6 @@ mod encrypted_relay;
 mod encryption;
 #[cfg(feature = "driver")]
 mod hardening;
-mod mutations;
 #[cfg(all(feature = "driver", target_os = "linux"))]
 mod serf_encrypted;
 #[cfg(feature = "driver")]

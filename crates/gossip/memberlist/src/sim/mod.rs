@@ -43,8 +43,6 @@
 //! | P20 datagrams are safe for the Go fork | `checker` with `go_sidecar` |
 //!
 //! P9 (order) and P10 (repetition) are properties of single messages: `node/tests/ordering.rs`.
-//! A separate test measures whether the simulator detects bugs: `mutations/run` plants bugs one at
-//! a time, and `mutations/RESULTS.md` lists the detected ones with the invariant that failed.
 
 mod application;
 mod checker;
