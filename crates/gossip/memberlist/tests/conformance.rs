@@ -1,6 +1,4 @@
-//! Numbered requirements of the protocol that need real sockets, and the index of all requirements:
-//! `CONFORMANCE.md` beside the manifest names the tests for each.
+//! Requirements of the protocol that need real sockets.
 
-mod index;
 mod reactions;
 mod streams;

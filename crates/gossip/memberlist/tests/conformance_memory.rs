@@ -1,5 +1,4 @@
-//! Memory use caused by hostile input, as reported by the system: items 7, 9 and 14 of
-//! `CONFORMANCE.md`.
+//! Memory use caused by hostile input, as reported by the system.
 //!
 //! A separate test binary with a single test, because the measurement covers the whole process.
 #![cfg(all(feature = "driver", target_os = "linux"))]
@@ -62,18 +61,18 @@ fn fuzz(rounds: usize) {
 
 #[test]
 fn memory_stays_within_the_caps() {
-    // Item 7: no memory is reserved for a declared length. Two gigabytes would show up as address
+    // No memory is reserved for a declared length. Two gigabytes would show up as address
     // space.
     let declarations: Vec<_> = (0..=13).flat_map(huge_declarations).collect();
     assert_eq!(declarations.len(), 14 * 2 * 5 * 7);
     let grown = growth("VmPeak", || declarations.iter().for_each(|b| read_both(b)));
     assert!(grown < 256 * MIB, "{grown} bytes reserved");
 
-    // Item 14: random input uses almost no memory.
+    // Random input uses almost no memory.
     let grown = growth("VmHWM", || fuzz(30_000));
     assert!(grown < 8 * MIB, "{grown} bytes for noise");
 
-    // Item 9: a datagram inflates to at most 128 KiB, regardless of its content.
+    // A datagram inflates to at most 128 KiB, regardless of its content.
     let bomb = bomb(64 * MIB);
     assert!(bomb.len() < 400_000, "{} bytes", bomb.len());
     let grown = growth("VmHWM", || {
@@ -84,7 +83,7 @@ fn memory_stays_within_the_caps() {
     });
     assert!(grown < 4 * MIB, "{grown} bytes for a datagram");
 
-    // Item 9: a stream inflates to at most 40 MiB. Growing a buffer to that size may briefly take
+    // A stream inflates to at most 40 MiB. Growing a buffer to that size may briefly take
     // twice as much.
     let grown = growth("VmHWM", || {
         for _ in 0..2 {

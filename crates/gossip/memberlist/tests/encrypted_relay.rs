@@ -183,11 +183,11 @@ async fn encrypted_traffic_is_safe_for_go_peers() {
     assert!(datagrams.len() > 10, "{} datagrams", datagrams.len());
     for datagram in datagrams {
         // Version 1 and never 0, which is padded; nor 244, which starts a label.
-        assert_eq!(datagram[0], 1, "N9, N10: {datagram:02x?}");
+        assert_eq!(datagram[0], 1, "{datagram:02x?}");
         let plain = envelope.open_packet(&datagram).expect("ours");
-        assert!(!plain.is_empty(), "N1");
-        assert_eq!(datagram.len(), plain.len() + SEALED, "N10");
-        assert!(datagram.len() <= 1407, "N11: {}", datagram.len());
+        assert!(!plain.is_empty(), "empty message");
+        assert_eq!(datagram.len(), plain.len() + SEALED, "padding");
+        assert!(datagram.len() <= 1407, "{} bytes", datagram.len());
     }
 
     for (request, reply) in streams {
@@ -200,7 +200,7 @@ async fn encrypted_traffic_is_safe_for_go_peers() {
                 assert!(bytes.is_empty(), "{bytes:02x?}");
                 continue;
             };
-            assert_eq!((head[0], head[5]), (10, 1), "N9, N10: {bytes:02x?}");
+            assert_eq!((head[0], head[5]), (10, 1), "{bytes:02x?}");
             let mut decoder = StreamDecoder::with_envelope(
                 cluster_name_filter("default"),
                 envelope.clone(),

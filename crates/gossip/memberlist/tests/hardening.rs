@@ -1,5 +1,4 @@
-//! Tests of a member on real sockets against hostile peers. `CONFORMANCE.md` lists every reaction
-//! (R) and every limit with the tests that cover it.
+//! Tests of a member on real sockets against hostile peers.
 
 mod bombs;
 mod floods;

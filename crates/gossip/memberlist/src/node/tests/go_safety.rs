@@ -1,5 +1,5 @@
 //! Messages that a node must never send, regardless of its input, checked by the strict reader of
-//! the fork's format. The N numbers are those of `CONFORMANCE.md`.
+//! the fork's format.
 
 #[allow(unreachable_pub, reason = "there it is a library")]
 #[path = "../../../../../../fuzz/src/fork.rs"]
@@ -68,7 +68,7 @@ fn any_input() -> impl Strategy<Value = Input> {
     ]
 }
 
-/// N8: an address is passed on in the form in which its member announced it.
+/// An address is passed on in the form in which its member announced it.
 fn check_address(name: &str, addr: RawIp) {
     let id = name[1..].parse().unwrap_or(1);
     assert_eq!(addr, member(id, 1).addr, "{name}");
@@ -76,7 +76,7 @@ fn check_address(name: &str, addr: RawIp) {
 
 fn check_output(bench: &mut TestNode) {
     for transmit in bench.datagrams() {
-        assert!(transmit.bytes.len() <= 1400 + 7, "N11");
+        assert!(transmit.bytes.len() <= 1400 + 7, "datagram too long");
         validate_and_unwrap_datagram(&transmit.bytes, "default").unwrap();
         for message in bench.decode(&transmit) {
             if let Message::Alive(alive) = message {
@@ -88,7 +88,10 @@ fn check_output(bench: &mut TestNode) {
     for node in &table.nodes {
         check_address(&node.name, node.addr);
         let is_refutable = node.incarnation < u32::MAX;
-        assert!(is_refutable || node.state == NodeState::Alive, "N7");
+        assert!(
+            is_refutable || node.state == NodeState::Alive,
+            "irrefutable"
+        );
     }
     let stream = encode_stream(&StreamMessage::PushPull(table), "default", false);
     fork::check_stream(&stream, "default").unwrap();
