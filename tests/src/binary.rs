@@ -79,7 +79,7 @@ fn build(features: Features) -> PathBuf {
             "--no-run",
             "--workspace",
             "--test",
-            "troubleshooting",
+            "layers",
         ])
         .env("CARGO_BUILD_BUILD_DIR", target_dir)
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));

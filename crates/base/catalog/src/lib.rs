@@ -10,6 +10,10 @@
 //! but the stored record is not changed. A host that returns therefore shows its services as they
 //! were, and a record's timestamp only ever comes from the clock of its *origin*, the host that
 //! wrote it.
+//!
+//! The modules `snapshot`, `host_digest`, `departed` and `json` form an import cycle. A snapshot
+//! holds the digests of its hosts and the departed hosts. Digests and JSON are computed from a
+//! snapshot, and departed hosts decode their records with that JSON.
 #![warn(missing_docs)]
 
 mod address_ownership;

@@ -1,5 +1,8 @@
 //! Reads the counters of this host's HAProxy from its admin socket. The modules `calls` and
 //! `traffic` interpret them.
+//!
+//! This module forms an import cycle with `reconciliation` and `runtime`. A mode reads the counters
+//! before a reload, and the counters need the pools and the worker of runtime mode.
 
 use std::{
     collections::HashMap,

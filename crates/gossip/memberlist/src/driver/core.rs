@@ -1,6 +1,9 @@
 //! Core task, the only owner of the node and of the UDP socket. It waits for input or the next
 //! deadline, passes all available input to the node and carries out the resulting actions. It never
 //! waits for the application, a stream or a peer.
+//!
+//! This module and `streams` import each other: the core starts the streams, and each stream queues
+//! work for the core.
 
 use std::fmt::Display;
 use std::io;

@@ -1,4 +1,6 @@
 //! Translation between HTTP/2 clients and endpoints that support only HTTP/1.1.
+//!
+//! It needs the internals of both protocols, so `h1` and `h2` import each other.
 
 use std::{
     future::poll_fn,

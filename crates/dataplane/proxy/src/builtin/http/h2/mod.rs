@@ -4,6 +4,9 @@
 //! - [`endpoint_connection`]: connections to endpoints that also support HTTP/2.
 //!
 //! A stream that is read slowly delays no other stream.
+//!
+//! The two sides import each other: the client starts an attempt, and the endpoint writes the
+//! response to that client without generics.
 
 pub(super) mod body;
 pub(super) mod client;
