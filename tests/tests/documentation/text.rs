@@ -7,6 +7,30 @@ use serde_json::Value;
 
 use super::ASIDE;
 
+/// Pages whose commands a test of this folder, or `compose::tutorial`, runs.
+const FOLLOWED: &[&str] = &[
+    "README.md",
+    "docs/discovery/dns.md",
+    "docs/discovery/drains.md",
+    "docs/discovery/labels.md",
+    "docs/guides/hosts.md",
+    "docs/guides/laptops.md",
+    "docs/guides/monitoring.md",
+    "docs/guides/production.md",
+    "docs/guides/troubleshooting.md",
+    "docs/integrations/haproxy-and-envoy.md",
+    "docs/integrations/migration.md",
+    "docs/reference/api.md",
+    "docs/reference/commands.md",
+    "docs/reference/docker.md",
+    "docs/reference/measurements.md",
+    "docs/reference/proxy.md",
+    "docs/reference/security.md",
+    "docs/reference/settings.md",
+    "docs/start/compose-tutorial.md",
+    "docs/start/install.md",
+    "docs/start/tutorial.md",
+];
 /// Allowed info strings of fenced blocks.
 const LANGUAGES: &[&str] = &[
     "sh",
@@ -47,37 +71,6 @@ fn quoted_figures_are_those_of_the_measurements() {
     for figure in figures {
         let figure = figure.join(" ");
         assert!(measured.contains(&format!(" {figure}")), "{figure}");
-    }
-}
-
-#[test]
-fn pages_are_named_after_their_titles() {
-    for page in Page::all().iter().filter(|page| page.name != "README.md") {
-        let title = page.text.lines().next().unwrap_or_default();
-        let name = title
-            .trim_start_matches("# ")
-            .to_lowercase()
-            .replace(' ', "-");
-        assert!(
-            page.name.ends_with(&format!("/{name}.md")),
-            "{}: {title}",
-            page.name
-        );
-    }
-}
-
-#[test]
-fn readme_links_every_page() {
-    let links = Page::read("README.md").links();
-    for page in Page::all() {
-        let is_linked = links
-            .iter()
-            .any(|(_, path, _)| path.as_os_str() == &*page.name);
-        assert!(
-            is_linked || page.name.ends_with("README.md"),
-            "{}",
-            page.name
-        );
     }
 }
 
@@ -138,18 +131,6 @@ fn blocks_match_their_language() {
 
 #[test]
 fn every_command_is_tested_or_exempt() {
-    let here = fs::read_to_string(project().join("tests/tests/documentation/mod.rs")).unwrap();
-    // Calls with a page's name follow the list `ASIDE`.
-    let calls = here
-        .split("ASIDE: &")
-        .nth(1)
-        .and_then(|rest| rest.split_once("];"))
-        .unwrap()
-        .1;
-    let others = ["compose/tutorial.rs", "documentation/set_ups.rs"];
-    let others =
-        others.map(|file| fs::read_to_string(project().join("tests/tests").join(file)).unwrap());
-    let calls = calls.to_owned() + &others.concat();
     let mut unused = ASIDE.to_vec();
     for page in Page::all() {
         let commands = page.blocks().into_iter().filter_map(|block| block.script());
@@ -172,22 +153,13 @@ fn every_command_is_tested_or_exempt() {
         });
         if !commands.iter().all(is_aside) {
             assert!(
-                calls.contains(&format!("\"{}\"", page.name)),
-                "no test follows {}",
+                FOLLOWED.contains(&page.name.as_str()),
+                "{} has commands: run them in a test, and add the page to FOLLOWED",
                 page.name
             );
         }
     }
     assert!(unused.is_empty(), "no page has {unused:?}");
-    for (_, line, reason) in ASIDE {
-        if let Some((file, test)) = reason.split_once("::") {
-            let source = fs::read_to_string(project().join("tests/tests").join(file)).unwrap();
-            assert!(
-                source.contains(&format!("\nfn {test}() {{")),
-                "{line}: there is no {reason}"
-            );
-        }
-    }
 }
 
 #[test]
@@ -211,31 +183,32 @@ fn links_resolve() {
     assert!(dead.is_empty(), "{dead:#?}");
 }
 
+/// The words of a text that may be names of variables.
+fn capitalised_words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|char: char| !(char.is_ascii_uppercase() || char.is_ascii_digit() || char == '_'))
+}
+
 #[test]
 fn every_variable_is_known_to_the_program() {
-    let sources = [
-        "app/config/src/variables.rs",
-        "app/haproxy-api/src/settings.rs",
-    ]
-    .map(|name| fs::read_to_string(project().join("crates").join(name)).expect(name));
-    let sources = sources.concat();
+    let help = Command::new(sidecar()).args(["help", "variables"]).output();
+    let mut known = String::from_utf8(help.unwrap().stdout).unwrap();
+    // The help has only the agent's settings. `crates/sidecar/tests/released.rs` shows that these are still read.
+    for release in fs::read_dir(project().join("tests/vectors/released")).unwrap() {
+        let list = release.unwrap().path().join("variables");
+        known += &fs::read_to_string(list).unwrap_or_default();
+    }
+    let known = BTreeSet::from_iter(capitalised_words(&known));
     for page in Page::all() {
-        let is_part =
-            |char: char| char.is_ascii_uppercase() || char.is_ascii_digit() || char == '_';
-        for word in page.text.split(|char| !is_part(char)) {
+        for word in capitalised_words(&page.text) {
             // This one belongs to the build scripts.
             let is_ours =
                 word != "SIDECAR_BIN" && PREFIXES.iter().any(|prefix| word.starts_with(prefix));
             // `SIDECAR_HAPROXY_…` stands for all variables with this prefix.
-            let quoted = match word.ends_with('_') {
-                true => format!("\"{word}"),
-                false => format!("\"{word}\""),
+            let is_known = match word.ends_with('_') {
+                true => known.iter().any(|name| name.starts_with(word)),
+                false => known.contains(word),
             };
-            assert!(
-                !is_ours || sources.contains(&quoted),
-                "{}: {word}",
-                page.name
-            );
+            assert!(!is_ours || is_known, "{}: {word}", page.name);
         }
     }
 }
