@@ -1,7 +1,6 @@
 //! Tests of the documentation: they run its commands literally, on hosts as described there, and check that all names
 //! exist.
 
-mod limits;
 mod minimal_build;
 mod set_ups;
 mod text;

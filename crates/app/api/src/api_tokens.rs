@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 use sys::files::secret_file;
 
 /// Maximum number of valid tokens, enough for rotation and for one token per program.
-const TOKENS_PER_FILE_MAX: usize = 16;
+pub const TOKENS_PER_FILE_MAX: usize = 16;
 /// Minimum length of a token; shorter ones could be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
 /// Maximum length of a token; longer ones might not fit into a request head with other fields.

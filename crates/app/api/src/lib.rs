@@ -18,6 +18,25 @@ mod redaction;
 pub mod schema;
 pub mod webhooks;
 
+/// The limits that `docs/reference/limits.md` states.
+pub mod limits {
+    pub use crate::{
+        api_tokens::TOKENS_PER_FILE_MAX,
+        http::commands::{DRAIN_TIMEOUT_MAX, HOST_CONFIRMATION_WAIT_MAX},
+        http::connection::{
+            CONNECTION_BUFFER_BYTES_MAX, REQUEST_HEAD_TIMEOUT, REQUEST_HEADERS_MAX, WRITE_TIMEOUT,
+        },
+        http::limits::{NON_STREAMING_CONNECTIONS_MAX, STREAMING_CLIENTS_MAX},
+        http::profile::PROFILE_SECONDS_MAX,
+        http::request_body::REQUEST_BODY_BYTES_MAX,
+        http::v2::event_log::RETAINED_CHANGES_MAX,
+        http::v2::wait::{INSTANCES_PER_WAIT_MAX, WAIT_TIMEOUT_MAX},
+        metrics::outages::SERVICES_IN_METRICS_MAX,
+        metrics::plane::ENDPOINTS_IN_METRICS_MAX,
+        webhooks::LISTENERS_MAX,
+    };
+}
+
 use std::io::Write as _;
 
 use flate2::{Compression, write::GzEncoder};

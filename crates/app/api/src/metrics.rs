@@ -7,8 +7,8 @@ mod envoy;
 mod gossip;
 mod haproxy;
 mod kernel;
-mod outages;
-mod plane;
+pub(crate) mod outages;
+pub(crate) mod plane;
 mod process;
 pub mod statsd;
 

@@ -9,4 +9,9 @@ mod packaged;
 pub mod static_check;
 pub mod terminal;
 
+/// The limits that `docs/reference/limits.md` states.
+pub mod limits {
+    pub use crate::api_client::agent::RESPONSE_BODY_BYTES_MAX;
+}
+
 pub use self::api_client::queries::legacy_catalog_watch_url;

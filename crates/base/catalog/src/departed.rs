@@ -20,9 +20,9 @@ use crate::{MemberImplementation, Service, Status, Timestamp, entry::with_status
 pub const DEPARTED_HOST_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Maximum number of departed hosts that are listed. Beyond that, hosts that left cleanly are
 /// dropped first, and then those that died longest ago.
-pub(crate) const DEPARTED_HOSTS_MAX: usize = 256;
+pub const DEPARTED_HOSTS_MAX: usize = 256;
 /// Maximum number of instances kept for one dead host.
-const DEAD_HOST_INSTANCES_MAX: usize = 1024;
+pub const DEAD_HOST_INSTANCES_MAX: usize = 1024;
 
 /// How a host stopped being a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -51,7 +51,10 @@ pub use address_ownership::{
 };
 pub use change::{AddressChange, CatalogInstanceChange};
 pub use claims::{PortClaimantFilter, ServicePortClaim};
-pub use departed::{DEPARTED_HOST_LIFESPAN, DepartedHost, DepartureKind};
+pub use departed::{
+    DEAD_HOST_INSTANCES_MAX, DEPARTED_HOST_LIFESPAN, DEPARTED_HOSTS_MAX, DepartedHost,
+    DepartureKind,
+};
 pub use digest::{
     BUCKET_BITMAP_BYTES, BUCKET_COUNT, BucketSet, DIGEST_BYTES, Digest, bucket_of, content_hash,
     decode_buckets, encode_buckets,
@@ -71,7 +74,10 @@ pub use local_projects::{
 pub use locality::{Locality, LocalityPolicy};
 pub use member_kind::{MemberImplementation, RecordExpiryPolicy};
 pub use port::{Port, PortReachability, Protocol, ServicePortOwnership};
-pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};
+pub use service::{
+    DEFAULT_WEIGHT, InvalidService, PORTS_PER_INSTANCE_MAX, ProxyMode, Service, Status,
+    TEXT_FIELD_BYTES_MAX,
+};
 pub use silent::{HostDeathGraceStage, SILENT_HOST_GRACE_PERIOD, SilentHost};
 pub use snapshot::{HostRecords, InstanceDiff, Snapshot, merge_join_by};
 pub use state::{

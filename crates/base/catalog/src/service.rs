@@ -138,9 +138,9 @@ pub const DEFAULT_WEIGHT: u8 = 100;
 
 /// Maximum length of a text field in a record, in bytes. Go Sidecar has no limit; a longer text
 /// cannot be a name, an image reference or an address.
-const TEXT_FIELD_BYTES_MAX: usize = 1024;
+pub const TEXT_FIELD_BYTES_MAX: usize = 1024;
 /// Maximum number of ports of one instance.
-const PORTS_PER_INSTANCE_MAX: usize = 1024;
+pub const PORTS_PER_INSTANCE_MAX: usize = 1024;
 
 /// Why an instance record fails validation.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

@@ -51,7 +51,7 @@ const PAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 const CONTAINER_RUN_EVENTS: [&str; 5] = ["start", "kill", "oom", "die", "died"];
 /// Maximum size of a list response, such as the container list. One container takes one to four
 /// kilobytes.
-const LIST_RESPONSE_BYTES_MAX: usize = 64 << 20;
+pub const LIST_RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of one Docker event, in bytes. The limit is large because an event includes all of
 /// the container's labels, as does an inspect response.
 const EVENT_BYTES_MAX: usize = 4 << 20;

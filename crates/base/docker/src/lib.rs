@@ -23,7 +23,7 @@ mod transport;
 mod types;
 
 pub use self::{
-    client::{DockerClient, EventStream, Filter, ping_engine},
+    client::{DockerClient, EventStream, Filter, LIST_RESPONSE_BYTES_MAX, ping_engine},
     endpoint::{Encryption, EngineEndpoint, InvalidEndpoint},
     error::{EngineError, with_timeout},
     signal::{SIGKILL, is_stop_signal},

@@ -49,7 +49,7 @@ pub const BODY_PREVIEW_BYTES_MAX: usize = 1024;
 /// Limits on a response head: its size in bytes, and its number of header fields. Cookies and
 /// security policies can take tens of kilobytes. The connection's buffer grows this large only when
 /// needed.
-const RESPONSE_HEAD_BYTES_MAX: usize = 256 * 1024;
+pub const RESPONSE_HEAD_BYTES_MAX: usize = 256 * 1024;
 const RESPONSE_HEADERS_MAX: usize = 2000;
 /// Maximum number of cookies taken from a response.
 const RESPONSE_COOKIES_MAX: usize = 32;

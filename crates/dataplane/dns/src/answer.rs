@@ -16,12 +16,12 @@ use super::{
 
 /// Maximum length of a UDP response, in bytes. The limit avoids IP fragmentation, because fragments
 /// are often lost and can be forged.
-pub(super) const UDP_RESPONSE_BYTES_MAX: u16 = 1232;
+pub const UDP_RESPONSE_BYTES_MAX: u16 = 1232;
 /// Maximum length of a UDP response, in bytes, if the client does not announce a limit with EDNS.
 const NON_EDNS_RESPONSE_BYTES_MAX: u16 = 512;
 /// Maximum number of address or SRV records in one answer. If a name has more, successive answers
 /// contain different subsets.
-const ANSWER_RECORDS_MAX: usize = 256;
+pub const ANSWER_RECORDS_MAX: usize = 256;
 /// Length of the EDNS record in an answer.
 const EDNS_RECORD_BYTES: u16 = 11;
 /// Byte offset of the queried name in every DNS message: right after the header.

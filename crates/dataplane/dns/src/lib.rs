@@ -26,6 +26,16 @@ mod streams;
 mod tests;
 mod zone;
 
+/// The limits that `docs/reference/limits.md` states.
+pub mod limits {
+    pub use crate::{
+        answer::{ANSWER_RECORDS_MAX, UDP_RESPONSE_BYTES_MAX},
+        names::LABEL_BYTES_MAX,
+        rate_limit::BYTES_PER_SECOND_PER_CLIENT_MAX,
+        streams::TCP_CONNECTIONS_MAX,
+    };
+}
+
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::{

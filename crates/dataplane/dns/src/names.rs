@@ -11,7 +11,7 @@ use catalog::Timestamp;
 
 /// Maximum length of a service's DNS label, in bytes. DNS allows 63, but the names of SRV records
 /// need one of those for a leading underscore.
-const LABEL_BYTES_MAX: usize = 62;
+pub const LABEL_BYTES_MAX: usize = 62;
 
 /// Converts a service name to a DNS label: in lower case, with a hyphen for each character that is
 /// not a letter, digit or hyphen, and without hyphens at the ends. `None` if the result is empty or

@@ -9,7 +9,7 @@ use std::{
 
 /// Number of UDP response bytes that one source address may receive per second, enough for 50 long
 /// responses. Only the part of a response that exceeds twice the size of its query counts.
-const BYTES_PER_SECOND_PER_CLIENT_MAX: usize = 64 * 1024;
+pub const BYTES_PER_SECOND_PER_CLIENT_MAX: usize = 64 * 1024;
 /// Number of rate counters. Each source address is hashed to one of them. A collision at worst
 /// makes a client retry over TCP needlessly.
 const RATE_COUNTER_SLOTS: usize = 1024;

@@ -19,7 +19,7 @@ use sys::process::descriptors;
 
 /// Maximum number of concurrent connections, further capped at a sixteenth of the file descriptor
 /// limit. Additional clients wait.
-const TCP_CONNECTIONS_MAX: usize = 128;
+pub const TCP_CONNECTIONS_MAX: usize = 128;
 /// Maximum length of a query over TCP, in bytes. Real clients send about a tenth of that.
 const QUERY_BYTES_MAX: usize = 4096;
 /// Timeout for receiving a whole question, and for sending an answer.

@@ -15,3 +15,16 @@ mod remote_calls;
 pub mod takeover;
 #[cfg(target_os = "linux")]
 pub mod worker;
+
+/// The limits that `docs/reference/limits.md` states.
+pub mod limits {
+    #[cfg(target_os = "linux")]
+    pub use crate::kernel::{
+        round_robin::SLOTS_PER_CYCLE_MAX,
+        tables::{ENDPOINTS_MAP_CAPACITY, SERVICES_MAP_CAPACITY},
+    };
+    pub use crate::{
+        envoy::server::XDS_STREAMS_MAX, haproxy::command::COMMAND_TIMEOUT,
+        haproxy::runtime::layout::PREFERRED_MAXCONN,
+    };
+}

@@ -36,7 +36,7 @@ pub use self::{
     forwarding::{ForwardablePort, ForwardableService},
     ports::{GuestPort, PortForward, PortState},
     search::MemberSearch,
-    server::GuestServer,
+    server::{GUEST_CONNECTIONS_MAX, GuestServer},
     serving::{GuestOutputChannels, GuestPublisher, GuestStatus, GuestStatusReader},
     subscriber::CatalogSubscriber,
 };

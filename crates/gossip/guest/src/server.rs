@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Maximum number of guest connections on one member. Further guests connect to other members.
-const GUEST_CONNECTIONS_MAX: usize = 1024;
+pub const GUEST_CONNECTIONS_MAX: usize = 1024;
 /// Guest connections may use at most the agent's file descriptor limit divided by this number.
 const FD_LIMIT_SHARE_DIVISOR: usize = 4;
 /// Timeout for sending the hello message, which fits into any socket buffer.

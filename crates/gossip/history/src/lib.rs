@@ -24,5 +24,5 @@ mod store;
 pub use self::{
     event::{AdmissionChange, Event, EventKind, HostState},
     recorder::HistoryRecorder,
-    store::{EVENT_RETENTION, History},
+    store::{EVENT_RETENTION, History, STORED_EVENTS_MAX},
 };

@@ -13,7 +13,7 @@ use crate::{Event, EventKind};
 /// Time for which events are kept.
 pub const EVENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of events kept, about 2 MB.
-pub(crate) const STORED_EVENTS_MAX: usize = 10_000;
+pub const STORED_EVENTS_MAX: usize = 10_000;
 
 /// The events that this agent has recorded. Only the recorder task writes them.
 #[derive(Debug)]

@@ -12,6 +12,16 @@ pub mod static_file;
 mod status;
 mod supervise;
 
+/// The limits that `docs/reference/limits.md` states.
+pub mod limits {
+    pub use crate::{
+        docker::labels::CHECK_LABEL_BYTES_MAX,
+        kubernetes::store::OBJECTS_PER_KIND_MAX,
+        static_file::STATIC_FILE_BYTES_MAX,
+        static_file::schema::{CHECK_ARGS_BYTES_MAX, STATIC_FILE_ENTRIES_MAX},
+    };
+}
+
 pub use ::docker::DockerHealthResult;
 pub use containers::{CallerIpOrCgroup, ContainerIndexByIpAndCgroup};
 pub use diagnostic::{ContainerEdit, Diagnostic, TroubleshootingHints};

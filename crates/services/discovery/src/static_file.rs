@@ -16,7 +16,7 @@ mod former_addresses;
 mod misspelt_keys;
 mod own_hostname;
 mod port_tests;
-mod schema;
+pub(crate) mod schema;
 
 #[cfg(test)]
 mod tests;
@@ -47,7 +47,7 @@ use sys::{
 };
 
 /// Maximum size of the file, in bytes.
-const STATIC_FILE_BYTES_MAX: u64 = 16 << 20;
+pub const STATIC_FILE_BYTES_MAX: u64 = 16 << 20;
 /// How long to wait for the first lookup of a new DNS name before announcing the file's services
 /// without it.
 const FIRST_DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,7 +5,7 @@
 //! check that cannot run always fails and gives the reason. Diagnostics for the user are called
 //! notices here.
 
-mod kinds;
+pub(crate) mod kinds;
 mod port;
 mod target;
 

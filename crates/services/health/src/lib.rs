@@ -38,6 +38,13 @@ mod tcp;
 mod timeout_grace;
 mod trial;
 
+/// The limits that `docs/reference/limits.md` states.
+pub mod limits {
+    pub use crate::{
+        check::kinds::CONFIGURED_HTTP_HEADERS_MAX, timeout_grace::TIMEOUT_GRACE_PERIOD,
+    };
+}
+
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use catalog::{LocalHost, Service, Snapshot, Timestamp};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long after its last passed check an instance can be late.
-const TIMEOUT_GRACE_PERIOD: Duration = Duration::from_secs(20);
+pub const TIMEOUT_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 /// The time that an instance has left to answer a check.
 #[derive(Debug, Clone, Copy, Default)]

@@ -39,9 +39,9 @@ const DRAIN_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum and maximum of a drain's `timeout` parameter, the time after which the drain ends by
 /// itself.
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(8760 * 3600);
+pub const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(8760 * 3600);
 /// Longest wait for the cluster to confirm a command.
-const HOST_CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
+pub const HOST_CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Extra time, beyond the client's `wait`, for the hosts' confirmations to reach the request
 /// handler.
 const HOST_CONFIRMATION_EXTRA_TIMEOUT: Duration = Duration::from_secs(5);

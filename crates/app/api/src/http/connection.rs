@@ -28,15 +28,15 @@ use super::{
 };
 
 /// Timeout for a request head, and for an idle connection between requests.
-const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+pub const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size limit of a connection's buffers, in bytes. It limits the size of a request head. It also
 /// limits how much response data is buffered for one client in addition to the current body.
-const CONNECTION_BUFFER_BYTES_MAX: usize = 16 * 1024;
+pub const CONNECTION_BUFFER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of headers in a request.
-const REQUEST_HEADERS_MAX: usize = 64;
+pub const REQUEST_HEADERS_MAX: usize = 64;
 
 /// Timeout for a client that does not read its response.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves the requests of one connection until either side closes it. `permit` counts the
 /// connection towards the connection limit. A streaming response releases it, because streams count

@@ -4,9 +4,9 @@
 use sys::process::descriptors;
 
 /// Maximum number of non-streaming connections; further ones wait in the listener's backlog.
-const NON_STREAMING_CONNECTIONS_MAX: usize = 1024;
+pub const NON_STREAMING_CONNECTIONS_MAX: usize = 1024;
 /// Maximum number of watchers (clients of a streaming response); further ones are rejected.
-const STREAMING_CLIENTS_MAX: usize = 16_384;
+pub const STREAMING_CLIENTS_MAX: usize = 16_384;
 
 /// Connection limits of one process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

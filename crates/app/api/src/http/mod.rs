@@ -27,8 +27,8 @@
 //! - `profile`: CPU profiles
 
 mod access;
-mod commands;
-mod connection;
+pub(crate) mod commands;
+pub(crate) mod connection;
 mod deploy_locks;
 mod embedded;
 mod encoded;
@@ -40,13 +40,13 @@ mod homes;
 mod host_drain;
 mod inventories;
 mod key_commands;
-mod limits;
+pub(crate) mod limits;
 mod open_connections;
 mod problems;
-mod profile;
+pub(crate) mod profile;
 mod proxy_response;
 mod query;
-mod request_body;
+pub(crate) mod request_body;
 mod request_handler;
 mod response;
 mod response_cache;
@@ -58,7 +58,7 @@ mod streaming;
 mod tls;
 mod traffic_cache;
 mod ui;
-mod v2;
+pub(crate) mod v2;
 mod watch;
 
 #[cfg(test)]

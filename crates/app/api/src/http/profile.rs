@@ -13,7 +13,7 @@ use super::{
 /// Default duration of a CPU profile, in seconds; the same as in Go's `net/http/pprof`.
 const PROFILE_SECONDS_DEFAULT: u64 = 30;
 /// Maximum length of a profile, in seconds.
-const PROFILE_SECONDS_MAX: u64 = 120;
+pub const PROFILE_SECONDS_MAX: u64 = 120;
 
 /// Lock that allows only one CPU profile at a time.
 pub type ProfilerLock = Arc<Mutex<()>>;

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::response::{HandlerResult, reject};
 
 /// Largest request body that is accepted.
-pub(super) const REQUEST_BODY_BYTES_MAX: u64 = 64 * 1024;
+pub const REQUEST_BODY_BYTES_MAX: u64 = 64 * 1024;
 const REQUEST_BODY_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request's unread body, stored in the extensions of the request head.

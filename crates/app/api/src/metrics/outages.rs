@@ -13,7 +13,7 @@ use crate::schema::{
 };
 
 /// Maximum number of services that get their own time series.
-const SERVICES_IN_METRICS_MAX: usize = 2000;
+pub const SERVICES_IN_METRICS_MAX: usize = 2000;
 
 type InstancesByService<'a> = BTreeMap<&'a str, Vec<&'a Arc<Service>>>;
 

@@ -10,7 +10,7 @@ use proxy::builtin::{
 
 /// Maximum number of endpoints that get their own time series. Each endpoint adds up to 30 lines,
 /// or 4 KiB, to the metrics.
-const ENDPOINTS_IN_METRICS_MAX: usize = 10_000;
+pub const ENDPOINTS_IN_METRICS_MAX: usize = 10_000;
 
 /// Writes all metrics of the built-in proxy.
 pub(super) fn write_builtin_proxy_metrics(plane: &BuiltinProxyStatus, text: &mut MetricsText) {

@@ -37,7 +37,7 @@ use routes::RoutingView;
 use sys::journal::SharedJournal;
 
 /// Maximum number of listeners, configured or discovered; further ones are ignored and logged.
-const LISTENERS_MAX: usize = 256;
+pub const LISTENERS_MAX: usize = 256;
 
 /// Status of a webhook.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

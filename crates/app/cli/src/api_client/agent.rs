@@ -24,7 +24,7 @@ use super::{
 use crate::terminal::text::escape_for_terminal;
 
 /// Maximum size of a response body. A response with 100,000 instances is half as large.
-const RESPONSE_BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const RESPONSE_BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Timeout for the connection and the response head; longer for commands that wait.
 const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the response body.

@@ -21,7 +21,7 @@ use crate::subprocess::{oom_score, reaper::ProcessReaper};
 pub const SECRET_ENV_VARS: &[&str] = &["SIDECAR_JOIN", "SIDECAR_GOSSIP_KEY", "SIDECAR_API_TOKEN"];
 
 /// Maximum length of a program's output that is kept, in bytes; the rest is read and dropped.
-const CAPTURED_OUTPUT_BYTES_MAX: usize = 4 * 1024;
+pub const CAPTURED_OUTPUT_BYTES_MAX: usize = 4 * 1024;
 
 /// Reason why a command failed.
 #[derive(Debug, thiserror::Error)]

@@ -22,7 +22,7 @@ mod messages;
 mod names;
 mod outcomes;
 pub mod resources;
-mod server;
+pub(crate) mod server;
 pub mod service_settings;
 mod status;
 pub mod subscription;

@@ -37,7 +37,7 @@ use super::{
 };
 
 /// Maximum number of concurrent streams. Each Envoy has one.
-const XDS_STREAMS_MAX: usize = 256;
+pub const XDS_STREAMS_MAX: usize = 256;
 /// Maximum number of HTTP/2 streams per connection. Envoy uses one stream, and opens another only
 /// to replace it.
 const STREAMS_PER_CONNECTION_MAX: u32 = 16;

@@ -11,7 +11,7 @@ use sys::subprocess::command::{self, CommandError, ProcessGroup};
 use super::{HaproxyMode, error::HaproxyError, process::HaproxyProcess};
 
 /// Timeout for a command. A configuration of ten thousand servers loads in a few seconds.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shells for configured commands, in order of preference: bash, as in Go Sidecar, and then `sh`,
 /// which every system has.
 const SHELL_PATHS: [&str; 2] = ["/bin/bash", "/bin/sh"];

@@ -20,7 +20,7 @@
 mod calls;
 mod capacity;
 mod classic_mode;
-mod command;
+pub(crate) mod command;
 mod config_file;
 mod counters;
 mod error;

@@ -40,9 +40,9 @@ mod masquerade;
 #[cfg(target_os = "linux")]
 pub mod removed_endpoints;
 #[cfg(target_os = "linux")]
-mod round_robin;
+pub(crate) mod round_robin;
 #[cfg(target_os = "linux")]
-mod tables;
+pub(crate) mod tables;
 
 use std::{net::IpAddr, path::PathBuf};
 

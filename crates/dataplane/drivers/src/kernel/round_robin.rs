@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 /// Maximum number of slots per round-robin cycle, unless there are more endpoints. Weights that
 /// need more are rounded.
-const SLOTS_PER_CYCLE_MAX: u64 = 1024;
+pub const SLOTS_PER_CYCLE_MAX: u64 = 1024;
 
 /// The weighted round-robin cycle of one service.
 #[derive(Debug, Clone, PartialEq, Eq)]

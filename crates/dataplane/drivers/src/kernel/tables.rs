@@ -33,9 +33,9 @@ const SOCKET_CALL_KEY_MAP_NAME: &str = "open_calls";
 
 /// Capacities of the BPF maps, in entries. The kernel allocates 16 bytes per entry up front, and
 /// the rest of an entry when it is used.
-const SERVICES_MAP_CAPACITY: u32 = 16_384;
+pub const SERVICES_MAP_CAPACITY: u32 = 16_384;
 const ROUND_ROBIN_SLOTS_MAP_CAPACITY: u32 = 131_072;
-const ENDPOINTS_MAP_CAPACITY: u32 = 65_536;
+pub const ENDPOINTS_MAP_CAPACITY: u32 = 65_536;
 const CALLS_MAP_CAPACITY: u32 = 8192;
 /// Each map's name and capacity. Socket storage maps have no capacity, as they grow with the
 /// sockets.

@@ -22,7 +22,7 @@ use super::served_port::ServedPort;
 use sys::log::repeated_failure::FailureStreak;
 
 /// Maximum number of queued lines. When the queue is full, new lines are dropped and counted.
-const QUEUED_LINES_MAX: usize = 16_384;
+pub const QUEUED_LINES_MAX: usize = 16_384;
 /// Maximum logged length of a path, in characters.
 const LOGGED_PATH_CHARS_MAX: usize = 1024;
 /// Buffer size in bytes at which buffered lines are written to the file.

@@ -36,7 +36,7 @@
 //!    `tunnel_server` connects to the instance.
 //! 5. The proxy on the client's host counts the call (`metrics::call`).
 
-mod access_log;
+pub(crate) mod access_log;
 mod balance;
 mod cancel_flag;
 mod client_wait;
@@ -46,7 +46,7 @@ mod dial_in_namespace;
 pub mod fuzz;
 #[cfg(any(test, feature = "fuzz"))]
 mod fuzz_support;
-mod http;
+pub(crate) mod http;
 mod limits;
 mod link;
 mod listen;
@@ -67,7 +67,7 @@ mod tests;
 mod tunnel;
 mod tunnel_server;
 mod tunnel_targets;
-mod udp;
+pub(crate) mod udp;
 mod upstream;
 
 pub use self::{

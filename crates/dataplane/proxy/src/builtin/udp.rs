@@ -9,7 +9,7 @@
 //! Sessions may use half of the proxy's connections and half of the host's ephemeral ports. Beyond
 //! that, the busiest port drops its longest-idle session: see [`super::limits::udp_sessions`].
 
-mod socket_options;
+pub(crate) mod socket_options;
 
 use std::{
     cell::RefCell,
@@ -51,10 +51,10 @@ use crate::{
 use routes::Destination;
 
 /// Time without a datagram after which a session ends.
-const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Shorter idle timeout for two kinds of session: those whose client has sent only one datagram
 /// (such as a DNS query), and those whose port has been handed over to the next proxy.
-pub(super) const SINGLE_DATAGRAM_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const SINGLE_DATAGRAM_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout of a session while the proxy is close to its client limit, or is stopping.
 pub(super) const NEAR_CLIENT_LIMIT_UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a port's relay removes the sessions that have ended.

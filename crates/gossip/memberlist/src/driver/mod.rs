@@ -45,8 +45,8 @@ use crate::wire::{Keyring, KeyringError};
 pub use self::security::KeysInUse;
 pub use self::stats::Stats;
 pub use self::streams::{
-    APP_CONNECTION_FIRST_BYTE, ConnectionPermit, NonGossipConnection, NonGossipConnectionSenders,
-    PeerRequestError, PeerRequestErrorKind,
+    APP_CONNECTION_FIRST_BYTE, ConnectionPermit, INBOUND_EXCHANGES_MAX, NonGossipConnection,
+    NonGossipConnectionSenders, PeerRequestError, PeerRequestErrorKind,
 };
 pub use crate::node::{Config, Event, LostMember, Member, TcpOnlyMember};
 

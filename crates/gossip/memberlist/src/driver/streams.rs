@@ -44,7 +44,7 @@ pub use self::limits::{
 };
 
 /// Maximum number of concurrent state exchanges initiated by peers.
-const INBOUND_EXCHANGES_MAX: usize = 32;
+pub const INBOUND_EXCHANGES_MAX: usize = 32;
 /// Maximum number of further state exchanges that wait for their turn. Half of all incoming
 /// connections remain for pings and messages.
 const WAITING_EXCHANGES_MAX: usize = INBOUND_CONNECTIONS_MAX / 2 - INBOUND_EXCHANGES_MAX;

@@ -91,7 +91,7 @@ pub(super) const HOST_NETWORK: &str = "host";
 /// Docker's network name for containers without networking.
 const NO_NETWORK: &str = "none";
 /// Maximum length of a health check label's value, in bytes.
-const CHECK_LABEL_BYTES_MAX: usize = 8 * 1024;
+pub const CHECK_LABEL_BYTES_MAX: usize = 8 * 1024;
 /// Maximum number of warnings about one container, which may have thousands of labels.
 const WARNINGS_PER_CONTAINER_MAX: usize = 32;
 /// Maximum length of a label's value in messages, in characters.

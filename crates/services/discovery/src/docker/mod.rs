@@ -35,7 +35,7 @@ mod diagnose;
 pub mod images;
 pub mod inventory;
 pub mod jobs;
-mod labels;
+pub(crate) mod labels;
 mod names;
 mod observation;
 pub mod project;

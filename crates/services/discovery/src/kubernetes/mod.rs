@@ -24,7 +24,7 @@ mod exec_auth;
 mod kubeconfig;
 mod objects;
 mod reflector;
-mod store;
+pub(crate) mod store;
 mod transport;
 mod watch;
 mod yaml;

@@ -21,7 +21,7 @@ use crate::{
 
 /// Maximum number of cached pods, Services or nodes, counted per kind. This is twice as many as the
 /// largest clusters have.
-const OBJECTS_PER_KIND_MAX: usize = 300_000;
+pub const OBJECTS_PER_KIND_MAX: usize = 300_000;
 /// Maximum number of characters shown of the status message that Kubernetes reports for a pod.
 const POD_STATUS_REASON_CHARS_MAX: usize = 300;
 /// The health check type that uses the pod's readiness.

@@ -21,9 +21,9 @@ use sys::text::invisible::{self, is_invisible};
 use sys::text::values::parse_duration;
 
 /// Maximum number of targets in a file.
-const STATIC_FILE_ENTRIES_MAX: usize = 10_000;
+pub const STATIC_FILE_ENTRIES_MAX: usize = 10_000;
 /// Maximum length of a check's argument, a URL or a command line, in bytes.
-const CHECK_ARGS_BYTES_MAX: usize = 16 << 10;
+pub const CHECK_ARGS_BYTES_MAX: usize = 16 << 10;
 
 /// One entry of the static file: a service, its health check, and its event listener port.
 #[derive(Default)]

@@ -36,7 +36,7 @@ const HEADERS_SET_BY_HTTP_CLIENT: [&str; 4] = [
     "upgrade",
 ];
 /// Maximum number of configured header fields.
-const CONFIGURED_HTTP_HEADERS_MAX: usize = 64;
+pub const CONFIGURED_HTTP_HEADERS_MAX: usize = 64;
 
 /// Header fields of an HTTP check. Invalid ones are left out, with a notice.
 pub(super) fn parse_headers(instance: &Instance, notices: &mut Vec<Diagnostic>) -> HeaderMap {

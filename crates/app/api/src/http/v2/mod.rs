@@ -15,7 +15,7 @@
 //! - `wait`: waits until all hosts route to instances
 
 pub(super) mod admissions;
-mod event_log;
+pub(crate) mod event_log;
 mod events;
 mod explain;
 mod history;
@@ -25,7 +25,7 @@ mod names;
 mod overview;
 mod poller;
 mod traffic;
-pub(super) mod wait;
+pub(crate) mod wait;
 
 use std::sync::Arc;
 

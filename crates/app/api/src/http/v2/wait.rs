@@ -35,10 +35,10 @@ use crate::{
 
 /// Default and maximum of the `timeout` parameter.
 const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+pub const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of instances that one wait request asks the hosts to confirm, and lists in its
 /// response.
-const INSTANCES_PER_WAIT_MAX: usize = 256;
+pub const INSTANCES_PER_WAIT_MAX: usize = 256;
 
 /// The state of instances that a request waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -32,7 +32,7 @@ pub(super) const STATISTICS_PORT: u16 = 3212;
 /// configuration of a HAProxy that is already running.
 const CONFIG_FORMAT_VERSION: u32 = 3;
 /// The `maxconn` to use if the descriptor limit certainly allows it.
-const PREFERRED_MAXCONN: u64 = 16_384;
+pub const PREFERRED_MAXCONN: u64 = 16_384;
 
 /// Settings from which a layout is computed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,7 +20,7 @@
 
 mod changes;
 mod driver;
-mod layout;
+pub(crate) mod layout;
 mod master;
 mod plan;
 mod published;

@@ -5,7 +5,7 @@ use hyper::StatusCode;
 use super::MESSAGE_HEAD_BYTES_MAX;
 
 /// Maximum number of fields in a head. Responses that set many cookies have a few hundred.
-pub(super) const HEADER_FIELDS_MAX: usize = 1000;
+pub const HEADER_FIELDS_MAX: usize = 1000;
 
 /// Result of parsing a head: its length in bytes and its parsed form, or `None` while it is
 /// incomplete.

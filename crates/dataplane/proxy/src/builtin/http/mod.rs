@@ -24,9 +24,9 @@ mod deadline_timer;
 mod error_responses;
 mod exchange;
 pub(super) mod h1;
-mod h2;
+pub(crate) mod h2;
 mod h2_header_rewrite;
-mod head_error;
+pub(crate) mod head_error;
 mod header_fields;
 mod host_watch;
 mod non_http;
@@ -49,12 +49,12 @@ use super::{
 
 /// Maximum length of a message head, in bytes. Real services send heads of up to about 64 KiB,
 /// mostly cookies and security policies.
-const MESSAGE_HEAD_BYTES_MAX: usize = 256 * 1024;
+pub const MESSAGE_HEAD_BYTES_MAX: usize = 256 * 1024;
 /// Lingering close: how long to keep reading after the final response, so that a reset does not
 /// discard it while the client is still sending. `LINGER_IDLE_TIMEOUT` limits the time without new
 /// data, `LINGER_TOTAL_TIMEOUT` the total time.
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-const LINGER_TOTAL_TIMEOUT: Duration = Duration::from_secs(8);
+pub const LINGER_TOTAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// First bytes that an HTTP/2 client sends (RFC 9113, 3.4). No HTTP/1.1 method starts with them.
 const HTTP2_PREFACE_PREFIX: &[u8] = b"PRI";
 

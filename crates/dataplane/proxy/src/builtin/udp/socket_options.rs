@@ -6,7 +6,7 @@ use tokio::net::UdpSocket;
 /// Size of a socket's kernel buffer. It holds about 10,000 small datagrams, for bursts such as
 /// metrics that many processes send at once. The kernel doubles the value for its bookkeeping. Only
 /// the used part takes memory.
-const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
+pub const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// Allows this host and routers to fragment datagrams, since the relay cannot split an oversized
 /// datagram itself.

@@ -54,7 +54,7 @@ use crate::builtin::{
 /// Time for a client to stop its upload after an error status, if the endpoint no longer reads the
 /// body. After that the stream is reset. An immediate reset would not work with curl 7, which
 /// discards a response that arrives together with a reset.
-const UPLOAD_GRACE_AFTER_ERROR_STATUS: Duration = Duration::from_millis(500);
+pub const UPLOAD_GRACE_AFTER_ERROR_STATUS: Duration = Duration::from_millis(500);
 
 /// Common state of the requests on one client connection.
 #[derive(Debug)]

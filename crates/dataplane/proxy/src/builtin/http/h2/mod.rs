@@ -9,7 +9,7 @@
 //! response to that client without generics.
 
 pub(super) mod body;
-pub(super) mod client;
+pub(crate) mod client;
 mod endpoint;
 mod endpoint_connection;
 mod grpc;
@@ -43,11 +43,11 @@ use crate::builtin::{
 };
 
 /// Maximum number of concurrent requests on one client connection.
-const STREAMS_PER_CONNECTION_MAX: u32 = 256;
+pub const STREAMS_PER_CONNECTION_MAX: u32 = 256;
 /// Flow-control window of a stream in bytes, while at most [`STREAMS_BEFORE_WINDOWS_SHRINK`]
 /// streams share a connection. It shrinks to `STREAM_WINDOW_BYTES_MIN` at
 /// [`STREAMS_PER_CONNECTION_MAX`] streams.
-const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const STREAM_WINDOW_BYTES_MIN: u32 = 64 << 10;
 /// Maximum number of streams on a connection that get the full window. With more, all windows
 /// shrink.
