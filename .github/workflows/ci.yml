@@ -29,10 +29,11 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/rust
-      - run: packaging/tools cargo-about cargo-deny
+      - run: packaging/tools
       # A new advisory must not fail an unrelated change, so advisories are checked every night and for a release.
       - run: cargo-deny --locked check bans licenses sources
       - run: packaging/notices --check
+      - run: packaging/components x86_64-unknown-linux-gnu >/dev/null
 
   oldest-rust:
     runs-on: ubuntu-24.04
