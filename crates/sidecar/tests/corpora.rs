@@ -9,23 +9,22 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use data_encoding::BASE64;
+
 fn fuzz() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz")
 }
 
 /// Runs every input of a target. A panic names the input.
 fn run(target: &str, body: fn(&[u8])) {
-    let directory = fuzz().join("corpus").join(target);
-    let entries = fs::read_dir(&directory).expect("each target has a corpus");
-    let mut paths: Vec<PathBuf> = entries
-        .map(|entry| entry.expect("readable").path())
-        .collect();
-    paths.sort();
-    assert!(!paths.is_empty(), "{}", directory.display());
-    for path in paths {
-        let input = fs::read(&path).expect("readable");
+    let path = fuzz().join(format!("corpus/{target}.txt"));
+    let corpus = fs::read_to_string(path).expect("each target has a corpus");
+    assert!(!corpus.is_empty(), "{target} has no inputs");
+    for line in corpus.lines() {
+        let (name, encoded) = line.split_once(' ').expect("a name and an input");
+        let input = BASE64.decode(encoded.as_bytes()).expect(name);
         let outcome = std::panic::catch_unwind(|| body(&input));
-        assert!(outcome.is_ok(), "{target} fails on {}", path.display());
+        assert!(outcome.is_ok(), "{target} fails on {name}");
     }
 }
 

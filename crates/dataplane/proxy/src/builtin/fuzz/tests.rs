@@ -2,18 +2,19 @@
 
 use std::{fs, panic::catch_unwind, path::Path};
 
+use data_encoding::BASE64;
 use proptest::{collection::vec, prelude::*, sample::select};
 
 use super::{http1, tunnel};
 
 fn run_corpus(target: &str, body: fn(&[u8])) {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../fuzz/corpus");
-    let entries = Vec::from_iter(fs::read_dir(corpora.join(target)).unwrap());
-    assert!(!entries.is_empty(), "{target} has no corpus");
-    for entry in entries {
-        let path = entry.unwrap().path();
-        let input = fs::read(&path).unwrap();
-        assert!(catch_unwind(|| body(&input)).is_ok(), "{}", path.display());
+    let corpus = fs::read_to_string(corpora.join(format!("{target}.txt"))).unwrap();
+    assert!(!corpus.is_empty(), "{target} has no corpus");
+    for line in corpus.lines() {
+        let (name, encoded) = line.split_once(' ').unwrap();
+        let input = BASE64.decode(encoded.as_bytes()).unwrap();
+        assert!(catch_unwind(|| body(&input)).is_ok(), "{name}");
     }
 }
 
