@@ -39,3 +39,18 @@ jobs:
         env:
           # Each run tries other sequences. A finding prints the command that replays it.
           SEQUENCES_SEED: ${{ github.run_id }}
+
+  machine:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/rust
+      - run: |
+          program="$(packaging/build)"
+          .ci/as-root tests/scripts/install gate
+          .ci/as-root apt-get update -q
+          .ci/as-root apt-get install -q -y --no-install-recommends debian-archive-keyring qemu-system-x86
+          .ci/as-root env SIDECAR_BIN="$program" tests/scripts/platforms machine
