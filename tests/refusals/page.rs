@@ -1,4 +1,4 @@
-//! Layout of the snapshots in this directory, shared by the unit tests of `compose` and `fleet`.
+//! Layout of the snapshots in this directory, shared by the unit tests of `compose` and `multi-host`.
 
 use problem::{Problem, Severity};
 
