@@ -16,7 +16,7 @@ use crate::{
 pub struct ForwardableService {
     /// The service's name.
     pub name: String,
-    /// The service's ports: its ServicePorts, and those reached by service name within a Compose
+    /// The service's ports: its service ports, and those reached by service name within a Compose
     /// project.
     pub ports: Vec<ForwardablePort>,
 }
@@ -27,7 +27,7 @@ pub struct ForwardablePort {
     /// The port's protocol and number.
     pub key: PortKey,
     /// Whether the port is reached by service name within a Compose project, rather than as a
-    /// ServicePort.
+    /// service port.
     pub is_named: bool,
     /// Whether the port is currently routed to an instance of this service.
     pub is_routed: bool,

@@ -25,7 +25,7 @@ pub(crate) const SERVICES_PER_TRAFFIC_REPORT_MAX: usize = 256;
 #[serde(default)]
 pub(crate) struct ClusterStateDelta {
     /// The guest's invitation; only in the first message.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "welcome", skip_serializing_if = "Option::is_none")]
     pub(crate) welcome: Option<GuestInvitationInfo>,
     /// New and changed members.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -54,7 +54,7 @@ pub(crate) struct ClusterStateDelta {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) homes: Option<Homes>,
     /// If set, the member is closing the connection for this reason.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "refusal", skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<TrustRejection>,
 }
 

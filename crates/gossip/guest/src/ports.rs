@@ -185,8 +185,8 @@ fn suggest_alternative_port(port: u16) -> u16 {
     }
 }
 
-/// How clients address a port: as a cluster-wide ServicePort, or by service name within a Compose
-/// project. If a service has both with one number, the ServicePort wins.
+/// How clients address a port: as a cluster-wide service port, or by service name within a Compose
+/// project. If a service has both with one number, the service port wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PortAddressingMode {
     ServicePort,
@@ -263,7 +263,7 @@ impl<'a> LocalPortAssignment<'a> {
             local.add_forward(forward, only, offers);
         }
         if forwards.is_empty() {
-            // Several services may use the same ServicePort, so first reserve each local port for
+            // Several services may use the same service port, so first reserve each local port for
             // the service that the cluster routes that port to.
             for protocol in [Protocol::Tcp, Protocol::Udp] {
                 let owners = offered.for_protocol(protocol).iter();
@@ -273,7 +273,7 @@ impl<'a> LocalPortAssignment<'a> {
             }
             for (service, ports) in offers {
                 for (port, kind) in ports {
-                    // Only ServicePorts get a local port automatically. Ports reached by service
+                    // Only service ports get a local port automatically. Ports reached by service
                     // name are not unique: several Compose projects may each have a port 5432.
                     let local_port = (*kind == PortAddressingMode::ServicePort).then_some(port.1);
                     local.add_service_port(service, *port, *kind, local_port);

@@ -272,6 +272,7 @@ pub(crate) const KEY_FORMAT_VERSION: u32 = 1;
 struct SerializedKeys {
     version: u32,
     revision: u64,
+    #[serde(rename = "protection")]
     protection: EncryptionMode,
     key: String,
     next: Option<String>,

@@ -184,8 +184,8 @@ impl SimulatedHost {
         self.execute_cluster_actions(now.monotonic, node)
     }
 
-    /// Announces tombstones for all services of this host. The caller must then make the node leave
-    /// the cluster.
+    /// Announces tombstones for all instances of this host. The caller must then make the node
+    /// leave the cluster.
     pub(super) fn announce_leave(&mut self, now: Instant, node: &mut Node) -> Vec<StreamRequest> {
         self.core.deregister_all(self.clock.now(now));
         self.execute_cluster_actions(now, node)

@@ -271,7 +271,7 @@ impl ScenarioRun<'_> {
     }
 
     /// Runs the simulation until `done` returns `true` or `limit` has passed, and records the time
-    /// taken as a [`Phase`] called `name`.
+    /// taken as a [`ScenarioPhaseTiming`] called `name`.
     fn measure_time_until(
         &mut self,
         name: &'static str,

@@ -36,6 +36,7 @@ pub struct HomesTableHostAndCluster {
     /// comparable only within that cluster.
     pub(crate) cluster: Option<String>,
     /// Whether this machine is a [clone](super::machine_copy) of the host named in `host`.
+    #[serde(rename = "is_copy")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copy: bool,
     /// The previous address of this host, if it holds service data and has started at a new

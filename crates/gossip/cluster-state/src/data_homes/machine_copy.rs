@@ -49,6 +49,7 @@ pub struct ClonedMachineQuery {
     /// The sender's advertised address.
     pub address: IpAddr,
     /// Whether the sender already knows that it is a clone of another machine.
+    #[serde(rename = "is_copy")]
     pub is_copy: bool,
 }
 
@@ -60,7 +61,7 @@ impl peer_query::PeerQuery for ClonedMachineQuery {
 
 impl ClonedMachineQuery {
     /// Returns whether the machine that sent the query `other` is a clone of this host. If the
-    /// sender already knows that it is a clone, the query is passed to `copies_tx`, so that
+    /// sender already knows that it is a clone, the query is passed to `clones_tx`, so that
     /// [`report_cloned_machine_problems`] reports it.
     pub fn is_original_and_report_clone(
         &self,
@@ -95,7 +96,7 @@ impl ClonedMachineQuery {
         timeout(CLONE_ORIGINAL_SEARCH_TIMEOUT, found).await.is_ok()
     }
 
-    /// Reports that this machine is a copy, both locally and to `members`. Never returns.
+    /// Reports that this machine is a clone, both locally and to `members`. Never returns.
     pub async fn keep_reporting_self_as_clone(self, gossip: Handle, members: Vec<SocketAddr>) {
         let mut reporter = ProblemReporter::default();
         reporter.replace_problems([self.cloned_machine_problem()]);
@@ -119,7 +120,7 @@ impl ClonedMachineQuery {
     }
 }
 
-/// Reports the most recent machine copy as a problem, for as long as it keeps sending notices.
+/// Reports the most recent clone as a problem, for as long as it keeps sending notices.
 pub async fn report_cloned_machine_problems(
     mut copies_rx: watch::Receiver<Option<ClonedMachineQuery>>,
 ) {

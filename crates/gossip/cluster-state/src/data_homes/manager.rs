@@ -137,7 +137,7 @@ impl HomeManager {
         self.store_table().await;
     }
 
-    /// Stores whether this host has turned out to be a [copy](super::machine_copy).
+    /// Stores whether this host has turned out to be a [clone](super::machine_copy).
     pub async fn store_clone_check_result(&self, is_copy: bool) {
         {
             let origin = &mut lock(&self.table).origin;

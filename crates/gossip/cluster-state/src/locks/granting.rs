@@ -21,7 +21,7 @@ use tracing::warn;
 
 use super::grant_table::{GrantTable, GrantorRequest, GrantorResponse};
 
-/// Interval of [`GrantTable::tick`], and the timeout of a probe.
+/// Interval of [`GrantTable::age_and_expire_locks`], and the timeout of a probe.
 pub(super) const LOCK_EXPIRY_TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An action that [`LockGrantorStateMachine`] asks its driver to perform.

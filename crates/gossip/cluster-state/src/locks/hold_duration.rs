@@ -14,7 +14,7 @@ const DEPLOY_LOCK_TTL: Duration = Duration::from_secs(15);
 /// Tracks the job starts, or the deploy, for which the lock was granted.
 #[derive(Debug, Default)]
 pub(super) struct LockGrantUsage {
-    /// The value that [`Job::starts`] will have after the last granted start.
+    /// The value that [`ComposeJobState::starts`] will have after the last granted start.
     expected_starts: u64,
     /// Deadline by which Compose must have started the job after the last grant.
     start_by: Option<Instant>,

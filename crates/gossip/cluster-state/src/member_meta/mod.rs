@@ -34,7 +34,7 @@ const HOST_KEY_FIELD_PREFIX: &str = ",\"HostKey\":\"";
 /// (zeros if there is none yet) and the hash of the seed list.
 const CLUSTER_FIELD_PREFIX: &str = ",\"Cluster\":\"";
 
-/// Reads and writes the cluster membership in this metadata format.
+/// Reads and writes the cluster affiliation in this metadata format.
 pub const CLUSTER_ID_AND_SEED_HASH_CODEC: ClusterIdCodec = ClusterIdCodec {
     read: read_cluster_id_and_seed_hash,
     write: replace_membership,
@@ -64,7 +64,7 @@ pub enum Feature {
     RoutingAcks,
     /// Responds to traffic queries.
     Traffic,
-    /// If another service already uses a ServicePort, the member's own services wait for that port
+    /// If another service already uses a service port, the member's own services wait for that port
     /// instead of taking it over.
     WaitingClaims,
     /// Responds to the queries of [`crate::departures`].
@@ -419,7 +419,7 @@ fn parse_membership(text: &str) -> Option<ClusterIdAndSeedHash> {
     })
 }
 
-/// Returns this host's metadata `meta` with its cluster membership replaced. Returns `meta`
+/// Returns this host's metadata `meta` with its cluster affiliation replaced. Returns `meta`
 /// unchanged if it cannot be re-encoded.
 fn replace_membership(meta: &[u8], membership: ClusterIdAndSeedHash) -> Bytes {
     let mut own = MemberMeta::parse(meta);

@@ -69,12 +69,12 @@ pub(super) struct LocalInstance {
     /// replaces it.
     is_last: bool,
     /// Creation time of the instance, as known to this agent or a previous one. When two services
-    /// want the same ServicePort, their age can decide which one gets it. The time is kept here
+    /// want the same service port, their age can decide which one gets it. The time is kept here
     /// because the static discovery file has no creation times.
     pub(super) first_created: Timestamp,
     /// Whether the instance was in its discovery source's first listing.
     pub(super) is_found_at_start: bool,
-    /// Whether the agent has decided, since the instance last changed, which of its ServicePorts
+    /// Whether the agent has decided, since the instance last changed, which of its service ports
     /// the instance gets and which it must wait for.
     pub(super) are_claims_decided: bool,
     /// Time of the next refresh, if a peer needs refreshes.
@@ -183,7 +183,7 @@ impl LocalInstance {
 
     /// Whether `other` could replace this instance. Normally it must belong to the same service. If
     /// this instance has crashed, an instance of another service that uses one of the same
-    /// ServicePorts qualifies too, so that the crashed service does not keep the port forever.
+    /// service ports qualifies too, so that the crashed service does not keep the port forever.
     ///
     /// The exception is a service that was already waiting for the port before the crash. If it
     /// qualified, a restart loop would hand the port's clients to that service.
@@ -648,7 +648,7 @@ impl CatalogReplica {
     }
 
     /// Writes the tombstone of a crashed instance. Normally the tombstone keeps other services from
-    /// taking the instance's ServicePorts. It does not if the crash is older than
+    /// taking the instance's service ports. It does not if the crash is older than
     /// [`RESERVATION_TTL`].
     fn write_crash_tombstone(
         &mut self,

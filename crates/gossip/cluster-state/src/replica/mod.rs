@@ -129,9 +129,9 @@ pub struct CatalogReplica {
     /// [`catalog::LocalHost::loopback_ports`].
     loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// Local instances that must be re-announced because their service has gained or lost one of
-    /// its ServicePorts, or that port's state has otherwise changed.
+    /// its service ports, or that port's state has otherwise changed.
     needs_announce: BTreeSet<InstanceKey>,
-    /// Members that take a ServicePort even if another service already uses it: Go Sidecars and
+    /// Members that take a service port even if another service already uses it: Go Sidecars and
     /// older agents.
     members_never_waiting: BTreeSet<String>,
     /// Time since which no other host has used this host's name: the start of this agent, or the

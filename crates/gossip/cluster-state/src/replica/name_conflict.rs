@@ -262,7 +262,7 @@ impl CatalogReplica {
                 created: record.created,
                 ..own.service.clone()
             };
-            // Ignore whether the record holds its ServicePorts or waits for them, since discovery
+            // Ignore whether the record holds its service ports or waits for them, since discovery
             // does not report that.
             let discovered = || {
                 record

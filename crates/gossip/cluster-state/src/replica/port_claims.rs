@@ -1,5 +1,5 @@
-//! Manages the ServicePorts of this host's instances. A service's use of a ServicePort is called a
-//! *claim*. Several services may claim the same port; one of them then *holds* it, and the others
+//! Manages the service ports of this host's instances. A service's use of a service port is called
+//! a *claim*. Several services may claim the same port; one of them then *holds* it, and the others
 //! *wait*. [`LocalPortClaims`] decides which applies to each local claim. This module gathers the
 //! inputs and announces the results.
 
@@ -22,7 +22,7 @@ use super::{CatalogReplica, InstanceKey, LocalInstance, key_of};
 const CLAIM_REEVALUATION_PASSES_MAX: usize = 8;
 
 impl CatalogReplica {
-    /// Restores which ServicePorts the local services held or waited for, as the previous agent
+    /// Restores which service ports the local services held or waited for, as the previous agent
     /// stored it.
     #[must_use]
     pub fn with_stored_port_claims(
@@ -35,7 +35,7 @@ impl CatalogReplica {
         }
     }
 
-    /// Returns which ServicePorts the local services hold or wait for, if that has changed since
+    /// Returns which service ports the local services hold or wait for, if that has changed since
     /// the last call. The caller stores it for the next agent.
     pub fn take_changed_port_claims(
         &mut self,
@@ -43,13 +43,13 @@ impl CatalogReplica {
         self.local_claims.take_changed_claims()
     }
 
-    /// Passes this host's local state to the logic that decides which service gets a ServicePort
+    /// Passes this host's local state to the logic that decides which service gets a service port
     /// when several services want it.
     pub fn set_local_host_state(&mut self, host: &LocalHost) {
         self.local_claims.set_host(host);
     }
 
-    /// Records whether a member takes ServicePorts without waiting for their current owner, as Go
+    /// Records whether a member takes service ports without waiting for their current owner, as Go
     /// Sidecars and older agents do.
     pub fn set_member_ignores_port_owners(&mut self, name: &str, never_waits: bool) {
         if never_waits {
@@ -59,7 +59,7 @@ impl CatalogReplica {
         }
     }
 
-    /// Decides again whether local services get their ServicePorts or must wait for them, and
+    /// Decides again whether local services get their service ports or must wait for them, and
     /// announces the results. Only the ports affected by the current input's changes or by a
     /// timeout are considered.
     pub fn reevaluate_port_claims(&mut self, now: WallAndMonotonicTime) {
@@ -103,7 +103,7 @@ impl CatalogReplica {
         }
     }
 
-    /// Decides, for each ServicePort of a new or changed instance, whether the instance holds the
+    /// Decides, for each service port of a new or changed instance, whether the instance holds the
     /// port or waits for it. Call this before announcing the instance.
     pub(super) fn decide_port_claims_of_instance(
         &mut self,
@@ -126,7 +126,7 @@ impl CatalogReplica {
         self.needs_announce.remove(key);
     }
 
-    /// Decides whether a local service holds a ServicePort or waits for it. If `only` is given,
+    /// Decides whether a local service holds a service port or waits for it. If `only` is given,
     /// only that instance is considered; otherwise all competing instances in the cluster are.
     fn decide_service_port_ownership(
         &mut self,
@@ -202,7 +202,7 @@ impl CatalogReplica {
         }
     }
 
-    /// Returns a local record in which each ServicePort is marked with whether the service
+    /// Returns a local record in which each service port is marked with whether the service
     /// currently holds it or waits for it.
     pub(super) fn with_port_claim_states(&self, record: Service) -> Service {
         self.map_port_claim_states(record, |local_state| {
@@ -210,7 +210,7 @@ impl CatalogReplica {
         })
     }
 
-    /// Returns a local tombstone whose ServicePorts are marked so that other hosts know whether to
+    /// Returns a local tombstone whose service ports are marked so that other hosts know whether to
     /// keep them reserved for the service. A port is not reserved if no instance has ever passed a
     /// health check.
     pub(super) fn with_tombstone_claim_states(&self, tombstone: Service) -> Service {
@@ -235,7 +235,7 @@ impl CatalogReplica {
         Service { ports, ..record }
     }
 
-    /// Forgets the ServicePorts that were held or awaited by instances that no longer exist, once
+    /// Forgets the service ports that were held or awaited by instances that no longer exist, once
     /// those entries have expired. Call this after every input: the sweep has no deadline, so that
     /// an idle agent does not wake up for it.
     pub(crate) fn remove_expired_port_claims(&mut self, now: WallAndMonotonicTime) {

@@ -110,7 +110,7 @@ impl RoutingStateToConfirm {
 pub struct AppliedRoutes {
     /// Newest version of the catalog that the routes include.
     pub version: u64,
-    /// ServicePorts that the data plane cannot serve, such as those used by other processes.
+    /// service ports that the data plane cannot serve, such as those used by other processes.
     pub unserved_ports: Arc<BTreeSet<PortKey>>,
     /// Instances that get no traffic on some route, because route derivation or the proxy excluded
     /// them.
@@ -124,7 +124,7 @@ impl AppliedRoutes {
         self.excluded_instances.contains(&key)
     }
 
-    /// Whether this host's proxy listens on all ServicePorts of an instance. Only then does the
+    /// Whether this host's proxy listens on all service ports of an instance. Only then does the
     /// proxy control which instances get requests.
     pub(super) fn serves_all_ports_of(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();

@@ -244,7 +244,7 @@ impl ClusterStateMachine {
         self.replica.set_loopback_ports(host, now);
     }
 
-    /// Returns which ServicePorts the local services hold or wait for, if that has changed since
+    /// Returns which service ports the local services hold or wait for, if that has changed since
     /// the last call. The caller stores it for the next agent.
     pub fn take_changed_port_claims(
         &mut self,

@@ -1,4 +1,4 @@
-//! Persists, for the next agent, whether each local service holds its ServicePorts or waits for
+//! Persists, for the next agent, whether each local service holds its service ports or waits for
 //! another service to release them.
 //!
 //! The records in the cluster also show which services wait. But those records are lost when all
@@ -21,18 +21,18 @@ const PORT_CLAIMS_FILE: StateFile = StateFile {
     version: 1,
     // About a hundred bytes for each claim.
     bytes_max: 16 << 20,
-    // A stale file is worse than none: it could make a service wait for a ServicePort that is
+    // A stale file is worse than none: it could make a service wait for a service port that is
     // already routed to it.
     kind: StaleOrCorruptFilePolicy::MustBeFresh,
     consequence_if_lost: "only the cluster remembers which services own their ports",
 };
 
 /// After writing the file, wait this long per entry before writing it again. There is one entry for
-/// each ServicePort that a local service uses. This keeps CPU use low during a burst of changes,
+/// each service port that a local service uses. This keeps CPU use low during a burst of changes,
 /// however large the file is. With a hundred entries, the wait is 10 ms.
 const WRITE_DELAY_PER_PORT_CLAIM: Duration = Duration::from_micros(100);
 
-/// For each ServicePort of each local service, whether the service holds the port or waits for it,
+/// For each service port of each local service, whether the service holds the port or waits for it,
 /// as stored for the next agent.
 pub type StoredPortClaims = BTreeMap<ServicePortClaim, LocalPortClaimState>;
 
@@ -49,7 +49,7 @@ struct ClaimsFileEntry {
     local_state: LocalPortClaimState,
 }
 
-/// Loads which ServicePorts the local services held or waited for under the previous agent. The
+/// Loads which service ports the local services held or waited for under the previous agent. The
 /// result is empty if there is no readable file. Blocks.
 pub fn load(directory: &StateDirectory) -> StoredPortClaims {
     let document = directory.load_json::<PortClaimsFile>(PORT_CLAIMS_FILE);
@@ -59,8 +59,8 @@ pub fn load(directory: &StateDirectory) -> StoredPortClaims {
         .collect()
 }
 
-/// Stores which ServicePorts the local services hold or wait for, after each change and a last time
-/// at `shutdown`.
+/// Stores which service ports the local services hold or wait for, after each change and a last
+/// time at `shutdown`.
 pub async fn persist_changes(
     directory: StateDirectory,
     mut claims_rx: watch::Receiver<StoredPortClaims>,

@@ -61,7 +61,9 @@ struct KeysAndRosterMessage {
 /// The server's final message in an exchange.
 #[derive(Serialize, Deserialize)]
 struct KeyExchangeResponse {
+    #[serde(rename = "share")]
     share: KeysAndRosterMessage,
+    #[serde(rename = "holding")]
     holding: PeerKeyStatus,
 }
 

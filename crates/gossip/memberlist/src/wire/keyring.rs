@@ -131,8 +131,8 @@ impl fmt::Debug for Key {
     }
 }
 
-/// One to [`KEYRING_KEYS_MAX`] distinct keys. The first key is the primary one, and is used to encrypt. To
-/// decrypt, all keys are tried in order.
+/// One to [`KEYRING_KEYS_MAX`] distinct keys. The first key is the primary one, and is used to
+/// encrypt. To decrypt, all keys are tried in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
     keys: Vec<Key>,
