@@ -18,6 +18,7 @@ pub struct ContainerWithPrivatePorts {
     /// The address in the container's record.
     pub ip: IpAddr,
     /// Evidence that the container still has this address.
+    #[serde(rename = "residence")]
     pub residence: ContainerIpOwnershipEvidence,
     /// The container's network namespace, if connections must be opened from inside it.
     pub namespace: Option<NetworkNamespace>,

@@ -54,7 +54,7 @@ pub struct AddressChange {
 }
 
 impl AddressChange {
-    /// Returns the public ServicePorts whose address differs between two records of a running
+    /// Returns the public service ports whose address differs between two records of a running
     /// instance.
     pub fn between(before: &Service, after: &Service) -> Vec<Self> {
         if before.is_tombstone() || after.is_tombstone() {

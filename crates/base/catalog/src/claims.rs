@@ -1,4 +1,4 @@
-//! An index of which instances ask for which ServicePort. Such a request is called a *claim*.
+//! An index of which instances ask for which service port. Such a request is called a *claim*.
 //! Tombstones make no claims.
 //!
 //! The index answers two questions in logarithmic time: does a claim conflict with another one, and
@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Port, Protocol, ProxyMode, Service, ServicePortOwnership};
 
-/// A service's claim on a ServicePort. Instances of the service that use different proxy modes make
-/// separate claims.
+/// A service's claim on a service port. Instances of the service that use different proxy modes
+/// make separate claims.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ServicePortClaim {
     /// Protocol of the port.
     pub protocol: Protocol,
-    /// The ServicePort.
+    /// The service port.
     pub port: u16,
     /// Name of the service.
     pub service: String,
@@ -26,8 +26,8 @@ pub struct ServicePortClaim {
 }
 
 impl ServicePortClaim {
-    /// Returns the ServicePort that `port` of `record` asks for, as a claim. Returns `None` if the
-    /// port has no ServicePort, or if its protocol or proxy mode is unknown.
+    /// Returns the service port that `port` of `record` asks for, as a claim. Returns `None` if the
+    /// port has no service port, or if its protocol or proxy mode is unknown.
     pub fn from_port(record: &Service, port: &Port) -> Option<Self> {
         let protocol = port.protocol().filter(|_| port.service_port != 0)?;
         let mode = match protocol {
@@ -42,7 +42,7 @@ impl ServicePortClaim {
         })
     }
 
-    /// Whether two requests for a ServicePort conflict, so that only one can be routed. They do if
+    /// Whether two requests for a service port conflict, so that only one can be routed. They do if
     /// two services ask for the same port, or if one service asks for two proxy modes.
     pub fn conflicts_with(&self, other: &Self) -> bool {
         match self.service == other.service {
@@ -67,19 +67,19 @@ impl ServicePortClaim {
     }
 }
 
-/// Selects a group of instances from the index of which instances ask for which ServicePort.
+/// Selects a group of instances from the index of which instances ask for which service port.
 /// Tombstones are in no group.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortClaimantFilter {
     /// The instances of this service that claim any port.
     OfService(String),
     /// The instances of this service that are part of a Compose project. They are reached by the
-    /// service's name, and need no ServicePort.
+    /// service's name, and need no service port.
     InProject(String),
-    /// The instances that own this ServicePort, including those that only use it while the previous
-    /// owner's host is down.
+    /// The instances that own this service port, including those that only use it while the
+    /// previous owner's host is down.
     Holding(Protocol, u16),
-    /// The instances that ask for this ServicePort but cannot use it yet, because of a conflict
+    /// The instances that ask for this service port but cannot use it yet, because of a conflict
     /// with other instances.
     Waiting(Protocol, u16),
 }
@@ -87,18 +87,18 @@ pub enum PortClaimantFilter {
 /// Host and ID of an instance, shared by all of its entries in the index.
 type InstanceKey = Arc<(String, String)>;
 
-/// Index of which instances ask for which ServicePort. Tombstones are left out.
+/// Index of which instances ask for which service port. Tombstones are left out.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ServicePortClaimIndex {
-    /// For each claim (a service's request to use a ServicePort), the number of instance ports that
-    /// make it. `modes` counts the same ports by service and proxy mode.
+    /// For each claim (a service's request to use a service port), the number of instance ports
+    /// that make it. `modes` counts the same ports by service and proxy mode.
     claims: RedBlackTreeMapSync<ServicePortClaim, usize>,
     modes: RedBlackTreeMapSync<(String, ProxyMode), usize>,
     claimants: RedBlackTreeSetSync<(PortClaimantFilter, InstanceKey)>,
 }
 
 impl ServicePortClaimIndex {
-    /// Updates the index for a changed instance: removes the ServicePorts that its previous record
+    /// Updates the index for a changed instance: removes the service ports that its previous record
     /// `before` asked for, and adds those of its current record `now`. Both are records as
     /// snapshots show them.
     pub(crate) fn replace_instance_port_claims(
@@ -172,9 +172,9 @@ impl ServicePortClaimIndex {
         entries.map(|(_, key)| &**key)
     }
 
-    /// Whether `claim` (a service's request to use a ServicePort) conflicts with that of any
+    /// Whether `claim` (a service's request to use a service port) conflicts with that of any
     /// instance that is not a tombstone. This includes instances that are still waiting to get
-    /// their ServicePort.
+    /// their service port.
     pub(crate) fn has_conflicting_port_claim(&self, claim: &ServicePortClaim) -> bool {
         let claims = self.claims.range(claim.lowest_claim_for_same_port()..);
         let mut of_port = claims.take_while(|(other, _)| other.has_same_port(claim));

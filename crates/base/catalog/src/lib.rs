@@ -1,7 +1,7 @@
 //! The service model of a sidecar cluster and its replicated state.
 //!
 //! This crate uses no sockets, clocks or environment variables. Its inputs are the time
-//! ([`WallAndMonotonicTime`]) and instance records ([`Service`]). Its outputs are immutable
+//! ([`WallAndMonotonicTime`]) and instance records ([`InstanceRecord`]). Its outputs are immutable
 //! [`Snapshot`]s that share structure. Only the [`json`] module knows the JSON format of Go Sidecar
 //! and its clients.
 //!

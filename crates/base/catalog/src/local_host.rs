@@ -23,7 +23,7 @@ pub struct LocalHost {
     /// with that loopback address. These are the ports that the static services file lists under
     /// one of `own_dns_names`. Their servers may accept local clients only over loopback.
     pub loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
-    /// The bind address, at which each host serves the ServicePorts locally.
+    /// The bind address, at which each host serves the service ports locally.
     pub bind: Option<IpAddr>,
     /// Addresses of bridges inside this host. Other hosts may use the same addresses.
     pub bridge_addresses: BTreeSet<IpAddr>,
@@ -33,9 +33,9 @@ pub struct LocalHost {
     /// Whether the agent is still waiting for Docker's list of published ports. Routes computed
     /// without that list could let HAProxy or Envoy bind a port that a container needs.
     pub awaits_published_ports: bool,
-    /// The ServicePorts of containers that are about to start. Such a container might publish a
-    /// host port with the same number as its ServicePort. Each ServicePort stays in this set until
-    /// the container's published ports are known.
+    /// The service ports of containers that are about to start. Such a container might publish a
+    /// host port with the same number as its service port. Each service port stays in this set
+    /// until the container's published ports are known.
     pub pending_service_ports: BTreeSet<u16>,
     /// Whether packets to a port of the bind address can be redirected to another port.
     pub can_redirect_ports: bool,
@@ -48,7 +48,7 @@ pub struct LocalHost {
     /// Names of the members to which this host cannot connect.
     pub unreachable_members: BTreeSet<String>,
     /// Whether HAProxy or Envoy runs in addition to the built-in proxy. That other proxy may have
-    /// bound the ServicePorts.
+    /// bound the service ports.
     pub has_other_proxy: bool,
     /// Tunnel keys, one derived from each valid gossip key, in keyring order.
     pub tunnel_keys: Vec<TunnelKey>,

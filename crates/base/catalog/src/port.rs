@@ -5,14 +5,14 @@
 //!
 //! Gossip cannot rely on that key: older agents drop unknown keys when they relay a record, and
 //! digests would not show the loss. A private port with a tunnel is therefore gossiped in `Ports`,
-//! without a ServicePort and with a type such as `tunnel-tcp-9500`. Every version relays an unknown
-//! type, and none routes to it.
+//! without a service port and with a type such as `tunnel-tcp-9500`. Every version relays an
+//! unknown type, and none routes to it.
 //!
 //! Go Sidecar leaves out an instance that has more `Ports` than the others of its service. This
 //! encoding does not trigger that: Go Sidecar has no gossip keys, so in its clusters private ports
 //! have no tunnel and stay in `PrivatePorts`.
 //!
-//! A port whose ServicePort is held by another service is gossiped with a type such as
+//! A port whose service port is held by another service is gossiped with a type such as
 //! `waiting-tcp-9500`, so that no version routes to it. The API lists it as a normal port with the
 //! additional key `Standing`. Uncontested ports have neither the type prefix nor that key.
 
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 /// Prefix of a tunnelled port's type in gossip.
 const TUNNEL_PORT_TYPE_PREFIX: &str = "tunnel-";
-/// Prefix of a port's type in gossip while the port cannot use its ServicePort because of a
+/// Prefix of a port's type in gossip while the port cannot use its service port because of a
 /// conflict ([`ServicePortOwnership::Waiting`]). If the type also has [`TUNNEL_PORT_TYPE_PREFIX`],
 /// this prefix comes first.
 const WAITING_CLAIM_PORT_TYPE_PREFIX: &str = "waiting-";
@@ -64,37 +64,37 @@ pub struct Port {
     pub kind: String,
     /// Actual port of the instance at [`Port::ip`].
     pub port: u16,
-    /// The ServicePort: the well-known port at which the proxy serves clients; 0 if there is none.
+    /// The service port: the well-known port at which the proxy serves clients; 0 if there is none.
     pub service_port: u16,
     /// IP address or DNS name at which the instance listens; empty in records of very old peers.
     pub ip: String,
     /// How other hosts can reach the port.
     pub access: PortReachability,
-    /// State of the port's ServicePort claim, as decided by the instance's own host.
+    /// State of the port's service port claim, as decided by the instance's own host.
     pub claim_state: ServicePortOwnership,
 }
 
-/// Whether a service gets to use the ServicePort that it claims. The variants are ordered from
+/// Whether a service gets to use the service port that it claims. The variants are ordered from
 /// strongest to weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum ServicePortOwnership {
-    /// The service owns the ServicePort. Claims from older agents and Go Sidecar always have this
+    /// The service owns the service port. Claims from older agents and Go Sidecar always have this
     /// state.
     #[default]
     Holding,
-    /// The service uses the ServicePort temporarily, until the previous owner's host returns.
+    /// The service uses the service port temporarily, until the previous owner's host returns.
     ///
     /// Such a port is gossiped as an ordinary port, because older agents must route it too. Those
     /// agents drop this state when they relay the record.
     Acting,
-    /// The claim has no effect, because another service owns the ServicePort, or other instances of
-    /// this service use a different proxy mode.
+    /// The claim has no effect, because another service owns the service port, or other instances
+    /// of this service use a different proxy mode.
     Waiting,
 }
 
 impl ServicePortOwnership {
     /// Returns the value of the JSON key `Standing`, which says whether the service gets to use its
-    /// ServicePort. Returns `None` if the service owns the ServicePort, because the key is then
+    /// service port. Returns `None` if the service owns the service port, because the key is then
     /// omitted.
     pub(crate) fn name(self) -> Option<&'static str> {
         match self {
@@ -160,14 +160,14 @@ impl Port {
     }
 
     /// Whether clients reach this port by the service's name, as `SERVICE:PORT`. That applies to a
-    /// port that has no ServicePort and whose address is valid only on its own host. A stand-in
+    /// port that has no service port and whose address is valid only on its own host. A stand-in
     /// container on the client's host forwards the connection. Older versions do not route such
     /// ports.
     pub fn is_routed_by_name(&self) -> bool {
         self.has_host_only_address() && self.service_port == 0
     }
 
-    /// Whether proxies route clients to this port, by a ServicePort or by name.
+    /// Whether proxies route clients to this port, by a service port or by name.
     pub fn is_routable(&self) -> bool {
         self.service_port != 0 || self.is_routed_by_name()
     }

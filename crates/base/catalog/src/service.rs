@@ -99,8 +99,7 @@ impl ProxyMode {
     }
 }
 
-/// One running copy of a service. Go Sidecar calls this a service; the documentation calls it an
-/// instance where the difference matters.
+/// One running copy of a service. Go Sidecar calls this a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Service {
     /// The instance's ID, unique on its host: the first 12 hex digits of a container ID, or a hash
@@ -119,12 +118,12 @@ pub struct Service {
     /// Version of this record: a timestamp from the clock of the host that wrote it. The newest
     /// wins.
     pub updated: Timestamp,
-    /// Proxy mode as written; see [`Service::parsed_proxy_mode`].
+    /// Proxy mode as written; see [`InstanceRecord::parsed_proxy_mode`].
     pub proxy_mode: String,
     /// The instance's health, as reported by its own host.
     pub status: Status,
     /// Share of the traffic relative to other instances of the service, 1 to 255; see
-    /// [`Service::weight`]. Go Sidecar neither writes nor forwards it.
+    /// [`InstanceRecord::weight`]. Go Sidecar neither writes nor forwards it.
     pub weight: Option<u8>,
     /// Whether the service's clients prefer nearby instances. Go Sidecar neither writes nor
     /// forwards this field.
@@ -252,7 +251,7 @@ impl Service {
             .find(|port| port.service_port == service_port && port.protocol() == Some(protocol))
     }
 
-    /// Returns the record with all its ServicePorts set to `claim_state`, which says whether the
+    /// Returns the record with all its service ports set to `claim_state`, which says whether the
     /// service gets to use them.
     #[must_use]
     pub fn with_service_port_ownership(mut self, claim_state: ServicePortOwnership) -> Self {

@@ -72,7 +72,7 @@ impl HostRecords {
         self.entries.values().map(RecordEntry::visible_record)
     }
 
-    /// Returns the instance with this ID, as [`HostRecords::services`] shows it.
+    /// Returns the instance with this ID, as [`HostRecords::instances`] shows it.
     pub fn instance_by_id(&self, id: &str) -> Option<&Arc<Service>> {
         self.entries.get(id).map(RecordEntry::visible_record)
     }
@@ -189,12 +189,12 @@ impl Snapshot {
     }
 
     /// Returns the last known instances of hosts that were just declared dead and may still return.
-    /// [`Snapshot::services`] lists the same instances as tombstones.
+    /// [`Snapshot::instances`] lists the same instances as tombstones.
     pub fn instances_of_silent_hosts(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.silent.values().flat_map(|host| &host.instances)
     }
 
-    /// Like [`Snapshot::services`], but adds tombstones for the instances of dead hosts whose
+    /// Like [`Snapshot::instances`], but adds tombstones for the instances of dead hosts whose
     /// records were deleted or never reached this agent.
     pub fn services_including_departed(&self) -> impl Iterator<Item = &Arc<Service>> {
         let of_dead_hosts = self.departed.values().flat_map(|host| &host.instances);

@@ -510,14 +510,14 @@ impl CatalogState {
             .flat_map(|host| host.entries.values().map(|entry| &entry.record))
     }
 
-    /// Whether `claim` (a service's request to use a ServicePort) conflicts with that of any
+    /// Whether `claim` (a service's request to use a service port) conflicts with that of any
     /// instance that is not a tombstone. This includes instances that are still waiting to get
-    /// their ServicePort.
+    /// their service port.
     pub fn has_conflicting_port_claim(&self, claim: &ServicePortClaim) -> bool {
         self.claims.has_conflicting_port_claim(claim)
     }
 
-    /// Returns the instances that `group` selects, such as those that own a given ServicePort or
+    /// Returns the instances that `group` selects, such as those that own a given service port or
     /// wait for it. The records are as snapshots show them.
     pub fn port_claiming_instances(
         &self,

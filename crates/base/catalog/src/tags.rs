@@ -177,7 +177,7 @@ impl Tags {
     }
 
     /// How many ports at the end of the port list were found listening without being declared by
-    /// the container. They have no ServicePort, and are routed by service name.
+    /// the container. They have no service port, and are routed by service name.
     pub fn undeclared_port_count(&self) -> usize {
         self.tag_value(UNDECLARED_PORT_COUNT_TAG)
             .and_then(|count| count.parse().ok())

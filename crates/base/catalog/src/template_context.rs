@@ -123,7 +123,7 @@ pub fn timestamp_to_value(timestamp: Timestamp) -> Value {
     Time::utc(moment.unwrap_or_default()).into()
 }
 
-/// Returns the instance's actual port for a ServicePort, or -1 if it has none.
+/// Returns the instance's actual port for a service port, or -1 if it has none.
 pub fn port_behind_service_port(
     service: &Service,
     service_port: Option<i64>,

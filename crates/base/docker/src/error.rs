@@ -82,7 +82,7 @@ fn root_cause(error: &hyper::Error) -> String {
     error.to_string()
 }
 
-/// Runs one or more Docker requests, and fails with [`EngineError::Timeout`] after `limit`.
+/// Runs one or more Docker requests, and fails with [`EngineError::Timeout`] after `time_limit`.
 pub async fn with_timeout<T>(
     limit: Duration,
     requests: impl Future<Output = Result<T, EngineError>>,

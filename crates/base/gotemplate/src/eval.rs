@@ -71,7 +71,7 @@ impl<'t> Executor<'t, '_> {
         )
     }
 
-    /// Evaluates `operand`. If it is a function or method, calls it with the arguments in `given`.
+    /// Evaluates `operand`. If it is a function or method, calls it with `call_arguments`.
     fn eval_operand(
         &mut self,
         dot: &Value,
@@ -117,7 +117,7 @@ impl<'t> Executor<'t, '_> {
         }
     }
 
-    /// Evaluates a chain such as `receiver.A.B`. The arguments in `given` are passed only to the
+    /// Evaluates a chain such as `receiver.A.B`. The `call_arguments` are passed only to the
     /// last field or method.
     fn eval_field_chain(
         &mut self,

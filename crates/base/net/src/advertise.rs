@@ -66,7 +66,7 @@ pub struct SeedAndSourceAddress {
 /// candidates, it is kept.
 ///
 /// Addresses in `exclude` are never chosen. That list holds `SIDECAR_EXCLUDE_IPS`, and the address
-/// at which the proxy serves the ServicePorts, which is the same on every host.
+/// at which the proxy serves the service ports, which is the same on every host.
 pub fn choose_advertised_address(
     interfaces: &[Interface],
     seeds: &[SeedAndSourceAddress],

@@ -218,7 +218,7 @@ impl Instance {
     }
 
     /// Returns the ports that clients reach through stand-ins: those that are private (their
-    /// address is valid only on their own host) and have no ServicePort.
+    /// address is valid only on their own host) and have no service port.
     pub fn private_ports_behind_stand_ins(&self) -> impl Iterator<Item = &Port> {
         self.ports
             .iter()

@@ -20,7 +20,7 @@ pub(crate) const BALANCING_LABELS: [&str; 4] = [
 /// Maximum length of a value in messages, in characters.
 const SHOWN_VALUE_CHARS_MAX: usize = 80;
 
-/// Applies the load-balancing settings to a service record, and returns a diagnostic for each
+/// Applies the load-balancing settings to an instance record, and returns a diagnostic for each
 /// invalid one. `value` looks up a setting by name.
 ///
 /// A record that offers no port is left unchanged.

@@ -95,7 +95,7 @@ pub struct Instance {
     /// Identity, ports and proxy mode. The status is [`catalog::Status::Unknown`] and `updated` is
     /// [`Timestamp::EPOCH`]; the health checker and the catalog writer fill them in.
     pub service: Service,
-    /// The ports as written in the static file, with DNS names. Only set if `service` has resolved
+    /// The ports as written in the static file, with DNS names. Only set if `record` has resolved
     /// addresses in place of those names.
     pub written_ports: Option<Vec<Port>>,
     /// The health check, as the user configured it.
@@ -135,7 +135,7 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Creates a running instance from a service record and a check. All other fields are empty.
+    /// Creates a running instance from an instance record and a check. All other fields are empty.
     pub fn new(service: Service, check: CheckSpec) -> Self {
         Self {
             service,
@@ -343,7 +343,7 @@ pub enum SourceEvent {
     Apply(Instance),
     /// An instance is gone.
     Delete {
-        /// The instance's [`Service::id`].
+        /// The instance's [`InstanceRecord::id`].
         id: String,
     },
 }
@@ -368,9 +368,9 @@ pub struct DiscoverySettings {
     pub kubernetes: kubernetes::KubernetesConfig,
     /// Path of the static file.
     pub static_file: std::path::PathBuf,
-    /// This host's name in service records.
+    /// This host's name in instance records.
     pub hostname: String,
-    /// This host's address in service records. When it changes, sources send a new complete
+    /// This host's address in instance records. When it changes, sources send a new complete
     /// listing.
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports

@@ -48,9 +48,9 @@ impl fmt::Display for TemplatePortFunctionCall {
 /// Evaluates the template `source` for one instance.
 ///
 /// - `{{ host }}` is `advertise_ip`.
-/// - `{{ container }}` is the host name in the service record.
+/// - `{{ container }}` is the host name in the instance record.
 /// - `{{ tcp N }}` and `{{ udp N }}` are the real port behind service port N, or -1.
-/// - The dot is the service record.
+/// - The dot is the instance record.
 ///
 /// Private ports (those that only this host can reach) are not at the advertised address. If the
 /// template refers only to such ports, or the instance has no other ports, both `host` and

@@ -514,7 +514,7 @@ impl CheckPlan {
         }
         let (notice, spec) = (self.default_check_notice(), &instance.check);
         // Few servers respond on the URL path of the default HTTP check. So the notice suggests a
-        // TCP check if the checked port has a ServicePort and the user has set no arguments or
+        // TCP check if the checked port has a service port and the user has set no arguments or
         // headers.
         let is_routed = port::default_port(instance).is_some_and(|port| port.service_port != 0);
         let is_open = is_routed

@@ -81,8 +81,8 @@ struct MonitoredInstance {
     opened_ports: BTreeSet<u16>,
     /// Why the instance's container refuses connections, if known.
     fault: Option<ConnectionRefusalCause>,
-    /// The task that examines the container's listening sockets to determine `fault`. It is aborted
-    /// once a health check has connected to the container.
+    /// The task that examines the container's listening sockets to find `refusal_cause`. It is
+    /// aborted once a health check has connected to the container.
     examination: Option<AbortOnDropHandle<()>>,
     generation: u64,
     last: Option<CheckResultReport>,

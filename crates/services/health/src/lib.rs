@@ -7,7 +7,7 @@
 //! - `schedule` decides when the instance's task runs the check.
 //! - `probe` runs the check, using `grpc`, `tcp` and `sys::subprocess::command`.
 //! - `flap_damping` derives the instance's status from the results.
-//! - `engine` drives all of this, and sends changes to the catalog writer.
+//! - `checker` drives all of this, and sends changes to the catalog writer.
 //!
 //! Further modules handle special cases:
 //!
@@ -89,7 +89,7 @@ pub enum LocalInstanceUpdate {
     },
     /// An instance is gone.
     Gone {
-        /// The instance's [`Service::id`].
+        /// The instance's [`InstanceRecord::id`].
         id: String,
     },
     /// A discovery source finished its first complete listing. Records of this host that the

@@ -16,8 +16,8 @@ use crate::{
     probe::{Probe, ProbeFailure},
 };
 
-/// Maximum number of ports to test. The limit bounds the service record, which lists each port that
-/// refuses connections. Further ports count as open.
+/// Maximum number of ports to test. The limit bounds the instance record, which lists each port
+/// that refuses connections. Further ports count as open.
 const TESTED_STAND_IN_PORTS_MAX: usize = 32;
 /// Total timeout for testing all ports. Over a local Docker bridge, connecting takes microseconds.
 const PORT_TESTS_TIMEOUT: Duration = Duration::from_millis(500);

@@ -1,5 +1,5 @@
 //! The UDP endpoints of services, for DNS answers. DNS clients contact an instance directly, so it
-//! does not matter which service a ServicePort is assigned to.
+//! does not matter which service a service port is assigned to.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -11,7 +11,7 @@ use super::{
     instance_address::{is_loopback, is_unicast_address},
 };
 
-/// Returns the sorted UDP ports of alive instances by service, each with its ServicePort or 0.
+/// Returns the sorted UDP ports of alive instances by service, each with its service port or 0.
 /// `is_loopback_shared` means that all hosts share one loopback interface. Instances that
 /// `excluded` lists as second copies of a stateful service's data are left out.
 pub fn udp_endpoints(

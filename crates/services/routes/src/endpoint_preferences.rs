@@ -10,7 +10,7 @@ use super::{
     locality::{HostLocalityMap, RouteLocalityState},
 };
 
-/// Identifies a route: by its ServicePort, or by a project service's name and port.
+/// Identifies a route: by its service port, or by a project service's name and port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RouteKey {
     ServicePort(PortKey),

@@ -3,7 +3,7 @@
 //! hosts that a guest cannot reach itself.
 //!
 //! Like a member, a guest identifies a port by its tunnel tag, a hash that it derives from the
-//! service record.
+//! instance record.
 
 use std::collections::BTreeMap;
 

@@ -6,7 +6,7 @@ use catalog::{LocalHost, Port, Protocol, Service};
 
 use super::{ExclusionReason, TunnelTarget};
 
-/// Returns a port's protocol and address from its service record, or the reason why it cannot
+/// Returns a port's protocol and address from its instance record, or the reason why it cannot
 /// receive traffic.
 pub(super) fn port_target_from_record(
     service: &Service,

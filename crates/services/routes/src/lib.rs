@@ -1,16 +1,16 @@
-//! Derives the routes from ServicePorts to endpoints. This crate alone decides ports, proxy modes
+//! Derives the routes from service ports to endpoints. This crate alone decides ports, proxy modes
 //! and port conflicts; every data plane applies its result.
 //!
 //! The decisions, in this order:
 //!
-//! 1. Each port with a ServicePort is a *claim* on that ServicePort, separately for TCP and UDP.
+//! 1. Each port with a service port is a *claim* on that service port, separately for TCP and UDP.
 //!    The instance's health does not matter. Tombstones make no claims. Nor do the instances of a
 //!    dead host, unless that host is only [silent](catalog::SilentHost).
 //! 2. A claim that cannot receive traffic (no address, no real port, an unknown mode) is left out.
 //!    It neither owns a port nor sets a mode: otherwise it would block other services.
 //! 3. A service gets the proxy mode of its strongest claim ([`port_ownership`]). Instances with
 //!    another mode are left out. UDP ports have no mode.
-//! 4. A ServicePort belongs to the service with the strongest claim. If all claims are in the
+//! 4. A service port belongs to the service with the strongest claim. If all claims are in the
 //!    waiting state, the port has no owner and no route.
 //! 5. The endpoints are the alive instances of the owner. Instances of silent hosts are endpoints
 //!    only if there are no others. If none is alive, [late](catalog::Service::is_late) instances
@@ -19,8 +19,8 @@
 //! 6. A port without endpoints is *vacant*. In http and ws mode it keeps an empty route, for which
 //!    data planes respond with 503. In tcp mode it has no route.
 //!
-//! The real port may differ between instances, and an instance may offer one ServicePort at several
-//! addresses.
+//! The real port may differ between instances, and an instance may offer one service port at
+//! several addresses.
 //!
 //! The result depends neither on refresh timestamps nor on the order in which records arrive. Every
 //! host thus derives the same routes from the same records, with these exceptions:
@@ -98,10 +98,10 @@ use serde::{Deserialize, Serialize};
 /// from it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Routes {
-    /// Routes of TCP ports by ServicePort, including the ports in http or ws mode that have no
+    /// Routes of TCP ports by service port, including the ports in http or ws mode that have no
     /// endpoint. Consecutive `Routes` share unchanged entries.
     pub by_port: PortMap<Route>,
-    /// Routes of UDP ports by ServicePort. Their mode is `tcp`, since datagrams pass unchanged.
+    /// Routes of UDP ports by service port. Their mode is `tcp`, since datagrams pass unchanged.
     pub udp: PortMap<Route>,
     /// Routes to the services of multi-host Compose projects, by service name.
     pub named: Arc<ProjectRoutesByService>,
@@ -118,14 +118,14 @@ pub struct Routes {
     /// Connections to an instance on a home stay open while the home's hash is in this set, even if
     /// the instance is unhealthy.
     pub homes: Arc<BTreeSet<u64>>,
-    /// ServicePorts that have no route. Either the port is in tcp mode and has no endpoint, or all
+    /// Service ports that have no route. Either the port is in tcp mode and has no endpoint, or all
     /// services that ask for the port are still waiting to be assigned it. Their clients must be
     /// refused explicitly, since a process on this host may listen on the same port number.
     pub vacant: Arc<BTreeMap<PortKey, PortProxyPlacement>>,
     /// The routes that TCP ports will have once traffic has fully ramped back up to their nearby
     /// instances.
     pub after_ramp_up: PortMap<Route>,
-    /// The instances that offer a ServicePort but are left out of its route, each with the reason.
+    /// The instances that offer a service port but are left out of its route, each with the reason.
     /// Sorted. An instance that is not alive is only listed if its port or proxy mode conflicts
     /// with other instances.
     pub excluded: Vec<RouteExclusion>,
@@ -142,7 +142,7 @@ pub struct Routes {
 /// A protocol and a port number. TCP and UDP ports with the same number are independent.
 pub type PortKey = (Protocol, u16);
 
-/// Where and how the traffic to one ServicePort is sent. [`wire_format`] encodes routes for proxy
+/// Where and how the traffic to one service port is sent. [`wire_format`] encodes routes for proxy
 /// processes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Route {
@@ -239,7 +239,8 @@ pub struct Endpoint {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel: Option<TunneledPort>,
     /// If the endpoint is an unpublished port of a container on this host, identifies the container
-    /// that must still have the address ([`TunnelTarget::residence`]).
+    /// that must still have the address ([`TunnelTarget::address_ownership`]).
+    #[serde(rename = "residence")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub residence: Option<ContainerIpOwnershipEvidence>,
     /// Share of the traffic relative to the other endpoints of the route, 1 to 255.
@@ -268,8 +269,8 @@ impl Endpoint {
     }
 
     /// Whether clients outside the cluster can connect to the endpoint's address: the endpoint
-    /// needs no tunnel, and the instance's port for the ServicePort `port` is not restricted to the
-    /// instance's own host.
+    /// needs no tunnel, and the instance's port for the service port `port` is not restricted to
+    /// the instance's own host.
     pub fn is_reachable_from_outside_cluster(
         &self,
         (protocol, port): PortKey,
@@ -284,7 +285,7 @@ impl Endpoint {
 /// An instance that is left out of a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteExclusion {
-    /// The ServicePort that the instance asks for. It is 0 if the exclusion concerns the whole
+    /// The service port that the instance asks for. It is 0 if the exclusion concerns the whole
     /// instance, or the ports that stand-ins forward to.
     pub service_port: u16,
     /// Protocol of the port.
@@ -304,9 +305,9 @@ pub struct RouteExclusion {
 /// Reason for leaving an instance out of a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ExclusionReason {
-    /// Another service owns the ServicePort.
+    /// Another service owns the service port.
     PortOwnedBy(String),
-    /// The ServicePort is still reserved for the service that last used it, although that service
+    /// The service port is still reserved for the service that last used it, although that service
     /// has no instance now.
     PortReserved,
     /// The ProxyMode is unknown.
@@ -317,7 +318,7 @@ pub enum ExclusionReason {
     NoAddress(String),
     /// The port is on another host, at a host-local address such as loopback.
     OnLoopback(String),
-    /// The instance's own port number, to which the ServicePort maps, is 0.
+    /// The instance's own port number, to which the service port maps, is 0.
     NoPort,
     /// The instance needs a tunnel, but one of the two hosts has no gossip key.
     NoKey,
@@ -379,7 +380,7 @@ impl fmt::Display for ExclusionReason {
 }
 
 impl Routes {
-    /// Returns the TCP routes that have an endpoint, by ServicePort.
+    /// Returns the TCP routes that have an endpoint, by service port.
     pub fn tcp_routes_with_endpoints(&self) -> impl Iterator<Item = (u16, &Arc<Route>)> {
         let by_port = self.by_port.iter().map(|(port, route)| (*port, route));
         by_port.filter(|(_, route)| !route.has_no_endpoints())
@@ -510,7 +511,7 @@ impl Routes {
         wanted.map(|(port, route)| (*port, route.clone())).collect()
     }
 
-    /// Returns whether a proxy has nothing to serve: no ServicePort, no project service, and no
+    /// Returns whether a proxy has nothing to serve: no service port, no project service, and no
     /// incoming tunnels.
     pub fn is_empty(&self) -> bool {
         let has_ports = !(self.by_port.is_empty() && self.udp.is_empty() && self.vacant.is_empty());

@@ -29,7 +29,7 @@ use super::{
 #[derive(Debug, Default)]
 pub(super) struct ServiceInstances {
     pub(super) offers: Vec<InstanceOfferedPorts>,
-    /// The instances that offer each ServicePort. For a TCP port, only the instances that have the
+    /// The instances that offer each service port. For a TCP port, only the instances that have the
     /// service's proxy mode are included.
     pub(super) claims: BTreeMap<PortKey, Vec<InstanceServicePortOffer>>,
     pub(super) excluded: Vec<RouteExclusion>,
@@ -54,11 +54,11 @@ pub(super) struct InstanceOfferedPorts {
     pub(super) addresses: Vec<(PortKey, OfferedPort)>,
     /// The ports that stand-ins forward to, keyed by their port number in the container.
     named: Vec<(PortKey, OfferedPort)>,
-    /// ServicePorts that none of the instance's ports can serve.
+    /// Service ports that none of the instance's ports can serve.
     pub(super) rejected: Vec<RouteExclusion>,
 }
 
-/// One existing instance that offers one ServicePort at one address.
+/// One existing instance that offers one service port at one address.
 #[derive(Debug)]
 pub(super) struct InstanceServicePortOffer {
     pub(super) service: Arc<Service>,
@@ -338,7 +338,7 @@ impl ServiceInstances {
 }
 
 impl InstanceOfferedPorts {
-    /// Returns the instance's ports that have a ServicePort, followed by those that stand-ins
+    /// Returns the instance's ports that have a service port, followed by those that stand-ins
     /// forward to.
     pub(super) fn ports(&self) -> impl Iterator<Item = &(PortKey, OfferedPort)> {
         self.addresses.iter().chain(&self.named)
@@ -351,11 +351,11 @@ impl InstanceOfferedPorts {
         Some(offered.destination)
     }
 
-    /// Collects the ports of a service record that can receive traffic. `destination` returns where
-    /// this host connects to reach a port.
+    /// Collects the ports of an instance record that can receive traffic. `destination` returns
+    /// where this host connects to reach a port.
     ///
-    /// The instance is reported as excluded from a ServicePort only if it is alive and none of its
-    /// ports can serve that ServicePort.
+    /// The instance is reported as excluded from a service port only if it is alive and none of its
+    /// ports can serve that service port.
     pub(super) fn from_record(
         service: &Arc<Service>,
         destination: impl Fn(&Port, TunnelTarget) -> Result<Destination, ExclusionReason>,
@@ -401,8 +401,8 @@ impl InstanceOfferedPorts {
     }
 }
 
-/// Returns an instance's TCP addresses that other hosts can connect to directly, by ServicePort.
-/// Ignores the instance's health, and whether another service uses the same ServicePort.
+/// Returns an instance's TCP addresses that other hosts can connect to directly, by service port.
+/// Ignores the instance's health, and whether another service uses the same service port.
 pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
     let addresses =
         InstanceOfferedPorts::from_record(service, |_, target| Ok(target.address.into()))

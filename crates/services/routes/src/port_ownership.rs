@@ -1,4 +1,4 @@
-//! Decides which service owns a ServicePort, and which proxy mode a service has.
+//! Decides which service owns a service port, and which proxy mode a service has.
 //!
 //! A port belongs to a service, not to one of its containers. Ownership depends on history: which
 //! service had the port, and since when it has had no instance. A host that joins later does not
@@ -7,7 +7,7 @@
 //! port's [`ServicePortOwnership`]. All hosts then derive the owner from the live records alone,
 //! with the functions in this file.
 //!
-//! An instance's request to use a ServicePort is a *claim*. The strongest claim wins: claims are
+//! An instance's request to use a service port is a *claim*. The strongest claim wins: claims are
 //! ranked by state, then by the age of their instance. Normally only one service's claims are not
 //! waiting, so age is irrelevant. Age matters in two cases. Two hosts may claim a port without
 //! knowing of each other; age then decides until the weaker claim's host has seen the other claim.
@@ -30,7 +30,7 @@ pub use self::{
 };
 use super::ExclusionReason;
 
-/// Sort key for instances that ask for the same ServicePort. The instance with the best right to
+/// Sort key for instances that ask for the same service port. The instance with the best right to
 /// the port sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClaimRank<'a> {
@@ -53,8 +53,9 @@ impl<'a> ClaimRank<'a> {
     }
 }
 
-/// Returns the service that gets a ServicePort's traffic, given the instances that ask for the port
-/// and the state of each request. Returns `None` if all of them are still waiting for the port.
+/// Returns the service that gets a service port's traffic, given the instances that ask for the
+/// port and the state of each request. Returns `None` if all of them are still waiting for the
+/// port.
 pub(super) fn owning_service<'a>(
     claims: impl Iterator<Item = (ServicePortOwnership, &'a Service)>,
 ) -> Option<&'a str> {
@@ -63,14 +64,14 @@ pub(super) fn owning_service<'a>(
 }
 
 /// Returns a service's proxy mode. If its instances disagree, the one whose request for a TCP
-/// ServicePort ranks highest ([`ClaimRank`]) decides.
+/// service port ranks highest ([`ClaimRank`]) decides.
 pub(super) fn winning_proxy_mode<'a>(
     claims: impl Iterator<Item = (ServicePortOwnership, &'a Service)>,
 ) -> Option<ProxyMode> {
     highest_ranked_port_claim(claims)?.1.parsed_proxy_mode()
 }
 
-/// Returns why `record` is excluded from the route of a ServicePort that is assigned to `owner`;
+/// Returns why `record` is excluded from the route of a service port that is assigned to `owner`;
 /// `None` if no exclusion is to be reported. A conflict with another service is reported even if
 /// the instance is unhealthy, so that users see the conflict before it affects traffic.
 pub(super) fn port_ownership_exclusion_reason(

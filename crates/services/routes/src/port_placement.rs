@@ -1,4 +1,4 @@
-//! Placement of a ServicePort on this host: which proxy serves it, and how clients reach that
+//! Placement of a service port on this host: which proxy serves it, and how clients reach that
 //! proxy.
 //!
 //! The first matching row decides:
@@ -131,20 +131,20 @@ pub(super) struct ServicePortClaimant<'a> {
     /// Whether the instance runs on this host.
     pub(super) is_here: bool,
     /// Whether this instance forces the built-in proxy to serve the route. It does if the
-    /// ServicePort is assigned to its service, and its port either needs a tunnel or is only
+    /// service port is assigned to its service, and its port either needs a tunnel or is only
     /// reachable from its own host.
     pub(super) makes_private: bool,
 }
 
-/// Whether an instance uses the ServicePort's number as its real port.
+/// Whether an instance uses the service port's number as its real port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ServicePortRealPortOverlap {
     /// The instance has a different real port, or its own IP address.
     None,
-    /// An instance listens on the ServicePort's number on its host. Instances on other hosts count
+    /// An instance listens on the service port's number on its host. Instances on other hosts count
     /// too, because a similar instance may later start on this host.
     OnHost,
-    /// The instance listens on the very IP address and port of the ServicePort. If the proxy
+    /// The instance listens on the very IP address and port of the service port. If the proxy
     /// intercepted that address, it could not connect to the instance.
     AtBindAddress,
 }
@@ -186,7 +186,7 @@ pub(super) fn decide_port_proxy_placement(
         _ => PortProxyPlacement::default(),
     };
     // Do not use BPF steering if it would divert connections that are meant for the agent's own
-    // port, or for an instance that listens on the ServicePort's address.
+    // port, or for an instance that listens on the service port's address.
     let is_taken = host.agent_ports.contains(&port.1)
         || number_use == ServicePortRealPortOverlap::AtBindAddress;
     match host.can_steer_connections && port.0 == Protocol::Tcp && !is_taken {

@@ -49,11 +49,11 @@ pub struct Router {
     is_retained_due: bool,
     pub(super) routes: Routes,
     seen: Option<Snapshot>,
-    /// Services with an instance that offers a ServicePort, or is part of a project.
+    /// Services with an instance that offers a service port, or is part of a project.
     services: BTreeMap<String, ServiceInstances>,
-    /// Names of the services that claim each ServicePort.
+    /// Names of the services that claim each service port.
     claimants: BTreeMap<PortKey, BTreeSet<String>>,
-    /// Instances that are left out of the routes because their ServicePort is assigned to another
+    /// Instances that are left out of the routes because their service port is assigned to another
     /// service.
     port_conflicts: BTreeMap<PortKey, Vec<RouteExclusion>>,
     preferences: RouteLocalityPreferences,
@@ -385,7 +385,7 @@ impl Router {
         }
     }
 
-    /// Recomputes a service's proxy mode and the ServicePorts that it asks for, and adds the
+    /// Recomputes a service's proxy mode and the service ports that it asks for, and adds the
     /// affected ports to `ports`. Returns whether the service had excluded instances before, or has
     /// any now.
     fn update_service_mode_and_claims(
@@ -473,7 +473,7 @@ impl Router {
         };
     }
 
-    /// Recomputes which service gets a ServicePort, and the port's route. Returns whether the port
+    /// Recomputes which service gets a service port, and the port's route. Returns whether the port
     /// had excluded instances before, or has any now.
     fn update_port_owner_and_route(
         &mut self,
@@ -590,7 +590,7 @@ fn has_address_in(service: &Service, addresses: &BTreeSet<IpAddr>) -> bool {
     ports.any(|port| Service::port_ip_address(port).is_some_and(|ip| addresses.contains(&ip)))
 }
 
-/// Returns all instances that ask for a ServicePort. `claims` holds them grouped by service.
+/// Returns all instances that ask for a service port. `claims` holds them grouped by service.
 fn port_claimants_from_claims<'a>(
     claims: &[(&str, &'a Vec<InstanceServicePortOffer>)],
     owner: Option<&str>,

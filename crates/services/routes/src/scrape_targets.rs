@@ -35,12 +35,13 @@ pub struct ScrapeTarget {
     pub hostname: String,
     /// ID of the instance.
     pub id: String,
-    /// The version of the instance's image; see [`Service::image_version`].
+    /// The version of the instance's image; see [`InstanceRecord::image_version`].
     pub version: String,
     /// Port inside the container.
     pub port: u16,
     address: Option<SocketAddr>,
     tunnel: Option<TunneledPort>,
+    #[serde(rename = "residence")]
     residence: Option<ContainerIpOwnershipEvidence>,
 }
 

@@ -23,7 +23,7 @@ use catalog::{
 
 use super::*;
 
-/// An alive instance on `host`, created at `created` seconds, with (ServicePort, real port) pairs.
+/// An alive instance on `host`, created at `created` seconds, with (service port, real port) pairs.
 pub(super) fn instance(
     host: &str,
     id: &str,

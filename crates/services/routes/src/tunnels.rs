@@ -82,6 +82,7 @@ pub struct TunnelTarget {
     pub address: SocketAddr,
     /// If the target is an unpublished port of a container, identifies the container that must
     /// still have the address.
+    #[serde(rename = "residence")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub residence: Option<ContainerIpOwnershipEvidence>,
 }

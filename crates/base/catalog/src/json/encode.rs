@@ -83,7 +83,7 @@ impl Serialize for RecordJson<'_> {
                     port = Cow::Owned(entry);
                 }
             } else if service.is_tombstone() && port.claim_state != ServicePortOwnership::Holding {
-                // For a removed instance, do not tell API clients whether it owned its ServicePort
+                // For a removed instance, do not tell API clients whether it owned its service port
                 // or was waiting for it. Only peers need to know that.
                 port.to_mut().claim_state = ServicePortOwnership::Holding;
             }
@@ -198,6 +198,7 @@ struct WebhookBodyJson<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ChangeEventJson<'a> {
+    #[serde(rename = "Service")]
     service: &'a Service,
     previous_status: u8,
     time: Timestamp,

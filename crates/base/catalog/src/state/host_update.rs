@@ -115,7 +115,7 @@ impl HostRecordsUpdate<'_> {
 
     /// Updates everything that is derived from one changed record: the host's instance and port
     /// counts, the host's digest, the cluster-wide digest, and the index of which instances ask for
-    /// which ServicePort.
+    /// which service port.
     fn update_counts_and_indexes(
         &mut self,
         record: &Service,

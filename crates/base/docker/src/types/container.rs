@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{mount::ContainerMount, state::ContainerState};
 use sys::text::invisible::is_invisible;
 
-/// Prefix of the labels that give a container port its ServicePort, such as `ServicePort_80`.
+/// Prefix of the labels that give a container port its service port, such as `ServicePort_80`.
 pub const SERVICE_PORT_LABEL_PREFIX: &str = "ServicePort_";
 /// Length of the short ID of a container or an image.
 const SHORT_ID_DIGITS: usize = 12;

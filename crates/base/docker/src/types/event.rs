@@ -29,7 +29,7 @@ pub enum EventAction {
     Created {
         /// The container's full ID.
         id: String,
-        /// The ServicePorts in the container's labels.
+        /// The service ports in the container's labels.
         service_ports: BTreeSet<u16>,
     },
     /// A container was started, possibly with new ports.

@@ -51,7 +51,7 @@ pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bo
 }
 
 /// Returns a copy of a `docker compose run` container, relabelled so that it is reachable by its
-/// service's name but not through a ServicePort.
+/// service's name but not through a service port.
 pub(super) fn relabel_one_off_as_instance(container: &Container) -> Container {
     let mut instance = container.clone();
     for (label, _) in container.labels() {

@@ -1,7 +1,7 @@
 //! Computes the label and port changes that fix all configuration errors of a container. Pure.
 //!
 //! One error can hide another. For example, fixing a misspelt `HealthCheck` label may reveal that
-//! the check has no arguments. The arguments may in turn need a ServicePort whose label is also
+//! the check has no arguments. The arguments may in turn need a service port whose label is also
 //! wrong. Errors are therefore fixed one at a time on a copy of the container, with health check
 //! errors last.
 

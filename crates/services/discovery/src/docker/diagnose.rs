@@ -14,7 +14,7 @@ use problem::{Problem, shell_quote};
 pub struct ContainerAnnouncementDiagnosis {
     /// The container's display name.
     pub name: String,
-    /// The container's short ID, which is also the ID of its service record.
+    /// The container's short ID, which is also the ID of its instance record.
     pub id: String,
     /// The name of the container's service.
     pub service: String,

@@ -100,9 +100,9 @@ const SHOWN_VALUE_CHARS_MAX: usize = 200;
 /// Inputs to label validation that other parts of the agent provide.
 #[derive(Debug, Clone)]
 pub struct LabelValidationRules {
-    /// Ports of the agent itself, which cannot be ServicePorts.
+    /// Ports of the agent itself, which cannot be service ports.
     pub agent_ports: Vec<u16>,
-    /// The IP address on which this host's proxy listens for ServicePorts.
+    /// The IP address on which this host's proxy listens for service ports.
     pub bind_ip: IpAddr,
     /// Validates an instance's health check, given the host's advertise address and bind address.
     pub check_diagnostics: fn(&Instance, IpAddr, IpAddr) -> Vec<Diagnostic>,
@@ -122,7 +122,7 @@ impl Default for LabelValidationRules {
 /// The host settings and per-container facts needed to convert a container to an instance.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ContainerConversionContext<'a> {
-    /// This host's name in service records.
+    /// This host's name in instance records.
     pub(super) hostname: &'a str,
     /// The address to announce for ports that are published on a wildcard address.
     pub(super) advertise_ip: IpAddr,
@@ -292,7 +292,7 @@ pub(super) fn convert_container_to_instance(
     ContainerConversion { instance, warnings }
 }
 
-/// Builds the container's service record with these ports. Status and timestamp are left unset.
+/// Builds the container's instance record with these ports. Status and timestamp are left unset.
 fn build_service(
     container: &Container,
     context: ContainerConversionContext<'_>,
@@ -361,7 +361,7 @@ fn has_only_docker_healthcheck(container: &Container) -> bool {
         && !labels.any(|(label, _)| label.starts_with(CHECK_KIND_LABEL))
 }
 
-/// Returns a diagnostic if the service record cannot be announced.
+/// Returns a diagnostic if the instance record cannot be announced.
 fn rejection_diagnostic(
     container: &Container,
     naming: &ServiceNaming,
@@ -433,7 +433,7 @@ fn network_namespace_info(
     })
 }
 
-/// Returns why a service record is invalid and must not be announced; `None` if it is valid.
+/// Returns why an instance record is invalid and must not be announced; `None` if it is valid.
 fn record_validation_error(service: &Service) -> Option<String> {
     if let Err(error) = service.validate() {
         return Some(error.to_string());
@@ -563,7 +563,7 @@ fn parse_port_suffix(suffix: &str) -> Option<u16> {
 }
 
 /// Returns the URL of the container's webhook for cluster changes. The `SidecarListener` label
-/// selects the webhook's TCP port by its ServicePort.
+/// selects the webhook's TCP port by its service port.
 fn event_listener_url(
     container: &Container,
     service: &Service,

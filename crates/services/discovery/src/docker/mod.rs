@@ -85,7 +85,7 @@ pub struct DockerConfig {
     pub rules: LabelValidationRules,
     /// How long instances stay announced while the daemon is unreachable; `None` means forever.
     pub hold: Option<Duration>,
-    /// This host's name in service records.
+    /// This host's name in instance records.
     pub hostname: String,
     /// The address to announce for ports that are published on a wildcard address.
     pub advertise_ip: IpAddr,

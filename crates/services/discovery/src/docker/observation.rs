@@ -153,7 +153,7 @@ impl SocketObserver {
         }
     }
 
-    /// Returns the observed ports that belong in the service record, the lowest first.
+    /// Returns the observed ports that belong in the instance record, the lowest first.
     pub(super) fn observed_listening_ports(&self) -> Vec<ContainerPort> {
         self.ports.iter().map(|(port, _)| *port).collect()
     }

@@ -131,7 +131,7 @@ pub(super) fn ports_forwarded_by_stand_ins(
         .take(STAND_IN_PORTS_MAX)
 }
 
-/// Builds the project-related tags of a container's service record. `ports` are the record's ports.
+/// Builds the project-related tags of a container's record. `ports` are the record's ports.
 pub(super) fn service_record_tags(container: &Container, ports: &[Port]) -> Tags {
     let mut tags = Tags::default();
     if multi_host_service_name(container).is_none() {

@@ -4,7 +4,7 @@
 //! The same configuration shows whether a container uses host networking, before it makes its first
 //! connection.
 //!
-//! A container may publish a port number that is also a ServicePort. Unless the proxy intercepts
+//! A container may publish a port number that is also a service port. Unless the proxy intercepts
 //! that port with BPF, it has bound the port, and only releases it shortly after the container is
 //! created. The container's first start can therefore fail, and with Podman always does. If the
 //! agent lacks `CAP_NET_ADMIN`, all clients on the host reach this container directly, without load
@@ -26,7 +26,7 @@ use super::labels::HOST_NETWORK;
 use crate::DiscoveryStatus;
 
 /// If the inspection of a new container takes longer than this, Docker must be starting the
-/// container. The inspection continues, but the container's ServicePorts are meanwhile marked as
+/// container. The inspection continues, but the container's service ports are meanwhile marked as
 /// pending, because the container may turn out to publish those port numbers.
 const NEW_CONTAINER_INSPECT_TIMEOUT: Duration = Duration::from_millis(4);
 /// Delay before retrying after a Docker API error.
@@ -116,7 +116,7 @@ impl PublishedPortsTracker {
     }
 
     /// Records the port bindings of a newly created container. `ports` are the container's
-    /// ServicePorts.
+    /// service ports.
     ///
     /// If Docker is already starting the container, the inspection blocks until the start is
     /// complete. During that wait, `ports` are marked as pending, because the container may turn

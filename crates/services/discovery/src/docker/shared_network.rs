@@ -83,7 +83,7 @@ mod tests {
                 json!([user("a", "container:b"), {"Id": "b", "State": "restarting"}]),
                 "absent b",
             ),
-            // No engine allows this.
+            // No daemon allows this.
             (json!([user("a", "container:a")]), "own"),
         ] {
             assert_eq!(

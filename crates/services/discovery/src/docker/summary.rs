@@ -46,7 +46,7 @@ pub(super) fn summarize_reachable_containers(
     summary
 }
 
-/// Returns why clients cannot reach a container through a ServicePort or by its service name in a
+/// Returns why clients cannot reach a container through a service port or by its service name in a
 /// multi-host project; `None` if they can.
 fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Option<String> {
     if let Some(problem) = why_not_announced(container) {

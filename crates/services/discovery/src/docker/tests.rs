@@ -1,4 +1,4 @@
-//! Tests of the source against a fake engine, which controls the content and the time of each
+//! Tests of the source against a fake daemon, which controls the content and the time of each
 //! event.
 
 mod callers;

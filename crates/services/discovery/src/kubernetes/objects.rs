@@ -160,7 +160,7 @@ pub(super) struct KubeService {
 pub(super) struct NodePort {
     /// The port's protocol; `None` for one that the catalog does not support, such as SCTP.
     pub(super) protocol: Option<Protocol>,
-    /// The Service's own port, which becomes the ServicePort.
+    /// The Service's own port, which becomes the service port.
     pub(super) port: u16,
     /// The port that is open on every node.
     pub(super) node_port: u16,

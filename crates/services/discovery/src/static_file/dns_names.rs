@@ -34,7 +34,7 @@ use crate::Instance;
 /// Interval between lookups of a name, and between tests of its ports. The resolver's cache answers
 /// most lookups.
 const DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of former IP addresses that one service record lists. The limit exists because a
+/// Maximum number of former IP addresses that one instance record lists. The limit exists because a
 /// record has to fit into one gossip datagram.
 const FORMER_ADDRESSES_PER_RECORD_MAX: usize = 8;
 
@@ -180,7 +180,7 @@ impl DnsNames {
     }
 
     /// Applies the results of port tests and any expired timeouts, and schedules the next tests.
-    /// Returns whether a service record may have to change.
+    /// Returns whether an instance record may have to change.
     fn apply_port_connect_results(&mut self, tests: &PortTests) -> bool {
         let (now, local_ip) = (Instant::now(), self.local_ip());
         let failing = self.host_tx.borrow().failing_targets.clone();

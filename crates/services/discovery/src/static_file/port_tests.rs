@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum number of concurrent tests.
 const TESTS_MAX: usize = 32;
 
-/// The protocol and number of a real port, as opposed to a ServicePort.
+/// The protocol and number of a real port, as opposed to a service port.
 pub(super) type PortKey = (Protocol, u16);
 
 /// Whether a server listens, for each tested port.

@@ -14,7 +14,7 @@ use crate::arguments::TemplatePortFunctionCall;
 use discovery::{Diagnostic, Instance, binding::PublishedTcpPort};
 use net::connector::Address;
 
-/// Maximum number of ServicePorts that a suggested fix names.
+/// Maximum number of service ports that a suggested fix names.
 const SUGGESTED_PORTS_MAX: usize = 4;
 /// Well-known ports of servers that do not speak HTTP. Ports that HTTP servers also use, such as
 /// 9000 and 9092, are left out.
@@ -52,7 +52,7 @@ pub(super) fn default_check_host_port(instance: &Instance, advertise_ip: IpAddr)
     Some(format!("{address}:{}", port.port))
 }
 
-/// Returns the port to check by default: the first TCP port with a ServicePort, or else the first
+/// Returns the port to check by default: the first TCP port with a service port, or else the first
 /// TCP port. A container's ports are ordered by container port, since Docker lists them in any
 /// order. Ports that only this host can reach come last.
 pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
@@ -139,9 +139,9 @@ pub(super) fn container_endpoints(
     (!is_own).then_some(endpoints)
 }
 
-/// Returns the ServicePorts to suggest when a check template names a port `number` that is not a
-/// ServicePort. If a port has that number in the container or on the host, the result is its
-/// ServicePort. Otherwise it is the instance's ServicePorts for `protocol`, up to
+/// Returns the service ports to suggest when a check template names a port `number` that is not a
+/// service port. If a port has that number in the container or on the host, the result is its
+/// service port. Otherwise it is the instance's service ports for `protocol`, up to
 /// [`SUGGESTED_PORTS_MAX`].
 fn suggest_service_ports(instance: &Instance, number: i64, protocol: Protocol) -> Vec<u16> {
     let ports = instance.service.port_list().iter();

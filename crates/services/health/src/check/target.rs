@@ -132,7 +132,7 @@ fn find_check_address_error<'a>(
         kind != CheckKind::External && !fields.any(|field| field.eq_ignore_ascii_case("host"));
     if network.names.contains(&name) {
         // A container's name might resolve on the host, so using it is not certainly wrong. The
-        // check is certainly wrong if its port is only a ServicePort, since the container has no
+        // check is certainly wrong if its port is only a service port, since the container has no
         // such port.
         let is_service_port = by_service_port.is_some() && by_inner_port.or(by_real_port).is_none();
         return Some(WrongCheckAddressReason {

@@ -90,7 +90,7 @@ impl MonitoredInstance {
         }
     }
 
-    /// Updates `findings` from a check result. Returns whether they changed.
+    /// Updates `details` from a check result. Returns whether they changed.
     pub(super) fn record_check_result_details(
         &mut self,
         result: &Result<ProbeSuccess, ProbeFailure>,

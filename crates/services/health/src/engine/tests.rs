@@ -76,7 +76,7 @@ impl Probe for ManualProbe {
     }
 }
 
-/// An engine and the ends of its channels.
+/// A checker and the ends of its channels.
 struct Engine {
     sources_tx: mpsc::Sender<(SourceName, SourceEvent)>,
     updates_rx: mpsc::Receiver<LocalInstanceUpdate>,
@@ -703,7 +703,7 @@ fn docker(healthy: Option<bool>) -> Instance {
     instance
 }
 
-/// The engine as in production, with real checks.
+/// The checker as in production, with real checks.
 fn real(interval: Duration) -> Engine {
     let mut config = config();
     (config.interval, config.timeout) = (interval, Duration::from_secs(30));

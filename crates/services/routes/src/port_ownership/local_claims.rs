@@ -1,4 +1,4 @@
-//! Decides whether each of this host's claims on a ServicePort holds the port or waits for it.
+//! Decides whether each of this host's claims on a service port holds the port or waits for it.
 //! Pure.
 //!
 //! Two claims conflict if different services want the same port, or if instances of one service
@@ -47,7 +47,7 @@ use crate::instance_address::{
     is_loopback, is_reachable_only_from_own_host, port_target_from_record,
 };
 
-/// The state of a claim: a request by a service on this host to use a ServicePort. Its serialised
+/// The state of a claim: a request by a service on this host to use a service port. Its serialised
 /// form is part of a state file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -83,10 +83,10 @@ impl LocalPortClaimState {
     }
 }
 
-/// An instance on this host that claims a ServicePort.
+/// An instance on this host that claims a service port.
 #[derive(Debug)]
 pub struct LocalPortClaimant<'a> {
-    /// The instance's service record.
+    /// The instance's record.
     pub service: &'a Service,
     /// What identifies the instance apart from its service name, so that it can be recognised after
     /// the service is renamed.
@@ -113,8 +113,8 @@ pub enum PortClaimantHealth {
     Failed,
 }
 
-/// This host's port claims (its services' requests to use ServicePorts), and the cluster history on
-/// which they depend.
+/// This host's port claims (its services' requests to use service ports), and the cluster history
+/// on which they depend.
 #[derive(Debug, Default)]
 pub struct LocalPortClaims {
     hostname: String,
@@ -141,22 +141,22 @@ struct LocalPortClaimEntry {
     is_unused: bool,
 }
 
-/// A summary of the live records that compete with a given claim for its ServicePort or proxy mode,
-/// or that make the same claim.
+/// A summary of the live records that compete with a given claim for its service port or proxy
+/// mode, or that make the same claim.
 #[derive(Debug, Default)]
 struct CompetingPortClaims<'a> {
     has_conflict: bool,
     /// The strongest conflicting claim that is not waiting.
     holder: Option<(ServicePortOwnership, &'a Service)>,
-    /// Among the records that ask for the same ServicePort for the same service and are not waiting
-    /// for it, the one that ranks highest.
+    /// Among the records that ask for the same service port for the same service and are not
+    /// waiting for it, the one that ranks highest.
     sibling: Option<(ServicePortOwnership, &'a Service)>,
     /// The strongest claim state among the other instances that make the same claim, hold the port,
     /// and are alive or draining.
     proven: Option<ServicePortOwnership>,
 }
 
-/// The port reservations that affect whether one claim may take its ServicePort.
+/// The port reservations that affect whether one claim may take its service port.
 #[derive(Debug)]
 struct ReservationsAffectingPortClaim {
     /// If the port is still reserved for the claim's own service, the claim state that the service
@@ -191,7 +191,7 @@ impl LocalPortClaims {
     }
 
     /// Stores this host's current state. It is needed to ignore the instance ports that this host
-    /// cannot reach when deciding who gets a ServicePort.
+    /// cannot reach when deciding who gets a service port.
     pub fn set_host(&mut self, host: &LocalHost) {
         if self.host != *host {
             self.host = host.clone();
@@ -211,7 +211,7 @@ impl LocalPortClaims {
         changed.map(|(state, claim)| (claim, state)).collect()
     }
 
-    /// Returns a record's claims (its requests to use ServicePorts), each with the port that makes
+    /// Returns a record's claims (its requests to use service ports), each with the port that makes
     /// it. Ports that cannot receive traffic are skipped.
     pub fn service_port_claims_of(
         record: &Service,
@@ -231,7 +231,7 @@ impl LocalPortClaims {
                 .is_some()
     }
 
-    /// Whether `record` conflicts with `claim`: it asks for the same ServicePort for another
+    /// Whether `record` conflicts with `claim`: it asks for the same service port for another
     /// service, or for another proxy mode for the same service. Ports that only another host can
     /// route to are ignored.
     pub fn record_has_conflicting_claim(&self, record: &Service, claim: &ServicePortClaim) -> bool {
@@ -256,10 +256,10 @@ impl LocalPortClaims {
         }
     }
 
-    /// Processes a catalog change, and returns this host's claims on ServicePorts that may now have
-    /// to hold or wait differently. `is_own` means that this host announces the changed instance.
-    /// `has_conflicting_claim` tells whether the catalog has a claim that conflicts with a given
-    /// one.
+    /// Processes a catalog change, and returns this host's claims on service ports that may now
+    /// have to hold or wait differently. `is_own` means that this host announces the changed
+    /// instance. `has_conflicting_claim` tells whether the catalog has a claim that conflicts with
+    /// a given one.
     pub fn port_claims_affected_by_change(
         &mut self,
         change: &CatalogInstanceChange,
@@ -315,7 +315,7 @@ impl LocalPortClaims {
         due
     }
 
-    /// Returns the claims whose wait for a ServicePort has ended by now. The caller must decide
+    /// Returns the claims whose wait for a service port has ended by now. The caller must decide
     /// again whether each gets its port.
     pub fn take_claims_with_expired_wait(&mut self, now: Instant) -> Vec<ServicePortClaim> {
         let ended = self
@@ -336,7 +336,7 @@ impl LocalPortClaims {
         self.waits.wait_deadlines().next().map(|(until, _)| *until)
     }
 
-    /// Decides whether `claim`, a service's request to use a ServicePort, gets the port or has to
+    /// Decides whether `claim`, a service's request to use a service port, gets the port or has to
     /// wait for it. `contenders` are this host's instances that make the claim, and `records` are
     /// all live records that concern the claim. Returns whether the claim's state has changed.
     ///
@@ -550,7 +550,7 @@ impl LocalPortClaims {
         }
     }
 
-    /// Returns the ServicePorts that a record asks for (its claims), each with the claim's state.
+    /// Returns the service ports that a record asks for (its claims), each with the claim's state.
     /// If the record belongs to another host, ports that only that host can reach are left out.
     fn routable_port_claims(
         &self,
@@ -611,7 +611,7 @@ impl LocalPortClaims {
     }
 }
 
-/// Returns the state that a claim on a ServicePort gets if nothing blocks it. The caller then
+/// Returns the state that a claim on a service port gets if nothing blocks it. The caller then
 /// checks whether another service holds the port or has reserved it.
 fn port_claim_state_if_unblocked(
     current: LocalPortClaimState,
@@ -662,7 +662,7 @@ impl CompetingPortClaims<'_> {
 }
 
 /// Returns the claim that `port` makes, that is, its service's request to use the port's
-/// ServicePort. Returns `None` if the port has no ServicePort or cannot receive traffic.
+/// service port. Returns `None` if the port has no service port or cannot receive traffic.
 fn service_port_claim_of<'a>(
     record: &Service,
     port: &'a Port,

@@ -1,4 +1,4 @@
-//! Keeps a ServicePort reserved for its service for a short time after the instance that held it
+//! Keeps a service port reserved for its service for a short time after the instance that held it
 //! has gone, whichever host that instance ran on. Pure.
 
 use std::{
@@ -12,13 +12,13 @@ use catalog::{
 
 use super::workload_identity::WorkloadNameOrAddress;
 
-/// How long a ServicePort stays reserved for a service that has lost its last instance. This is
+/// How long a service port stays reserved for a service that has lost its last instance. This is
 /// long enough to replace a container or to restart an agent.
 pub const RESERVATION_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of reservations. Beyond this, freed ports are not reserved.
 const RESERVATIONS_MAX: usize = 1 << 17;
 
-/// Keeps a ServicePort for its service after the instance that held it has gone.
+/// Keeps a service port for its service after the instance that held it has gone.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ServicePortReservation {
     claim_state: ServicePortOwnership,
@@ -31,12 +31,12 @@ pub(super) struct ServicePortReservation {
     is_named_after_image: bool,
 }
 
-/// The ServicePorts that this host knows to be reserved for services whose instance has recently
+/// The service ports that this host knows to be reserved for services whose instance has recently
 /// gone.
 #[derive(Debug, Default)]
 pub(super) struct ServicePortReservations {
     by_claim: BTreeMap<ServicePortClaim, ServicePortReservation>,
-    /// The containers and static entries that recently stopped asking for a ServicePort, each with
+    /// The containers and static entries that recently stopped asking for a service port, each with
     /// the time at which any resulting reservation expires.
     ended: BTreeMap<(ServicePortClaim, WorkloadNameOrAddress), Instant>,
 }
@@ -53,7 +53,7 @@ impl ServicePortReservations {
         own.map(|own| own.claim_state)
     }
 
-    /// Handles the end of an instance that held a ServicePort. Returns whether the port is now
+    /// Handles the end of an instance that held a service port. Returns whether the port is now
     /// reserved for the instance's service.
     pub(super) fn reserve_port_of_ended_instance(
         &mut self,
@@ -93,7 +93,7 @@ impl ServicePortReservations {
         true
     }
 
-    /// Returns the reservations that other services have on the ServicePort that `claim` asks for.
+    /// Returns the reservations that other services have on the service port that `claim` asks for.
     pub(super) fn held_by_other_services(
         &self,
         claim: &ServicePortClaim,
@@ -131,7 +131,7 @@ impl ServicePortReservations {
         self.by_claim.remove(claim);
     }
 
-    /// Records that a container or static entry on this host no longer asks for a ServicePort.
+    /// Records that a container or static entry on this host no longer asks for a service port.
     pub(super) fn record_port_claim_release(
         &mut self,
         claim: &ServicePortClaim,

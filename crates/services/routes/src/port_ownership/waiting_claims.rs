@@ -1,5 +1,5 @@
-//! Tracks the claims (requests to use a ServicePort) that are waiting for their port, and what each
-//! waits for. The indexes keep the cost of a change independent of the number of claims.
+//! Tracks the claims (requests to use a service port) that are waiting for their port, and what
+//! each waits for. The indexes keep the cost of a change independent of the number of claims.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -136,7 +136,7 @@ proptest! {
                 prop_assert!(offered, "{endpoint:?} is not among {service:?}");
             }
         }
-        // Every alive instance is, for each ServicePort it offers, either routed or excluded.
+        // Every alive instance is, for each service port it offers, either routed or excluded.
         for service in snapshot.services().filter(|service| service.is_alive()) {
             for port in service.port_list() {
                 let Some(protocol) = port.protocol().filter(|_| port.service_port != 0) else {

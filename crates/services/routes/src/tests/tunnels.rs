@@ -10,7 +10,7 @@ use super::*;
 const CONTAINER: &str = "172.17.0.2:80";
 const TUNNELED: &str = "172.17.0.2:80 via 10.0.0.2:7946";
 
-/// An instance at [`CONTAINER`], with the ServicePort 9500.
+/// An instance at [`CONTAINER`], with the service port 9500.
 fn container(host: &str, name: &str, access: PortReachability) -> Service {
     let mut service = instance(host, name, name, 1, &[(9500, 80)]);
     for port in service.ports.iter_mut().flatten() {

@@ -46,7 +46,7 @@ pub type RuleChainsHandlesAndComments = Vec<[Option<Vec<u8>>; 3]>;
 pub type RuleWriter<'a> = dyn Fn(&mut ExpressionWriter<'_, '_>) + 'a;
 
 /// The name of one of the agent's nf_tables tables, and the destination address that its rules
-/// match. That address is the one at which the proxy serves the ServicePorts.
+/// match. That address is the one at which the proxy serves the service ports.
 #[derive(Debug, Clone)]
 pub struct TableNameAndBindIp {
     pub table: String,
@@ -90,7 +90,7 @@ impl TableNameAndBindIp {
     }
 
     /// Appends the conditions that match packets of this transport `protocol` that are sent to the
-    /// bind address, at which the proxy serves the ServicePorts.
+    /// bind address, at which the proxy serves the service ports.
     pub fn match_bind_address(&self, protocol: u8, rule: &mut ExpressionWriter<'_, '_>) {
         let (offset, length) = self.destination_offset_and_length();
         rule.load_meta(META_FAMILY)

@@ -1,4 +1,4 @@
-//! Determines the address, number and ServicePort of each port in a container's service record.
+//! Determines the address, number and service port of each port in a container's instance record.
 //! Pure.
 //!
 //! A published port is only announced at a host address on which Docker publishes it. A port
@@ -7,7 +7,7 @@
 //! container (since Docker 20.10). A port published without an address (Podman) covers both
 //! families.
 //!
-//! A port that has a ServicePort but is not published is *private*: it is announced with the
+//! A port that has a service port but is not published is *private*: it is announced with the
 //! container's own address and port number. A port that is only published on a loopback address is
 //! announced twice: unchanged, and as a private port that other hosts reach through a tunnel. In a
 //! multi-host project, each port is also announced as a *named port*, which stand-ins forward to.
@@ -34,12 +34,12 @@ const HEALTH_CHECK_ADDRESSES_MAX: usize = 4;
 /// Maximum number of a container's published port bindings that are kept for its health check.
 const BINDINGS_PER_CONTAINER_MAX: usize = 1024;
 
-/// The ports of one container: those to announce in its service record, and its published TCP
+/// The ports of one container: those to announce in its instance record, and its published TCP
 /// bindings.
 #[derive(Debug, Default)]
 pub(super) struct ContainerPorts {
-    /// The ports of the service record, without duplicates. They are in Docker's order, except that
-    /// private ports (those that only this host can reach) come last.
+    /// The ports of the instance record, without duplicates. They are in Docker's order, except
+    /// that private ports (those that only this host can reach) come last.
     pub(super) announced: Vec<Port>,
     /// All TCP bindings, sorted.
     pub(super) bindings: Vec<PublishedTcpPort>,
@@ -202,7 +202,7 @@ impl ContainerPorts {
         }
     }
 
-    /// For each ServicePort that is only published on a loopback address, adds a port entry that
+    /// For each service port that is only published on a loopback address, adds a port entry that
     /// other hosts reach through a tunnel.
     pub(super) fn expose_loopback_ports_via_tunnel(&mut self) {
         let is_loopback =
@@ -397,7 +397,7 @@ fn unknown_network_diagnostic(container: &Container, wanted: &str) -> Diagnostic
     ignored_label_diagnostic(NETWORK_LABEL, wanted, &reason)
 }
 
-/// Returns the ServicePort that a `ServicePort_` label assigns to a container port; 0 if the label
+/// Returns the service port that a `ServicePort_` label assigns to a container port; 0 if the label
 /// is missing or invalid.
 fn service_port(container: &Container, private: u16) -> u16 {
     let value = container.service_port_label(private);

@@ -15,7 +15,7 @@ use crate::{ContainerEdit, Diagnostic};
 
 /// Maximum number of container ports that a suggested fix names.
 const SUGGESTED_PORTS_MAX: usize = 4;
-/// Start of the range of 10,000 ports from which suggested ServicePorts are taken. It lies below
+/// Start of the range of 10,000 ports from which suggested service ports are taken. It lies below
 /// the range in which Docker publishes random ports.
 const SUGGESTED_PORT_RANGE_START: u16 = 20_000;
 
@@ -69,7 +69,7 @@ fn leading_port(text: &str) -> Option<u16> {
     digits.parse().ok().filter(|port| *port != 0)
 }
 
-/// Returns a ServicePort to suggest. It is probably unused, and all instances of a service get the
+/// Returns a service port to suggest. It is probably unused, and all instances of a service get the
 /// same suggestion.
 pub(super) fn suggest_unused_service_port(service: &str, port: u16) -> u16 {
     let mix = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
@@ -80,7 +80,7 @@ pub(super) fn suggest_unused_service_port(service: &str, port: u16) -> u16 {
 /// the label is valid, in which case the port is announced at the container's own address.
 ///
 /// The label is an error if the port is not exposed either and the label appears to be meant for
-/// another port. The label's ServicePort is then not announced, since it could belong to a working
+/// another port. The label's service port is then not announced, since it could belong to a working
 /// service. Exposing the port with `--expose` makes the label valid.
 pub(super) fn diagnose_unpublished_port_label(
     container: &Container,

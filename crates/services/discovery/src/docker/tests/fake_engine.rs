@@ -22,11 +22,11 @@ pub(super) const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const A: &str = "aaaaaaaaaaaa0000000000000000000000000000000000000000000000000000";
 pub(super) const B: &str = "bbbbbbbbbbbb0000000000000000000000000000000000000000000000000000";
 
-/// Data that the test and the engine's task share.
+/// Data that the test and the daemon's task share.
 pub(super) struct EngineState {
-    /// Containers, as the engine lists them.
+    /// Containers, as the daemon lists them.
     pub(super) containers: Mutex<Vec<Value>>,
-    /// The engine's software, and whether it reports `live-restore`.
+    /// The daemon's software, and whether it reports `live-restore`.
     pub(super) settings: Mutex<(&'static str, bool)>,
     /// Request lines, in order.
     pub(super) requests: Mutex<Vec<String>>,
@@ -171,7 +171,7 @@ async fn respond(mut stream: UnixStream, state: &EngineState) {
     let length = body.len();
     let response =
         format!("HTTP/1.1 {status}\r\n{fields}\r\nContent-Length: {length}\r\n\r\n{body}");
-    // The source may have given up while the engine was starting.
+    // The source may have given up while the daemon was starting.
     let _ = stream.write_all(response.as_bytes()).await;
 }
 
@@ -235,7 +235,7 @@ fn event_line(kind: &str, action: &str, id: &str, attributes: Value, nanos: i64)
     json!({"Type": kind, "Action": action, "Actor": actor, "timeNano": nanos}).to_string() + "\n"
 }
 
-/// A fake engine, a source that follows it, and the event stream between them.
+/// A fake daemon, a source that follows it, and the event stream between them.
 pub(super) struct Session {
     pub(super) engine: FakeEngine,
     pub(super) source: Source,

@@ -88,7 +88,7 @@ async fn shared_network_announces_the_ports_of_its_owner() {
 
 #[tokio::test]
 async fn unreachable_private_port_is_omitted_with_a_remedy() {
-    // The fake engine names networks after their drivers.
+    // The fake daemon names networks after their drivers.
     let private = |id, driver: &str| {
         let mut container = container(id, "web", 0);
         container["NetworkSettings"] = json!({"Networks": {driver: {"IPAddress": "192.0.2.7"}}});
@@ -126,7 +126,7 @@ async fn macvlan_container_has_a_remark_with_remedies() {
         container["NetworkSettings"] = json!({"Networks": {network: {"IPAddress": "192.0.2.7"}}});
         container
     };
-    // The fake engine names networks after their drivers.
+    // The fake daemon names networks after their drivers.
     let session = Session::start([of(A, "macvlan"), of(B, "bridge")]).await;
     let status = session.source.status();
     let remarks = status["remarks"].as_array().unwrap();

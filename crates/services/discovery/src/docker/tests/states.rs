@@ -176,7 +176,7 @@ async fn recheck_finds_health_stored_after_its_event() {
     session.expect(expected).await;
 }
 
-/// A container that does not run, as the engine lists and describes it.
+/// A container that does not run, as the daemon lists and describes it.
 fn exited(id: &str, name: &str, exit_code: i64, state: Value) -> Value {
     let mut container = container(id, name, 32768);
     container["State"] = json!("exited");

@@ -6,7 +6,7 @@
 //!
 //! The agent then connects to private (unpublished) ports from inside the container's network
 //! namespace; see the `reachability` module. If that fails too, those ports are left out of the
-//! service record. No event reports a firewall change, so reachability is retested every 3 s.
+//! instance record. No event reports a firewall change, so reachability is retested every 3 s.
 //!
 //! Ports that are open to other hosts stay in the record and only get a notice: other hosts can
 //! reach them, but health checks from this host fail.
@@ -80,7 +80,7 @@ pub(super) struct ReachabilityTests {
 /// How this host reaches a container's private (unpublished) ports.
 #[derive(Debug, Clone)]
 pub(super) struct PrivatePortReachability {
-    /// The address in the container's service record.
+    /// The address in the container's instance record.
     pub(super) ip: IpAddr,
     pub(super) reachability: ContainerReachability,
     pub(super) address_ownership: ContainerIpOwnershipEvidence,
@@ -294,7 +294,7 @@ impl DockerWatcher {
         Some(private)
     }
 
-    /// Chooses the IP address for a container's service record. This is the container's own
+    /// Chooses the IP address for a container's instance record. This is the container's own
     /// address, unless another container may have the same one; then it is a placeholder address.
     /// The placeholder is derived from the container ID, so that it survives an agent restart.
     fn ip_to_announce(&self, id: &str, reachability: &ContainerReachability) -> IpAddr {

@@ -1,4 +1,4 @@
-//! Ports of containers as engines list them, and the checks made of them.
+//! Ports of containers as daemons list them, and the checks made of them.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,7 +13,7 @@ use discovery::{
 };
 
 /// A container at 172.17.0.2 with these published ports (host address, host port, container port,
-/// ServicePort).
+/// service port).
 fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) -> Instance {
     let announced = ports.iter().map(|(ip, port, _, service_port)| Port {
         kind: "tcp".to_owned(),
@@ -76,7 +76,7 @@ fn default_port_is_independent_of_listing_order() {
             let plan = planned(&container(&ports, kind, ""));
             assert_eq!(plan.check.to_string(), target, "{ports:?}");
         }
-        // Without any ServicePort, the lowest container port.
+        // Without any service port, the lowest container port.
         let mut plain = ports.clone();
         plain.iter_mut().for_each(|port| port.3 = 0);
         let plan = planned(&container(&plain, Some("Tcp"), ""));
@@ -164,7 +164,7 @@ fn missing_port_suggests_a_service_port() {
     }
 }
 
-/// Adds a private port 80 with the ServicePort 9500.
+/// Adds a private port 80 with the service port 9500.
 fn with_private(mut instance: Instance) -> Instance {
     instance.service.ports.get_or_insert_default().push(Port {
         kind: "tcp".to_owned(),

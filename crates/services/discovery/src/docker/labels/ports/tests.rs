@@ -11,7 +11,7 @@ use crate::docker::{
 const IPV4: &str = "10.20.0.11";
 const IPV6: &str = "fd00::11";
 
-/// A container with ServicePort 10080 for port 80 and these bindings (IP, container port, host
+/// A container with service port 10080 for port 80 and these bindings (IP, container port, host
 /// port).
 fn container(bindings: &[(&str, u16, u16)]) -> Container {
     let ports = bindings.iter().map(|(ip, private, public)| {
@@ -115,7 +115,7 @@ fn port_of_the_other_family_is_omitted_with_a_remedy() {
             assert!(warnings.contains(part), "{part}: {warnings}");
         }
     }
-    // A port without a ServicePort causes no warning.
+    // A port without a service port causes no warning.
     let (endpoints, warnings) = announced(&container(&[("::", 81, 32769)]), IPV4);
     assert_eq!((endpoints.len(), warnings.as_str()), (0, ""));
 }
