@@ -143,8 +143,8 @@ pub enum StaticFileSubcommand {
     },
 }
 
-/// Returns the exit code for an invalid command line: [`CommandExitCode::Usage`] for client and deploy
-/// commands, and otherwise 1, as in Go Sidecar.
+/// Returns the exit code for an invalid command line: [`CommandExitCode::Usage`] for client and
+/// deploy commands, and otherwise 1, as in Go Sidecar.
 pub fn usage_exit_code(mut words: impl Iterator<Item = OsString>) -> CommandExitCode {
     let is_client = |word: &str| {
         commands::ClientCommand::has_subcommand(word)

@@ -1,4 +1,4 @@
-//! Start-up of the handler for other agents' queries about this host's problems and releases.
+//! Start-up of the handler for other agents' queries about this host's problems and versions.
 
 use std::sync::Arc;
 

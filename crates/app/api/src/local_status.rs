@@ -78,7 +78,7 @@ impl ComponentStatusReceivers {
             .collect()
     }
 
-    /// Returns the health check of a local instance, redacted for `audience`.
+    /// Returns the health check of a local instance, redacted for `trust_level`.
     pub(crate) fn health_check_of(
         &self,
         id: &str,
@@ -87,7 +87,7 @@ impl ComponentStatusReceivers {
         Some(audience.redact_health_check(self.checks_rx.borrow().by_instance.get(id)?))
     }
 
-    /// Builds the `/api/v2/local` response, redacted for `audience`.
+    /// Builds the `/api/v2/local` response, redacted for `trust_level`.
     pub(crate) fn to_response(&self, audience: ClientTrustLevel) -> LocalStatusResponse {
         let (planes, sources) = (&self.planes, self.discovery_source_statuses());
         let mut checks = BTreeMap::new();

@@ -3,7 +3,7 @@
 //! The preview matches what an agent would do, because it uses the agent's code and the
 //! configuration from this environment: the static source reads the file, the `health` crate plans
 //! the checks, and the `routes` crate derives the routes. The services of other hosts are unknown
-//! here, so the preview cannot tell if one of them already uses a ServicePort that the file asks
+//! here, so the preview cannot tell if one of them already uses a service port that the file asks
 //! for.
 
 use std::{
@@ -109,7 +109,7 @@ pub async fn preview_static_file(
     Ok(Ok(preview))
 }
 
-/// Returns the first ServicePort from 10080 on that no service of the file uses.
+/// Returns the first service port from 10080 on that no service of the file uses.
 fn first_unused_service_port(instances: &[Instance]) -> u16 {
     let services = instances.iter().map(|instance| &instance.service);
     let ports = services.flat_map(Service::port_list);

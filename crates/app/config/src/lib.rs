@@ -103,7 +103,7 @@ pub struct Config {
     /// Directory for state that survives restarts (`SIDECAR_STATE_DIR`); `None` to keep no state on
     /// disk.
     pub state_dir: Option<PathBuf>,
-    /// Well-known local address at which the proxy serves all ServicePorts (`SIDECAR_BIND_IP`).
+    /// Well-known local address at which the proxy serves all service ports (`SIDECAR_BIND_IP`).
     pub bind_ip: IpAddr,
     /// Which data plane carries the services' traffic (`SIDECAR_PROXY`).
     pub proxy: drivers::kinds::DataPlaneKind,

@@ -247,7 +247,7 @@ impl Config {
             .then(|| bind_address::loopback_of_same_family(bind_ip))
     }
 
-    /// Whether the agent may serve the ServicePorts on loopback if it cannot use the bind address.
+    /// Whether the agent may serve the service ports on loopback if it cannot use the bind address.
     /// This is allowed only if the agent uses a non-root user's state directory and the bind
     /// address is the default. Such an agent serves just that user's programs, whereas a
     /// system-wide agent must also serve containers.

@@ -29,17 +29,17 @@ const CHILD_RESTART_DELAY: Duration = Duration::from_secs(10);
 /// How long each child may take to exit after SIGTERM before it is killed. Agents leave the cluster
 /// in this time.
 const CHILD_STOP_TIMEOUT: Duration = Duration::from_secs(8);
-/// ServicePorts of the two services.
+/// Service ports of the two services.
 pub(super) const HELLO_SERVICE_PORT: u16 = 19500;
 pub(super) const WORLD_SERVICE_PORT: u16 = 19501;
 
-/// A sample service: name, ServicePort, real port and hosts.
+/// A sample service: name, service port, real port and hosts.
 struct SampleServiceSpec {
     name: &'static str,
     service_port: u16,
     port: u16,
     hosts: &'static [u8],
-    /// ServicePort of another service that this one calls for each request.
+    /// Service port of another service that this one calls for each request.
     calls: Option<u16>,
 }
 

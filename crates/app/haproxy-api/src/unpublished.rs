@@ -1,4 +1,4 @@
-//! Warnings about ServicePorts whose container port is not published on the host. HAProxy cannot
+//! Warnings about service ports whose container port is not published on the host. HAProxy cannot
 //! reach such ports; only an agent's built-in proxy can.
 
 use catalog::{Protocol, Service};

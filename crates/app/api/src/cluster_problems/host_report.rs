@@ -12,6 +12,7 @@ pub struct HostProblemsAndDeploysReport {
     pub(super) problems: Vec<Problem>,
     /// The image and revision of each service that the host runs; `None` if its Docker daemon did
     /// not respond.
+    #[serde(rename = "releases")]
     pub(super) releases: Option<Vec<ServiceRelease>>,
     pub(super) statuses: Vec<ServiceStatus>,
     pub(super) projects: Vec<ProjectHosts>,

@@ -1,4 +1,4 @@
-//! Checks whether all hosts of a service run the same release (image and revision). No I/O.
+//! Checks whether all hosts of a service run the same version (image and revision). No I/O.
 //!
 //! Building the same source twice gives two different image IDs. So locally built images are
 //! compared by their revision, not by their ID.
@@ -25,7 +25,7 @@ pub(super) struct ServiceRelease {
     pub(super) deployed: Option<Timestamp>,
 }
 
-/// The name of a host, and its release.
+/// The name of a host, and its version.
 pub(super) type HostRelease<'a> = (&'a str, &'a ServiceRelease);
 
 impl ServiceRelease {
@@ -94,7 +94,7 @@ impl ServiceRelease {
     }
 }
 
-/// Adds a warning to `document` for each project in which hosts run different releases of the same
+/// Adds a warning to `document` for each project in which hosts run different versions of the same
 /// service.
 pub(super) fn add_release_mismatch_warnings(
     all: &[HostRelease<'_>],
@@ -127,9 +127,9 @@ fn project_of(service: &str) -> &str {
     service.rsplit_once('/').unwrap_or_default().0
 }
 
-/// Describes the services for which some host runs a release (an image and revision) other than the
+/// Describes the services for which some host runs a version (an image and revision) other than the
 /// most recently deployed one. Returns two texts. The first lists the names of these services. The
-/// second says, for the first of them only, which release each host runs.
+/// second says, for the first of them only, which version each host runs.
 fn describe_release_mismatches(
     services: &[(&str, Vec<HostRelease<'_>>)],
     now: Timestamp,

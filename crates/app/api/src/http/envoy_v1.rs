@@ -75,7 +75,7 @@ pub(super) fn service_instances_json(
     Some(document.to_string())
 }
 
-/// Returns the JSON list of Envoy clusters: one for each service and ServicePort.
+/// Returns the JSON list of Envoy clusters: one for each service and service port.
 pub(super) fn clusters_json(routes: &Routes) -> String {
     let clusters = routes_by_name(routes).into_iter().map(|(name, _, _)| {
         json!({

@@ -23,7 +23,7 @@ fn home_manager(api: &Api) -> Option<&HomeManager> {
 }
 
 /// Returns the table of homes, which says which host holds each stateful service's data. It is read
-/// from the `HomeManager` if there is one, and otherwise from the published view. The manager's
+/// from the replicator if there is one, and otherwise from the published view. The replicator's
 /// table is updated before a command returns, whereas the view may lag behind.
 fn latest_homes_table(api: &Api) -> Arc<catalog::Homes> {
     home_manager(api).map_or_else(

@@ -1,4 +1,4 @@
-//! `/api/v2/proxy`: traffic of the built-in data plane, by ServicePort and endpoint.
+//! `/api/v2/proxy`: traffic of the built-in data plane, by service port and endpoint.
 
 use proxy::builtin::{
     BuiltinProxyStatus, EndpointRequestMetrics, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS,

@@ -47,7 +47,7 @@ pub(super) enum ApiEndpoint {
     /// Envoy's v1 API: the instances of a service at one service port. Holds the path segment,
     /// which should have the form `NAME:PORT`.
     EnvoyRegistration(String),
-    /// Envoy's v1 API: all services at their ServicePorts.
+    /// Envoy's v1 API: all services at their service ports.
     EnvoyClusters,
     /// Envoy's v1 API: the listeners.
     EnvoyListeners,

@@ -1,4 +1,4 @@
-//! Metrics of the built-in data plane: by ServicePort, and by endpoint.
+//! Metrics of the built-in data plane: by service port, and by endpoint.
 
 use std::collections::BTreeSet;
 

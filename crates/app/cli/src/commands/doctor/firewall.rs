@@ -187,7 +187,7 @@ fn bridge_test_clients(
             let gateway = bridge.addresses.iter().find_map(in_subnet)?;
             Some((bridge.index, gateway))
         })?;
-        // Pick an address from the end of the subnet, as container engines assign from the start.
+        // Pick an address from the end of the subnet, as daemons assign from the start.
         let mut free = subnet.hosts().rev();
         let address =
             free.find(|ip| *ip != gateway && !networks.containers.contains(&IpAddr::V4(*ip)))?;
@@ -261,7 +261,7 @@ fn is_ufw_enabled() -> bool {
 }
 
 /// Returns interface name patterns that match these bridges, and also the bridges that the same
-/// container engine will create later. A trailing `*` is a wildcard.
+/// daemon will create later. A trailing `*` is a wildcard.
 fn bridge_name_patterns(bridges: &[&str]) -> Vec<String> {
     let mut patterns = BTreeSet::new();
     for bridge in bridges {

@@ -114,7 +114,7 @@ pub(super) async fn check_dns_in_containers(
     })
 }
 
-/// Adds to `problem` why name resolution fails in the container `client`, and how to fix it.
+/// Adds to `problem` why name resolution fails in `container`, and how to fix it.
 /// `server` is the address at which containers reach the agent's DNS server.
 async fn add_dns_cause_and_fix(
     problem: Problem,

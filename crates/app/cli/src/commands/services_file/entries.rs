@@ -1,4 +1,4 @@
-//! Chooses the entries of the services file: a name for each service's ServicePort. No I/O.
+//! Chooses the entries of the services file: a name for each service port. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -17,7 +17,7 @@ pub(super) struct PortNameEntries {
     pub(super) left_out: BTreeSet<String>,
 }
 
-/// Returns a named entry for each service's ServicePort. Unhealthy services are included, because a
+/// Returns a named entry for each service port. Unhealthy services are included, because a
 /// service keeps its port as long as it exists.
 ///
 /// If several services ask for the same port, only one of them gets the entry:
