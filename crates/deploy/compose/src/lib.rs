@@ -2,7 +2,7 @@
 //! services on this host, and a *stand-in* container for each service that runs elsewhere.
 //!
 //! The main modules are:
-//! - `preparation`: collects facts from Compose (`compose_cli`) and Docker (`engine`), using the
+//! - `preparation`: collects facts from Compose (`compose_cli`) and Docker (`daemon`), using the
 //!   types in `project`.
 //! - `plan`: decides each service's role on this host.
 //! - `preflight`: rejects plans that cannot work or would lose data (see `data`).

@@ -202,7 +202,7 @@ impl ProjectSource {
         })
     }
 
-    /// Returns a [`DockerEngine`] whose Compose commands use this override file.
+    /// Returns a [`DaemonClient`] whose Compose commands use this override file.
     pub fn docker_engine(&self, file: &Path) -> DockerEngine {
         DockerEngine {
             project: self.project.name.clone(),
@@ -527,7 +527,7 @@ impl PlanInputs {
     }
 }
 
-/// Returns the fingerprints of a release's Compose files and env files, including those that only
+/// Returns the fingerprints of an upload's Compose files and env files, including those that only
 /// the host has.
 fn compose_and_env_file_fingerprints(manifest: &Manifest) -> Vec<String> {
     let sent = manifest

@@ -42,6 +42,7 @@ pub struct DeployRecord {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ServiceDeployRecord {
+    #[serde(rename = "goal")]
     pub(super) goal: DesiredServiceState,
     pub(super) revision: ProjectRevision,
     /// The revision of the outdated containers.

@@ -161,7 +161,7 @@ impl ComposeFiles {
     }
 
     /// Returns the names of the Compose files and env files without their directories, so that they
-    /// stay the same when each release is deployed from a new directory.
+    /// stay the same when each version is deployed from a new directory.
     pub fn file_names(&self) -> Vec<String> {
         let env_files = self.env_files.iter().filter(|path| !path.ends_with(".env"));
         let names = self

@@ -261,7 +261,7 @@ fn changed_mount_source_hazard<'a>(
             is_running && plan.project.services[name].may_save_data_on_exit(name)
         }
         // Files that the service never modified count as configuration rather than data, so a
-        // release may replace or drop them. They matter only if the mount switches to a source that
+        // version may replace or drop them. They matter only if the mount switches to a source that
         // has no files.
         MountFilesKind::Unwritten => to.is_some() && !copy.has_files(),
         MountFilesKind::Data => true,

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Maximum number of stored records for mount sources that are no longer in use. Such records
-/// accumulate if each release is deployed from a new directory.
+/// accumulate if each version is deployed from a new directory.
 const FORMER_MOUNT_RECORDS_MAX: usize = 32;
 
 impl Project {

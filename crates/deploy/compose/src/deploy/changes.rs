@@ -1,4 +1,4 @@
-//! The host state and options from which the steps of a release are derived.
+//! The host state and options from which the steps of a deploy are derived.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -10,15 +10,15 @@ use ipnet::IpNet;
 use super::{record::StateForNextDeploy, snapshots::ContainerSnapshot};
 use crate::options::{DeployOptions, DeployStage};
 
-/// How the existing containers differ from the release, and the resources available for replacing
-/// them.
+/// How the existing containers differ from the new version, and the resources available for
+/// replacing them.
 #[derive(Debug, Default)]
 pub struct DeployChanges {
     /// IDs of the containers that are to be replaced.
     pub outdated: BTreeSet<String>,
     pub options: DeployOptions,
     /// The part of the deploy that `sidecar up` asked this host to run, or `None` to deploy the
-    /// whole release.
+    /// whole project.
     pub stage: Option<DeployStage>,
     pub(crate) creates_network: bool,
     pub(crate) record: StateForNextDeploy,

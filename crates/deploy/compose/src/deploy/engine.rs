@@ -1,4 +1,4 @@
-//! The production implementation of [`ContainerEngine`], which uses Docker and Compose.
+//! The production implementation of [`DaemonApi`], which uses Docker and Compose.
 //!
 //! Compose creates and starts each container, since it also copies secrets into it and runs its
 //! hooks. Ctrl-C never cuts an action short, so the caller always knows what to undo.

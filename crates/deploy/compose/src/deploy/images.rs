@@ -1,4 +1,4 @@
-//! Builds and pulls the images of a release, before any container is touched.
+//! Builds and pulls the images of a deploy, before any container is touched.
 
 use std::{collections::BTreeMap, env};
 
@@ -24,10 +24,10 @@ use crate::{
 
 /// Environment variable that disables BuildKit's default attestations. With the containerd image
 /// store, attestations give each build of the same files a new image ID, which would look like a
-/// new release.
+/// new version.
 const NO_ATTESTATIONS_ENV_VAR: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
-/// Builds and pulls the images of a release. Does neither in a dry run.
+/// Builds and pulls the images of a deploy. Does neither in a dry run.
 pub async fn build_and_pull(
     engine: &DockerEngine,
     release: &ProjectReleaseOnHost<'_>,

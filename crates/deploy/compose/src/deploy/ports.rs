@@ -14,7 +14,7 @@ const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 pub(crate) type Ports = BTreeSet<u16>;
 
-/// The TCP ports that one release of a service declared, listened on and received calls at.
+/// The TCP ports that one version of a service declared, listened on and received calls at.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ReleasePortUsage {
@@ -32,7 +32,7 @@ pub(crate) struct ReleasePortUsage {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct RequiredListeningPorts {
     all: Ports,
-    /// At least one of these ports must be open. Used when the previous release does not show which
+    /// At least one of these ports must be open. Used when the previous version does not show which
     /// port clients need.
     one_of: Ports,
     /// Whether the container must listen on at least one port.
@@ -40,8 +40,8 @@ pub(crate) struct RequiredListeningPorts {
 }
 
 impl ReleasePortUsage {
-    /// Returns the ports on which the next release's containers must listen. `self` describes the
-    /// previous release; `declared` and `exposed` are the ports of the next one.
+    /// Returns the ports on which the next version's containers must listen. `self` describes the
+    /// previous version; `declared` and `exposed` are the ports of the next one.
     pub(crate) fn required_ports(
         &self,
         declared: &Ports,
@@ -64,7 +64,7 @@ impl ReleasePortUsage {
         let added = &(&(declared - &self.declared) | &(&exposed - &self.exposed)) - &self.open;
         let used = &kept & &(&exposed | &self.called);
         // Choose the ports that must all be open. Normally these are the ports that the previous
-        // release used. If the new release adds ports, leave out those that it does not declare: an
+        // version used. If the new version adds ports, leave out those that it does not declare: an
         // added port may replace an undeclared one, and the Compose file cannot show that an
         // undeclared port was removed.
         let all = if added.is_empty() {

@@ -17,7 +17,7 @@ use super::{ports::ReleasePortUsage, snapshots::ContainerSnapshot};
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StateForNextDeploy {
-    /// The ports of each service's last working release. The next release is checked against them,
+    /// The ports of each service's last working version. The next version is checked against them,
     /// even if no old container is left.
     pub(crate) ports: BTreeMap<String, ReleasePortUsage>,
     /// The services whose new containers have neither passed their checks nor been rolled back.

@@ -1,5 +1,5 @@
-//! Describes a release (the version of a project that this host is to run), and the kinds of steps
-//! that deploy it. Does no I/O.
+//! Describes the version of a project that this host is to run, and the kinds of steps that
+//! deploy it. Does no I/O.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -88,7 +88,7 @@ pub fn format_service_names(containers: &[LocalContainer]) -> String {
     format_list(services)
 }
 
-/// Like [`ProjectReleaseOnHost::progress_label`], for a step on these containers.
+/// Like [`ProjectVersion::progress_label`], for a step on these containers.
 pub(super) fn progress_label_for_containers(containers: &[LocalContainer]) -> String {
     let services = |are_stand_ins| {
         let own = containers
@@ -161,7 +161,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
     }
 
     /// Whether the `SidecarDirect` label lets the project's containers call the service without a
-    /// stand-in. Returns `true` if that applies to either the old or the new release.
+    /// stand-in. Returns `true` if that applies to either the old or the new version.
     pub(super) fn allows_calls_without_stand_in(&self, name: &str) -> bool {
         self.plan.is_local_with_sidecar_direct_label(name)
             || self.plan.container_has_direct_label(name)

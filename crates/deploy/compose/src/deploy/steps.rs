@@ -1,4 +1,4 @@
-//! Plans the steps that bring this host's containers to a release. Does no I/O.
+//! Plans the steps that bring this host's containers to a new version. Does no I/O.
 //!
 //! If no service changes, a successful job runs again only if it has bind mounts, or if some
 //! service's data has moved to another host. A container that exits on its own and is not a job is

@@ -257,7 +257,7 @@ pub(crate) fn data_inventory_entries(placement: &Placement) -> Vec<StatefulServi
 /// decisions. Does no I/O.
 ///
 /// The copy stored in Docker is preferred, since the one in the override file may come from an
-/// earlier release directory or another host. Version 0.4.0 writes only the file. If the file is
+/// earlier project directory or another host. Version 0.4.0 writes only the file. If the file is
 /// gone, the placement may still be inferred from the containers.
 pub fn last_placement(
     in_file: Option<Placement>,

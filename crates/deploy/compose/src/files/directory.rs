@@ -139,7 +139,7 @@ impl UploadRecord {
     /// Updates the list of deleted files, after `path` has got this content.
     fn note_file_change(&mut self, path: &str, content: Option<&FileContentIdAndMode>) {
         self.deleted.retain(|other| other != path);
-        // Build output has new names in each release, which would push out all others.
+        // Build output has new names in each version, which would push out all others.
         if content.is_none() && !self.manifest.is_under_include_path(path) {
             self.deleted.push(path.to_owned());
             self.deleted

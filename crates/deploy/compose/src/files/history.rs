@@ -16,8 +16,8 @@ const PAST_DEPLOYS_MAX: usize = 50;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeployAndVariableHistory {
-    /// The values of variables that the installed release does not list. Compose does not get them,
-    /// but a return to the previous release may need them.
+    /// The values of variables that the installed version does not list. Compose does not get them,
+    /// but a return to the previous version may need them.
     pub(super) unlisted: ForwardedVariables,
     /// The commit that was being deployed when each variable got its stored value.
     pub commits: BTreeMap<String, String>,
@@ -54,7 +54,7 @@ impl DeployAndVariableHistory {
         )
     }
 
-    /// Stores the variable values in `new`. `listed` holds the variables that the installed release
+    /// Stores the variable values in `new`. `listed` holds the variables that the installed version
     /// lists in `sidecar.yaml`. Those are updated in `listed`, and all others are stored in
     /// `self.unlisted`.
     pub(super) fn store_variables(
@@ -80,7 +80,7 @@ impl DeployAndVariableHistory {
         }
     }
 
-    /// Keeps the values of variables that the `next` release no longer lists, in case of a
+    /// Keeps the values of variables that the `next` version no longer lists, in case of a
     /// rollback.
     pub(super) fn keep_dropped_variable_values(
         &mut self,

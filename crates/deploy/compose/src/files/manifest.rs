@@ -1,4 +1,4 @@
-//! The files of a release, and the options with which Compose reads them. Hosts store the manifest,
+//! The files of an upload, and the options with which Compose reads them. Hosts store the manifest,
 //! so keys may only be added.
 
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! Manages the files that `sidecar up` uploads to a host.
 //!
 //! The main modules are:
-//! - `manifest`: lists the files of a release.
+//! - `manifest`: lists the files of an upload.
 //! - `scratch`: the temporary directory in which the files arrive, and where Compose reads and
 //!   builds them.
 //! - `rule`: decides what happens to each file.

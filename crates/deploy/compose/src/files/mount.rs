@@ -13,7 +13,7 @@ pub struct MountInProjectDirectory {
     pub path: String,
     /// Whether the service may store data in the mount.
     pub is_writable: bool,
-    /// Whether the path exists neither on the host nor in the release.
+    /// Whether the path exists neither on the host nor in the upload.
     pub is_missing: bool,
     /// Whether an empty directory is acceptable as the mount's source. This is true for any mount
     /// without `:ro`.

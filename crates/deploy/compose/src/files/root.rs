@@ -226,7 +226,7 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Removes a tree of empty directories so that a file can be written in its place. Such a tree
-/// exists if Docker created a directory for a missing bind-mounted file, or if a release turns a
+/// exists if Docker created a directory for a missing bind-mounted file, or if an upload turns a
 /// directory into a file.
 fn remove_empty_directories(root: &Path) -> io::Result<()> {
     let mut entries = Vec::new();

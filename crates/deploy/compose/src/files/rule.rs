@@ -17,8 +17,8 @@ use super::{
 #[derive(Debug)]
 pub(super) struct UploadPathFacts<'a> {
     pub(super) path: &'a str,
-    /// The file's manifest entry in the release that is being uploaded. The next field, `old`, is
-    /// its entry in the previous upload to this host.
+    /// The file's manifest entry in the current upload. The next field, `old`, is its entry in
+    /// the previous upload to this host.
     pub(super) new: Option<&'a ManifestEntry>,
     pub(super) old: Option<&'a ManifestEntry>,
     pub(super) found: Option<&'a FileContentIdAndMode>,
@@ -185,7 +185,7 @@ impl UploadPathFacts<'_> {
         )
     }
 
-    /// Returns the content and mode that the file should have after the upload. If the release
+    /// Returns the content and mode that the file should have after the upload. If the upload
     /// changes the file's permissions, the new ones apply. Otherwise the file keeps those that it
     /// has on the host.
     fn content_to_write(&self) -> Option<FileContentIdAndMode> {

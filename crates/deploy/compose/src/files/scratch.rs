@@ -1,6 +1,6 @@
-//! The temporary directory in which a host checks and builds a release. It has two trees:
+//! The temporary directory in which a host checks and builds an upload. It has two trees:
 //!
-//! - `files` has only the release's files, so images contain no data or other host-specific files.
+//! - `files` has only the upload's files, so images contain no data or other host-specific files.
 //! - `view` mirrors the whole file system as it will be, using symlinks. There Compose finds the
 //!   new files next to an `.env` or `../common.env` that only the host has.
 

@@ -1,4 +1,4 @@
-//! Uploads one release into the project's directory. Only [`Upload::write_to_project_directory`]
+//! Uploads one version into the project's directory. Only [`Upload::write_to_project_directory`]
 //! modifies that directory.
 
 use std::{
@@ -42,7 +42,7 @@ pub struct Upload {
     received: ConfinedDirectory,
     manifest: Manifest,
     linked: Vec<EntryBehindSymlink>,
-    /// The host's content at each path of this release and the previous one. An unreadable file has
+    /// The host's content at each path of this upload and the previous one. An unreadable file has
     /// no ID.
     found: Vec<(String, Option<FileContentIdAndMode>)>,
     /// The planned changes, each with whether it is deferred until its services are deployed.
@@ -131,7 +131,7 @@ impl Upload {
         })
     }
 
-    /// The release's files, each with the content that the host currently has.
+    /// The upload's files, each with the content that the host currently has.
     fn entries_with_host_content(
         &self,
     ) -> impl Iterator<Item = (&ManifestEntry, Option<&FileContentIdAndMode>)> {
@@ -540,7 +540,7 @@ impl Upload {
         })
     }
 
-    /// Reports a conflict if the host has a file where the release has a directory, or the reverse.
+    /// Reports a conflict if the host has a file where the upload has a directory, or the reverse.
     fn file_vs_directory_conflict(&self, path: &str) -> Option<UploadConflict> {
         // A project symlink in the path will be replaced, so its target does not matter.
         self.installed.resolve(path).ok()??;
@@ -575,8 +575,8 @@ impl Upload {
             .is_none()
     }
 
-    /// Returns the paths that an earlier release uploaded through `include` in `sidecar.yaml`, and
-    /// that this release lacks.
+    /// Returns the paths that an earlier deploy uploaded through `include` in `sidecar.yaml`, and
+    /// that this upload lacks.
     pub fn no_longer_included_paths(&self) -> Vec<String> {
         let mut paths = self.directory.record.manifest.included.clone();
         paths.retain(|path| self.manifest.entries_in(path).next().is_none());
@@ -681,7 +681,7 @@ fn couple_nested_path_changes(changes: &mut [(FileChange, bool)]) {
     }
 }
 
-/// Lists the paths at which the release has a directory, but the host's own Git checkout has a
+/// Lists the paths at which the upload has a directory, but the host's own Git checkout has a
 /// tracked symlink. Such a link is left over from an earlier commit rather than made by the host's
 /// owner.
 fn symlinks_replaced_by_directories(root: &Path, manifest: &Manifest) -> Vec<String> {
@@ -727,7 +727,7 @@ fn update_manifest_for_action(
 }
 
 /// Returns the [`FileContentIdAndMode`] of a file on the host. If the path is a symlink that was
-/// made on the host, such as one to a shared `.env`, and its target matches the release's file, the
+/// made on the host, such as one to a shared `.env`, and its target matches the upload's file, the
 /// target's content is returned.
 fn identify_host_file_content(
     file: &Path,

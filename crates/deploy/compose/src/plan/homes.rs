@@ -70,7 +70,7 @@ impl<'a> Plan<'a> {
         if let Some(home) = self.home_if_stateful(name) {
             return Some(&*home.host).filter(|host| *host != self.cluster.hostname);
         }
-        // If no running instance has data, ignore what an earlier release or agent classified as
+        // If no running instance has data, ignore what an earlier deploy or agent classified as
         // data.
         let mut running = self.remote_instances(name).peekable();
         if running.peek().is_some() && !running.any(instance_stores_data) {

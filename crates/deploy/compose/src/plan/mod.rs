@@ -50,7 +50,7 @@ pub struct ClusterFacts {
     pub is_guest: bool,
     /// Whether the agent supports job locks.
     pub has_locks: bool,
-    /// The kind of container engine on this host.
+    /// The kind of daemon on this host.
     pub engine: DaemonVariant,
     pub status: AgentStatus,
     pub instances: Vec<Instance>,

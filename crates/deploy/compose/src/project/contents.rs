@@ -151,7 +151,7 @@ fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Resu
     Ok(())
 }
 
-/// Resolves the symlinks in a path, such as a `current` link to a release directory. The end of the
+/// Resolves the symlinks in a path, such as a `current` link to a project directory. The end of the
 /// path need not exist.
 pub fn resolve_symlinks(path: &Path) -> PathBuf {
     let real = path.ancestors().find_map(|known| {

@@ -1,4 +1,4 @@
-//! Podman and rootless engines.
+//! Podman and rootless daemons.
 
 use super::*;
 use crate::preflight::{check_podman_link_support, check_rootless_docker};

@@ -166,7 +166,7 @@ fn addresses(world: &FakeState) -> BTreeSet<IpAddr> {
     web.flat_map(|one| one.addresses.clone()).collect()
 }
 
-/// The services before and after a release, for each kind of step. `former` is an earlier name of
+/// The services before and after a deploy, for each kind of step. `former` is an earlier name of
 /// `web`.
 fn situations() -> Vec<(Value, Value)> {
     let unchanged = [
@@ -239,7 +239,7 @@ async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
                         calls[at], run.output, run.outcome
                     )
                 };
-                // With a broken release, the fault may hit the rollback itself, so errors are
+                // With a broken version, the fault may hit the rollback itself, so errors are
                 // exempt.
                 if fault == Fault::Interruption || (fault == Fault::Error && is_good) {
                     assert!(

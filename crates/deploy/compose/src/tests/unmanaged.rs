@@ -143,7 +143,7 @@ fn newest_container_shows_whether_the_file_is_passed() {
         &released,
         &[]
     ));
-    // A new release directory, and a variable that is no longer set.
+    // A new project directory, and a variable that is no longer set.
     let [mut passed, mut listed] = [placement("", true), placement("", true)];
     passed.is_passed = true;
     listed.was_listed = true;

@@ -70,7 +70,7 @@ pub enum Request {
     Describe,
     /// Takes the project's lock, waiting for other runs to finish. Returns whether it had to wait.
     Lock,
-    /// Offers the files of a release. Returns the paths whose content the host lacks. The laptop
+    /// Offers the files of an upload. Returns the paths whose content the host lacks. The laptop
     /// then sends one stream for each of those paths, and the host responds a second time.
     Offer(Manifest),
     /// Runs the preflight checks. Returns a [`HostReport`].
@@ -84,6 +84,7 @@ pub enum Request {
     Invite,
     Join(String),
     /// Installs the files, and runs a stage of a deploy.
+    #[serde(rename = "Release")]
     Release(StageRequest),
     /// Ends a deploy that has succeeded on all hosts. The host runs the deploy steps in the request
     /// only if it still has files to install or an outdated override file.
@@ -179,7 +180,7 @@ impl LogSelection {
     }
 }
 
-/// What a host reports about itself before it has seen the release.
+/// What a host reports about itself before it has seen the upload.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostDescription {

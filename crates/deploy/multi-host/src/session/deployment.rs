@@ -1,4 +1,4 @@
-//! A release's files on this host, and the `deploy` child processes that use them.
+//! The uploaded files on this host, and the `deploy` child processes that use them.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! What a host knows before it has the release: its cluster, its containers, and the project's
+//! What a host knows before it has the upload: its cluster, its containers, and the project's
 //! directory.
 
 use std::{

@@ -31,6 +31,7 @@ use crate::{
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct PrepareResponse {
     pub(super) work: RemainingHostDeployWork,
+    #[serde(rename = "goal")]
     pub(super) goal: DesiredDeployState,
     /// The values to hide in logs.
     pub(super) secrets: Vec<String>,

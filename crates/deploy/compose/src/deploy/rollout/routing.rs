@@ -171,7 +171,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     /// Runs `task`, and withholds traffic from the instances that it starts until it succeeds. A
-    /// release that crashes at startup then loses no requests.
+    /// version that crashes at startup then loses no requests.
     ///
     /// If `task` fails, the request to withhold traffic is not withdrawn. It protects the callers
     /// until the failed instances are drained, and then expires by itself.

@@ -510,7 +510,7 @@ impl AgentApi for Fake<'_> {
         })
     }
 
-    /// Injects no fault, since a failing release would pass without these stats.
+    /// Injects no fault, since a failing version would pass without these stats.
     async fn call_stats(&self, _: &str) -> Result<Vec<InstanceCallStats>, Error> {
         let world = self.world.borrow();
         // One call per second, so the watch ends before the second call.
