@@ -358,7 +358,7 @@ impl Agent {
         self.process.signal(signal);
     }
 
-    /// Waits until the agent ends; see [`Process::ends`].
+    /// Waits until the agent ends; see [`Process::wait_for_exit`].
     pub fn ends(&mut self, within: Duration) -> (Exit, Duration) {
         self.process.ends(within)
     }

@@ -5,7 +5,7 @@
 //! `/after/MS` the server's name after that many milliseconds. `/report/MS/TITLE` also prints the title when it begins.
 //! `/fail` has status 500. `/` and all other paths return the name at once. Requests may have a body with a length, which is discarded.
 //!
-//! A [`Sickness`](crate::Sickness) affects the requests for the name, except for `/health`.
+//! A [`FailureMode`](crate::FailureMode) affects the requests for the name, except for `/health`.
 //!
 //! After SIGTERM it serves for its linger time as before. Then it stops accepting connections, and ends when the
 //! requests in progress have their responses. It closes idle connections without notice, as most servers do. Clients

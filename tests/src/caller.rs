@@ -1,4 +1,5 @@
-//! A load generator that sends known requests to `lab-backend` at ServicePorts, and prints what it has measured.
+//! A load generator that sends known requests to `lab-backend` at service ports, and prints what it
+//! has measured.
 //!
 //! Of 20 requests, one fails and one takes [`SLOW_FACTOR`] times as long as the others. The rate does not depend on the
 //! responses.

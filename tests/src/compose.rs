@@ -1,4 +1,4 @@
-//! The directory of a Compose project on one host, and the commands that its operator types there.
+//! The directory of a Compose project on one host, and the commands that its operator runs there.
 
 use std::{
     fs,
@@ -42,7 +42,8 @@ pub struct ProjectDirectory<'lab> {
 }
 
 impl<'lab> ProjectDirectory<'lab> {
-    /// Creates an empty directory with this name. Its commands have `sidecar`, and `docker` with the Compose of [`plugins`].
+    /// Creates an empty directory with this name. Its commands have `sidecar`, and `docker` with
+    /// the Compose of [`plugin_directory`].
     ///
     /// # Panics
     /// When the lab's directory is not writable.

@@ -41,7 +41,7 @@ pub struct Round {
     pub kills: usize,
 }
 
-/// A host with an engine, an agent, and instances that are started and stopped.
+/// A host with a daemon, an agent, and instances that are started and stopped.
 #[derive(Debug)]
 pub struct Deploys<'lab> {
     engine: &'lab Engine,

@@ -1,4 +1,4 @@
-//! A real Docker engine on one host of the lab, with containers that serve a page.
+//! A real Docker daemon on one host of the lab, with containers that serve a page.
 //!
 //! It has its own data, sockets, mounts and process tree. It runs in a PID namespace, so killing its first process ends
 //! dockerd, containerd and every container in any state. That first process restarts dockerd when it ends, as a service
@@ -22,15 +22,16 @@ use crate::{
     wait::eventually,
 };
 
-/// The image that [`Engine::start`] creates: `httpd` on port 80, serving `/www`.
+/// The image that [`DockerDaemon::start`] creates: `httpd` on port 80, serving `/www`.
 pub const IMAGE: &str = "lab/httpd:1.0";
 
 /// Mounts the control groups where the machine has none, and puts the socket at the usual path for containers that use
-/// the engine. Then restarts the engine whenever it ends, unless the file of the first argument exists.
+/// the daemon. Then restarts the daemon whenever it ends, unless the file of the first argument
+/// exists.
 ///
-/// The ports that the engine allocates for published ports are also ephemeral ports for outgoing connections. A running
-/// engine holds its ports. While it is down, a connection may use one of them, and the returning engine could not
-/// publish it again. Therefore they are reserved.
+/// The ports that the daemon allocates for published ports are also ephemeral ports for outgoing
+/// connections. A running daemon holds its ports. While it is down, a connection may use one of
+/// them, and the returning daemon could not publish it again. Therefore they are reserved.
 const SUPERVISE: &str = r#"
 echo 32768-33767 > /proc/sys/net/ipv4/ip_local_reserved_ports || exit 1
 mountpoint -q /sys/fs/cgroup || cgroupfs-mount
@@ -47,7 +48,7 @@ done
 /// The option of dockerd for the containerd image store, which is the default from Docker 29 on.
 pub(crate) const CONTAINERD_STORE: &str = "--feature=containerd-snapshotter=true";
 
-/// A running Docker engine.
+/// A running Docker daemon.
 #[derive(Debug)]
 pub struct Engine {
     socket: PathBuf,
@@ -59,31 +60,32 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Starts an engine on `host` and imports [`IMAGE`]. Its containers return `page` at `/`.
+    /// Starts a daemon on `host` and imports [`IMAGE`]. Its containers return `page` at `/`.
     ///
     /// # Panics
-    /// When the engine does not start, or a program is missing.
+    /// When the daemon does not start, or a program is missing.
     pub fn start(lab: &Lab, host: &Host, page: &str) -> Self {
         Self::start_with(lab, host, page, &[])
     }
 
-    /// Starts an engine with additional options of dockerd.
+    /// Starts a daemon with additional options of dockerd.
     ///
     /// # Panics
-    /// As [`Engine::start`].
+    /// As [`DockerDaemon::start`].
     pub fn start_with(lab: &Lab, host: &Host, page: &str, options: &[&str]) -> Self {
         Self::launch(lab, host, options).with_page(lab, page)
     }
 
-    /// Starts the engine of `tests/scripts/newest-docker`, which is Docker 28 or later. The gate uses the system's engine.
+    /// Starts the daemon of `tests/scripts/newest-docker`, which is Docker 28 or later. The gate
+    /// uses the system's daemon.
     ///
     /// # Panics
-    /// As [`Engine::start`], and when that engine cannot be fetched.
+    /// As [`DockerDaemon::start`], and when that daemon cannot be fetched.
     pub fn start_newest(lab: &Lab, host: &Host, page: &str) -> Self {
         Self::launch_newest(lab, host, &[]).with_page(lab, page)
     }
 
-    /// Starts that engine without any image, and does not wait for it.
+    /// Starts that daemon without any image, and does not wait for it.
     pub(crate) fn launch_newest(lab: &Lab, host: &Host, options: &[&str]) -> Self {
         if crate::gate::is_gate() {
             return Self::launch(lab, host, options);
@@ -95,7 +97,7 @@ impl Engine {
         engine
     }
 
-    /// Waits for the engine, and imports [`IMAGE`].
+    /// Waits for the daemon, and imports [`IMAGE`].
     fn with_page(self, lab: &Lab, page: &str) -> Self {
         self.wait();
         let command = r#"CMD ["/bin/busybox", "httpd", "-f", "-p", "80", "-h", "/www"]"#;
@@ -103,7 +105,7 @@ impl Engine {
         self
     }
 
-    /// Starts an engine without any image, and does not wait for it.
+    /// Starts a daemon without any image, and does not wait for it.
     ///
     /// # Panics
     /// When a program is missing.
@@ -173,7 +175,7 @@ impl Engine {
         }
     }
 
-    /// Creates the control group (version 2) below which the engines of a lab put their containers.
+    /// Creates the control group (version 2) below which the daemons of a lab put their containers.
     ///
     /// # Panics
     /// When no such groups are mounted, or the system refuses.
@@ -192,7 +194,7 @@ impl Engine {
         self.wait_within(SETTLED);
     }
 
-    /// The same with another timeout, for an engine that has containers to start.
+    /// The same with another timeout, for a daemon that has containers to start.
     pub(crate) fn wait_within(&self, timeout: Duration) {
         eventually("the Docker engine responds", timeout, || {
             self.request("GET /_ping", "")
@@ -225,7 +227,7 @@ impl Engine {
     /// IDs of the running containers, or of all.
     ///
     /// # Panics
-    /// When the engine does not respond.
+    /// When the daemon does not respond.
     pub fn containers(&self, all: bool) -> Vec<String> {
         let list = self.document(&format!("/containers/json?all={all}"));
         let containers = list.as_array().into_iter().flatten();
@@ -233,28 +235,28 @@ impl Engine {
         ids.map(str::to_owned).collect()
     }
 
-    /// An agent on a host that announces the containers of this engine.
+    /// An agent on a host that announces the containers of this daemon.
     pub fn agent<'lab>(&self, lab: &'lab Lab, host: usize) -> AgentBuilder<'lab> {
         let agent = AgentBuilder::new(lab, host).env("SIDECAR_DISCOVERY", "docker");
         agent.env("DOCKER_URL", &self.url())
     }
 
-    /// Path of the program `docker` that suits the engine.
+    /// Path of the program `docker` that suits the daemon.
     pub fn client(&self) -> &Path {
         &self.client
     }
 
-    /// Path of the engine's socket.
+    /// Path of the daemon's socket.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Path of the socket of a host's engine, whether or not it runs.
+    /// Path of the socket of a host's daemon, whether or not it runs.
     pub(crate) fn socket_on(lab: &Lab, host: &Host) -> PathBuf {
         directory(lab, host).join("docker.sock")
     }
 
-    /// URL of the engine's socket for the agent's `DOCKER_URL`.
+    /// URL of the daemon's socket for the agent's `DOCKER_URL`.
     pub fn url(&self) -> String {
         format!("unix://{}", self.socket.display())
     }
@@ -279,7 +281,8 @@ impl Engine {
             .to_owned()
     }
 
-    /// Runs `docker` with the words of a line, as [`Engine::docker`] does. A word in single quotes may contain blanks.
+    /// Runs `docker` with the words of a line, as [`DockerDaemon::docker`] does. A word in single
+    /// quotes may contain blanks.
     pub fn cli(&self, line: &str) -> String {
         let mut words = Vec::new();
         for (index, part) in line.split('\'').enumerate() {
@@ -317,7 +320,7 @@ impl Engine {
     /// Creates and starts a container from an API description, for options that the command line lacks.
     ///
     /// # Panics
-    /// When the engine refuses.
+    /// When the daemon refuses.
     pub fn run_described(&self, name: &str, description: &Value) {
         let create = format!("POST /containers/create?name={name}");
         self.request(&create, &description.to_string())
@@ -328,7 +331,7 @@ impl Engine {
     /// Imports an image of the lab's web server, `lab-backend`. Its containers serve for one second after SIGTERM.
     ///
     /// # Panics
-    /// When the engine rejects it.
+    /// When the daemon rejects it.
     pub fn import_backend(&self, lab: &Lab, program: &Path, name: &str) {
         let command = r#"CMD ["/lab-backend", "0.0.0.0:80", "backend", "1000"]"#;
         let files = [(program, "lab-backend")];
@@ -336,10 +339,10 @@ impl Engine {
     }
 
     /// Imports an image of files of this machine, each with its path in the image; see [`Image::of_files`] and
-    /// [`Engine::import`].
+    /// [`DockerDaemon::import`].
     ///
     /// # Panics
-    /// When the engine rejects it.
+    /// When the daemon rejects it.
     pub fn import_files(&self, lab: &Lab, name: &str, files: &[(&Path, &str)], changes: &[&str]) {
         self.import(&Image::of_files(lab, files), name, changes);
     }
@@ -347,7 +350,7 @@ impl Engine {
     /// Imports an image under a name. `changes` are instructions of a Dockerfile.
     ///
     /// # Panics
-    /// When the engine rejects it.
+    /// When the daemon rejects it.
     pub fn import(&self, image: &Image, name: &str, changes: &[&str]) {
         let changes = changes.iter().flat_map(|&change| ["--change", change]);
         let mut child = self
@@ -360,7 +363,7 @@ impl Engine {
             .spawn()
             .expect("docker can be started");
         let mut input = child.stdin.take().expect("standard input is piped");
-        // If the engine rejects it, its own message is more useful than this error.
+        // If the daemon rejects it, its own message is more useful than this error.
         let _ = input.write_all(&image.archive);
         drop(input);
         let output = child.wait_with_output().expect("docker ends");
@@ -411,7 +414,7 @@ impl Engine {
         self.wait_within(timeout);
     }
 
-    /// Sends a signal to dockerd: `SETTLED` freezes it, and `CONT` resumes it.
+    /// Sends a signal to dockerd: `STOP` freezes it, and `CONT` resumes it.
     ///
     /// # Panics
     /// When it does not run.
@@ -458,18 +461,19 @@ impl Engine {
         daemons.into_iter().find(is_ours).and_then(Pid::from_raw)
     }
 
-    /// Kills the engine and its containers.
+    /// Kills the daemon and its containers.
     pub fn kill(&mut self) {
         self.process.kill();
     }
 
-    /// Starts the engine after [`Lab::cut_power`], without its files in `/run`, and does not wait for it.
+    /// Starts the daemon after [`Lab::cut_power`], without its files in `/run`, and does not wait
+    /// for it.
     pub(crate) fn reboot(&mut self, lab: &Lab, host: &Host) {
         self.kill();
         let dir = directory(lab, host);
         fs::remove_dir_all(dir.join("exec"))
             .unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
-        // A killed engine leaves the first file, and a stopped one the second.
+        // A killed daemon leaves the first file, and a stopped one the second.
         for file in [&dir.join("pid"), &self.down] {
             if file.exists() {
                 fs::remove_file(file).expect("the lab's directory is writable");
@@ -485,8 +489,8 @@ impl Engine {
     }
 }
 
-/// Sends a request to an engine's API, and returns the body of a successful response. It needs much less processor time than
-/// `docker`.
+/// Sends a request to a daemon's API, and returns the body of a successful response. It needs much
+/// less processor time than `docker`.
 pub(crate) fn request(socket: &Path, line: &str, body: &str) -> Result<String, String> {
     let exchange = || {
         let mut stream = UnixStream::connect(socket)?;
@@ -505,7 +509,7 @@ pub(crate) fn request(socket: &Path, line: &str, body: &str) -> Result<String, S
     }
 }
 
-/// Directory of the files of a host's engine.
+/// Directory of the files of a host's daemon.
 fn directory(lab: &Lab, host: &Host) -> PathBuf {
     lab.dir().join(format!("engine-{}", host.name))
 }

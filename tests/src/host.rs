@@ -25,7 +25,8 @@ use crate::{
 /// Enters a control group, if there is one, and then executes the program.
 pub(crate) const ENTER_GROUP: &str = r#"[ -z "$1" ] || echo $$ > "$1" || exit 1; shift; exec "$@""#;
 
-/// Timeout of one read or write. A poll whose request is lost has time for further attempts within [`crate::SETTLED`].
+/// Timeout of one read or write. A poll whose request is lost has time for further attempts within
+/// [`crate::WAIT_TIMEOUT`].
 const TRANSFER: Duration = Duration::from_secs(15);
 /// Timeout of one connection attempt, and of a poll for which silence is a result.
 pub const PATIENCE: Duration = Duration::from_secs(3);

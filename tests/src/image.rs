@@ -1,4 +1,4 @@
-//! Container images of files of this machine. Any number of engines can import the same one.
+//! Container images of files of this machine. Any number of daemons can import the same one.
 
 use std::{
     fs::{self, Permissions},

@@ -308,8 +308,8 @@ impl Lab {
         }
     }
 
-    /// Disconnects a host, kills its programs, and removes what they have left in the kernel. [`Lab::cable`] connects it
-    /// again.
+    /// Disconnects a host, kills its programs, and removes what they have left in the kernel.
+    /// [`Lab::set_link_up`] connects it again.
     pub fn cut_power(&self, number: usize) {
         let host = self.host(number);
         self.cable(number, false);
@@ -417,7 +417,8 @@ impl Drop for Lab {
     }
 }
 
-/// Makes the directory of a lab. On a disk, each `fsync` of an agent or engine would wait for the writes of all other tests.
+/// Makes the directory of a lab. On a disk, each `fsync` of an agent or daemon would wait for the
+/// writes of all other tests.
 fn directory_in_memory(tag: &str) -> PathBuf {
     let dir = std::env::temp_dir().join(format!("{tag}-lab"));
     fs::create_dir(&dir)

@@ -1,11 +1,11 @@
-//! The lab of the black-box tests: hosts, a Docker engine, agents and scripted services, all real.
+//! The lab of the black-box tests: hosts, a Docker daemon, agents and scripted services, all real.
 //!
 //! A host is a network namespace with an address on a bridge and a host name of its own. Its programs are the shipped
 //! binary, `dockerd`, `serf` or a socket of the test. The lab does not depend on the agent's code: it uses only its
 //! environment, ports and log, as `docs` and the API describe them.
 //!
-//! The lab never skips a test. A missing requirement (root, `ip`, an engine) is a panic that names the remedy, because
-//! a black-box test that is skipped silently proves nothing.
+//! The lab never skips a test. A missing requirement (root, `ip`, a daemon) is a panic that names
+//! the remedy, because a black-box test that is skipped silently proves nothing.
 
 #![cfg(target_os = "linux")]
 

@@ -180,7 +180,7 @@ enum Transport {
 }
 
 impl Session {
-    /// Opens a session from a host to a ServicePort, and exchanges one message.
+    /// Opens a session from a host to a service port, and exchanges one message.
     ///
     /// # Errors
     /// When either fails.

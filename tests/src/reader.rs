@@ -111,7 +111,7 @@ impl<'lab> Reader<'lab> {
         fs::write(&at, content).unwrap_or_else(|error| panic!("{}: {error}", at.display()));
     }
 
-    /// Puts the engine's socket at its usual path.
+    /// Puts the daemon's socket at its usual path.
     ///
     /// # Panics
     /// When writing fails.
@@ -194,7 +194,7 @@ impl<'lab> Reader<'lab> {
         running.process.ends(SETTLED);
     }
 
-    /// Runs a script and returns its output if it has the exit code `ends`.
+    /// Runs a script and returns its output if it has the code `exit_code`.
     ///
     /// # Errors
     /// With its output, for any other exit code.
@@ -222,7 +222,7 @@ impl<'lab> Reader<'lab> {
         }
     }
 
-    /// Runs all command blocks of a page in order, except for those with a first line in `aside`.
+    /// Runs all command blocks of a page in order, except for those with a first line in `skipped`.
     ///
     /// # Panics
     /// When a command does not give the documented result before the timeout.
@@ -234,7 +234,7 @@ impl<'lab> Reader<'lab> {
     /// Runs the command blocks below one heading.
     ///
     /// # Panics
-    /// As [`Reader::follows`], and when there is no such heading.
+    /// As [`DocRunner::run_page`], and when there is no such heading.
     pub fn follows_part(&mut self, page: &str, heading: &str) {
         let page = Page::read(page);
         let blocks = page.part(heading);
@@ -277,7 +277,7 @@ impl<'lab> Reader<'lab> {
     /// Runs the commands of one block.
     ///
     /// # Panics
-    /// As [`Reader::follows`].
+    /// As [`DocRunner::run_page`].
     pub fn follows_block(&mut self, page: &Page, block: &Block) {
         let note = &block.note;
         for host in self.hosts_of(page, block) {

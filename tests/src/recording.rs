@@ -21,7 +21,7 @@ const BUFFER_BYTES: usize = 512 << 20;
 /// More than the largest packet with segmentation offload.
 const PACKET_BYTES_MAX: usize = 128 * 1024;
 
-/// A running recording: see [`Lab::record`](crate::Lab::record).
+/// A running recording: see [`Lab::capture_packets`](crate::Lab::capture_packets).
 #[derive(Debug)]
 pub struct Recording {
     bridge: Host,

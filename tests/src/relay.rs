@@ -1,4 +1,5 @@
-//! A TCP relay in front of an engine's socket, which can close a connection in the middle of an event.
+//! A TCP relay in front of a daemon's socket, which can close a connection in the middle of an
+//! event.
 
 use std::{
     io::{self, Read, Write},
@@ -41,7 +42,7 @@ impl Relay {
         relay
     }
 
-    /// Forwards half of the engine's next event and then closes the connection.
+    /// Forwards half of the daemon's next event and then closes the connection.
     pub fn cut_next_event(&self) {
         self.0.cut_next_event.store(true, Ordering::SeqCst);
     }

@@ -27,7 +27,7 @@ pub struct Shop<'lab> {
     lab: &'lab Lab,
     /// One for each host.
     pub agents: Vec<Agent>,
-    /// Engines of the first hosts.
+    /// Daemons of the first hosts.
     engines: Vec<Engine>,
     caller: &'lab str,
     _backends: Vec<Process>,
@@ -116,7 +116,8 @@ impl<'lab> Shop<'lab> {
     }
 
     /// Runs load generators for some seconds, with this rate on each line. The programs of a host call `fan_out` services
-    /// of the next hosts, and two containers on each engine call three. The fastest service takes `delay_ms`.
+    /// of the next hosts, and two containers on each daemon call three. The fastest service takes
+    /// `delay_ms`.
     ///
     /// # Panics
     /// When a request gets no response.

@@ -1,7 +1,8 @@
 //! Misbehaviour of a server that still passes its health check. `lab-backend` and the servers of the fault test share it.
 //!
-//! `GET /sickness/NAME` makes a server sick, and `GET /sickness/` heals it. The response lists the numbers of the calls that
-//! its latest sickness has affected, so that a test can tell these failures from all others.
+//! `GET /sickness/NAME` sets a failure mode, and `GET /sickness/` clears it. The response lists the
+//! numbers of the calls that its latest failure mode has affected, so that a test can tell these
+//! failures from all others.
 
 use std::{
     collections::BTreeSet,
@@ -14,13 +15,13 @@ use tokio::{sync::Notify, time::sleep};
 
 use crate::{Host, faults::Random};
 
-/// Response time of a [`Sickness::Slow`] server.
+/// Response time of a [`FailureMode::Slow`] server.
 const SLOW: Duration = Duration::from_secs(1);
 /// Maximum number of listed calls. A test takes the failure of a further one for that of the proxy.
 const AFFECTED_MAX: usize = 100_000;
 pub(crate) const CONTROL_PATH: &str = "/sickness/";
 
-/// What a sick server does with a request.
+/// A server's injected failure mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sickness {
     /// Answers 500 at once.
@@ -49,8 +50,8 @@ impl Sickness {
 }
 
 impl Host {
-    /// Makes a server sick, or heals it. Returns the numbers of the calls that its latest sickness has affected. A repetition
-    /// changes nothing.
+    /// Sets or clears a failure mode. Returns the numbers of the calls that its latest failure mode
+    /// has affected. A repetition changes nothing.
     ///
     /// # Errors
     /// When the server does not respond.
@@ -145,7 +146,7 @@ impl Health {
         reaction
     }
 
-    /// Decides whether a sickness affects a call, and lists the call if so.
+    /// Decides whether a failure mode affects a call, and lists the call if so.
     fn sickness_for(&self, number: Option<u128>) -> Option<Sickness> {
         let mut state = self.state();
         let sickness = state.sickness?;

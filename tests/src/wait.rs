@@ -17,7 +17,8 @@ const POLL_MAX: Duration = Duration::from_millis(200);
 /// message has the last one. On drop, the lab adds the logs of all programs.
 ///
 /// # Panics
-/// When the condition does not hold `within` the time given. The gate allows at least [`SETTLED`].
+/// When the condition does not hold `within` the time given. The gate allows at least
+/// [`WAIT_TIMEOUT`].
 pub fn eventually<T>(
     what: &str,
     within: Duration,

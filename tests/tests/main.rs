@@ -1,4 +1,5 @@
-//! Black-box tests: the `sidecar` binary on hosts in network namespaces, with real engines, proxies and peers.
+//! Black-box tests: the `sidecar` binary on hosts in network namespaces, with real daemons, proxies
+//! and peers.
 //!
 //! All modules are one test binary, so that it is linked once and its tests wait in parallel.
 

@@ -25,7 +25,7 @@ const FAULT: u32 = 5 * TICKS_PER_SECOND;
 const RECOVERY: u32 = 25 * TICKS_PER_SECOND;
 const AFTERWARDS: u32 = 35 * TICKS_PER_SECOND;
 const END: u32 = 45 * TICKS_PER_SECOND;
-/// The requests that count. [`Sickness::Slow`] takes ten times as long.
+/// The requests that count. [`FailureMode::Slow`] takes ten times as long.
 const ORDINARY: &str = "/after/100";
 const PATIENCE: Duration = Duration::from_secs(2);
 

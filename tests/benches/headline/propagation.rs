@@ -1,5 +1,5 @@
-//! Time until every host routes by a change. Each program has three hosts: one with an engine, one with a static file, and one
-//! that only calls.
+//! Time until every host routes by a change. Each program has three hosts: one with a daemon, one
+//! with a static file, and one that only calls.
 
 use std::{
     collections::BTreeSet,

@@ -1,10 +1,10 @@
-//! Hosts with engines and agents, and the images of the application.
+//! Hosts with daemons and agents, and the images of the application.
 
 use std::path::{Path, PathBuf};
 
 use blackbox::{Agent, Engine, Image, Lab, require};
 
-/// Starts an engine and an agent of a private cluster on each host.
+/// Starts a daemon and an agent of a private cluster on each host.
 pub(crate) fn start(lab: &Lab) -> (Vec<Engine>, Vec<Agent>) {
     let engines = Vec::from_iter(
         lab.hosts()

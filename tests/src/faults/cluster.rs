@@ -62,7 +62,8 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl<'lab> Cluster<'lab> {
-    /// Starts engines, containers and agents. `pause_ms` is the mean pause between the requests of a flow.
+    /// Starts daemons, containers and agents. `pause_ms` is the mean pause between the requests of
+    /// a flow.
     pub(super) fn start(lab: &'lab Lab, program: &Path, planes: &[Plane], pause_ms: usize) -> Self {
         let engines = Vec::from_iter(
             lab.hosts()[..HOSTS.len()]
@@ -73,7 +74,8 @@ impl<'lab> Cluster<'lab> {
         for engine in &engines {
             engine.wait_within(PATIENCE);
         }
-        // Separate imports would have different IDs, which `status` reports as different releases of the site.
+        // Separate imports would have different IDs, which `status` reports as different versions
+        // of the site.
         let archive = lab.dir().join("faults-image.tar").display().to_string();
         engines[0].import(&image, IMAGE, &[]);
         engines[0].docker(&["save", "--output", &archive, IMAGE]);
@@ -173,8 +175,8 @@ impl<'lab> Cluster<'lab> {
         self.step(format!("  {what}"));
     }
 
-    /// Repeats a command for a container until it succeeds. It starts the container first, which an engine that was stopped
-    /// at the wrong moment does not.
+    /// Repeats a command for a container until it succeeds. It starts the container first, which a
+    /// daemon that was stopped at the wrong moment does not.
     pub(super) fn retry_for(&self, container: &Container<'_>, verb: &str, options: &str) {
         let what = format!("`sidecar {verb} {} {options}` succeeds", container.name);
         eventually(&what, PATIENCE, || {

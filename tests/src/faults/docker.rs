@@ -1,5 +1,5 @@
-//! Containers of the fault test, through the engine's API. Each operation is repeated until it has its effect, since
-//! another event may stop the engine at any time.
+//! Containers of the fault test, through the daemon's API. Each operation is repeated until it has
+//! its effect, since another event may stop the daemon at any time.
 
 use std::{net::Ipv4Addr, path::Path};
 
@@ -17,7 +17,7 @@ use crate::{Engine, Lab, engine, eventually};
 pub(super) const IMAGE: &str = "lab/faults:1";
 /// Path of `lab-faults` in the image.
 pub(super) const PROGRAM: &str = "lab-faults";
-/// Range of [`Ports::Fixed`], apart from those of the services, the clients and the engine.
+/// Range of [`Ports::Fixed`], apart from those of the services, the clients and the daemon.
 const FIRST_FIXED_PORT: usize = 12_000;
 const FIXED_PORTS: usize = 8_000;
 
@@ -188,7 +188,7 @@ impl<'lab> Container<'lab> {
             .ok_or_else(|| format!("{} does not exist", self.name))
     }
 
-    /// Its address, if it runs and the engine responds.
+    /// Its address, if it runs and the daemon responds.
     pub(super) fn address(&self) -> Option<Ipv4Addr> {
         let document = self.inspect().ok()?;
         let network = &document["NetworkSettings"]["Networks"]["bridge"];
@@ -217,7 +217,7 @@ impl<'lab> Container<'lab> {
         self.request(&format!("POST /containers/{}/{action}", self.name), "")
     }
 
-    /// Does not need the [`Engine`], which another event may have locked.
+    /// Does not need the [`DockerDaemon`], which another event may have locked.
     fn request(&self, line: &str, body: &str) -> Result<String, String> {
         let socket = Engine::socket_on(self.lab, self.lab.host(self.host));
         engine::request(&socket, line, body)

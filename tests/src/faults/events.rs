@@ -411,7 +411,7 @@ impl<'lab> Cluster<'lab> {
         }
         self.with_node(event, |node| {
             node.stop(Signal::KILL);
-            // The engine assigns the lowest free address.
+            // The daemon assigns the lowest free address.
             local.sort_by_cached_key(|(_, container)| container.address());
             local.rotate_left(1);
             for (_, container) in &local {
@@ -425,7 +425,7 @@ impl<'lab> Cluster<'lab> {
         });
     }
 
-    /// Spares Docker's tables, which an engine restores only at its start.
+    /// Spares Docker's tables, which a daemon restores only at its start.
     fn flush_firewall(&self, event: &Event) {
         let _filter = lock(&self.filters[event.other_host]);
         self.announce(event, HOSTS[event.other_host]);

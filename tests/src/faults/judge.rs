@@ -147,7 +147,7 @@ pub(super) enum Condition {
     Drained(String),
     /// This version of the site is broken, or `sidecar up` has replaced it.
     Retired(String),
-    /// From the stop of this host's engine in a shutdown until its published port answers again.
+    /// From the stop of this host's daemon in a shutdown until its published port answers again.
     IngressDown(usize),
     /// A planned restart of an agent. It excuses no request, but `sidecar up` may fail.
     AgentRestart,

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// Names of the hosts: as many as there are data planes.
 pub(super) const HOSTS: [&str; 5] = ["n0", "n1", "n2", "n3", "n4"];
-/// Machine that deploys and visits the site. It follows the hosts in the lab, and has neither an engine nor an agent.
+/// Machine that deploys and visits the site. It follows the hosts in the lab, and has neither a
+/// daemon nor an agent.
 pub(super) const LAPTOP: usize = HOSTS.len();
 /// Host whose agent and proxy are never restarted, so that their growth can be measured.
 pub(super) const STEADY_HOST: usize = 0;

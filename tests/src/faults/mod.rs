@@ -1,7 +1,8 @@
 //! The random fault test: overlapping changes and faults in a cluster whose clients ask all the time.
 //!
-//! Five hosts have a Docker engine each, and begin with different data planes. Five services answer with their names, in
-//! HTTP, TCP and UDP, at published and unpublished ports. Two of them are in projects, and are also called through stand-ins.
+//! Five hosts have a Docker daemon each, and begin with different data planes. Five services answer
+//! with their names, in HTTP, TCP and UDP, at published and unpublished ports. Two of them are in
+//! projects, and are also called through stand-ins.
 //! One has sticky sessions, and one has backups and `OnUnhealthy=close`. A sixth service, the store, has data and takes numbered
 //! writes. A laptop deploys a seventh, the site, with `sidecar up`, and visits its ingress on two hosts. Rounds of sick
 //! instances, of glitches, of planned changes, of a DNS failover, of a shutdown, of a single short outage, of faults and of a lost

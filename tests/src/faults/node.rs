@@ -81,7 +81,8 @@ impl<'lab> Node<'lab> {
         self.agent = Some(self.builder().launch());
     }
 
-    /// Starts the agent before the engine, and waits for its notification to systemd. `/ready` would wait for the engine.
+    /// Starts the agent before the daemon, and waits for its notification to systemd. `/ready`
+    /// would wait for the daemon.
     pub(super) fn boot(&mut self) {
         let path = self.run_dir.join("notify").display().to_string();
         let socket = UnixDatagram::bind(&path).expect("the lab's directory is writable");

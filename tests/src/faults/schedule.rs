@@ -21,7 +21,7 @@ const OUTAGE_MIN: Duration = Duration::from_secs(5);
 const OUTAGE_SPREAD_MS: usize = 2_000;
 /// Planned changes among the events of a round of faults.
 const CHANGES_AMONG_FAULTS: usize = 3;
-/// The sicknesses of services in mode `http`. That of mode `tcp` is [`Sickness::Closes`].
+/// The failure modes of services in mode `http`. That of mode `tcp` is [`FailureMode::Closes`].
 const HTTP_SICKNESSES: [Sickness; 4] = [
     Sickness::Fails,
     Sickness::FailsHalf,
@@ -232,8 +232,9 @@ impl Schedule {
         }
     }
 
-    /// A round with every sickness, one with every glitch, one with every planned change, one with a DNS failover, one with a
-    /// shutdown, one for each short outage, and one with every fault. So the shortest run has all kinds, and its sicknesses meet all data planes.
+    /// A round with every failure mode, one with every glitch, one with every planned change, one
+    /// with a DNS failover, one with a shutdown, one for each short outage, and one with every
+    /// fault. So the shortest run has all kinds, and its failure modes meet all data planes.
     pub(super) fn next_rounds(&mut self) -> [Round; 8] {
         let changes = Change::ALL.iter().copied().map(Kind::Change);
         let (inserted, mut changes): (Vec<_>, Vec<_>) =
@@ -260,7 +261,8 @@ impl Schedule {
         ]
     }
 
-    /// A round with every sickness. Those of different services run at the same time, which keeps the round short.
+    /// A round with every failure mode. Those of different services run at the same time, which
+    /// keeps the round short.
     fn sick_instances(&mut self) -> Round {
         let random = &mut self.sick_random;
         let mut in_http = HTTP_SICKNESSES;

@@ -1,5 +1,6 @@
 //! The program of the services' containers. It answers HTTP requests, lines and datagrams with its name.
-//! A [`Sickness`](crate::Sickness) affects requests and lines. It also computes slow reports, and lists them.
+//! A [`FailureMode`](crate::FailureMode) affects requests and lines. It also computes slow reports,
+//! and lists them.
 
 use std::{
     io::{self, BufRead as _, BufReader, Write as _},
@@ -27,8 +28,8 @@ pub(super) const REPORT_PATH: &str = "/report?";
 pub(super) const REPORT_TAKES: Duration = Duration::from_secs(4);
 /// Returns the numbers of the reports that have begun since its last request, as JSON.
 pub(super) const BEGUN_REPORTS_PATH: &str = "/begun";
-/// Time for which it serves after SIGTERM, so that a stopping engine takes a while. As the first process of a container,
-/// it ignores the other signals.
+/// Time for which it serves after SIGTERM, so that a stopping daemon takes a while. As the first
+/// process of a container, it ignores the other signals.
 const LINGER: Duration = Duration::from_millis(1_500);
 /// Lifetime of a broken version: long enough to pass a check, and to get requests if it were in the routes.
 const CRASH_AFTER: Duration = Duration::from_secs(2);

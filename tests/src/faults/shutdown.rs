@@ -2,7 +2,7 @@
 //! `docs/guides/production.md`.
 //!
 //! Only the host's published port and the connections to its instances may fail. Its own clients must be served until the
-//! engine has stopped, and again from their start.
+//! daemon has stopped, and again from their start.
 
 use std::thread::sleep;
 

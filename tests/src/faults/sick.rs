@@ -28,7 +28,8 @@ const CHECKED_HOSTS_MAX: usize = 2;
 const CALL_PAUSE: Duration = Duration::from_millis(25);
 /// Calls between two looks at the shares.
 const BATCH: usize = 30;
-/// Range of the calls after which the sickness must have affected at most half as many as with round robin.
+/// Range of the calls after which the failure mode must have affected at most half as many as with
+/// round robin.
 const CALLS_MIN: usize = 3 * BATCH;
 const CALLS_MAX: usize = 40 * BATCH;
 /// Calls of a batch that a recovered instance must get: half of its share, and more than the trials of an avoided one.
@@ -173,7 +174,8 @@ impl Cluster<'_> {
     }
 }
 
-/// Whether so few of all calls since the beginning of a sickness show that the proxy has met the instance, and avoids it.
+/// Whether so few of all calls since the beginning of a failure mode show that the proxy has met
+/// the instance, and avoids it.
 fn is_avoided(sickness: Sickness, affected: usize, calls: usize) -> bool {
     let with_round_robin = match sickness {
         Sickness::FailsHalf => calls / REPLICAS / 2,

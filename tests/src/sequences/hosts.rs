@@ -80,10 +80,15 @@ impl<'lab> Hosts<'lab> {
         one.docker(&["save", "--output", &archive, BASE_IMAGE]);
         two.docker(&["load", "--input", &archive]);
         let servers = [(0, one), (1, two)].map(|(number, engine)| {
-            engine.import(&Image::of_files(lab, &[(&tools::require("busybox"), "bin/cp")]), "busybox", &[]);
+            engine.import(
+                &Image::of_files(lab, &[(&tools::require("busybox"), "bin/cp")]),
+                "busybox",
+                &[],
+            );
             engine.cli(&format!("network create {SHARED_NETWORK}"));
             engine.cli(&format!(
-                "run -d --name {CALLER} --network {SHARED_NETWORK} --restart always -e ROLE={CALLER} {BASE_IMAGE}"
+                "run -d --name {CALLER} --network {SHARED_NETWORK} --restart always \
+                 -e ROLE={CALLER} {BASE_IMAGE}"
             ));
             let mut shell = ProjectDirectory::new(lab, number, &engine, "shell");
             shell.variables.extend(SHORT_GO_PROGRAMS.map(str::to_owned));

@@ -166,7 +166,7 @@ fn up(sites: &[Site<'_>], project: &Project) -> Result<Deployment, String> {
     Ok(Deployment { outputs, programs })
 }
 
-/// Looks at the hosts until they pass the check. A failure of `look` is final.
+/// Polls the hosts until they pass the check. A failure of `poll` is final.
 fn settle(
     look: impl Fn() -> Result<Vec<Programs>, String>,
     check: impl Fn(&[Programs]) -> Result<(), String>,

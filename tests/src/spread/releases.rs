@@ -25,7 +25,8 @@ const CRASH_FLAGS: &str = "--watch 3s";
 const CLOSED_PORT_FLAGS: &str = "--watch 0s --timeout 5s";
 const EXIT_UNHEALTHY: u8 = 6;
 
-/// `before` has the programs of `sites`, which have agreed with plain Compose. Returns a description of the broken release.
+/// `before` has the programs of `compose_hosts`, which have agreed with plain Compose. Returns a
+/// description of the broken release.
 pub(super) fn run(
     sites: &[Site<'_>],
     project: &mut Project,

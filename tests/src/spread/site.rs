@@ -53,7 +53,8 @@ pub(super) struct Site<'lab> {
 }
 
 impl<'lab> Site<'lab> {
-    /// With the classic store, the second side has the system's engine. All other engines are the newest.
+    /// With the classic store, the second side has the system's daemon. All other daemons are the
+    /// newest.
     pub(super) fn start(lab: &'lab Lab, number: usize, image: &'lab Image, store: Store) -> Self {
         let (host, side) = (lab.host(number), number.checked_sub(1));
         let engine = match (side, store) {

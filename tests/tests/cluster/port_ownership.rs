@@ -1,4 +1,4 @@
-//! Two services claim one ServicePort. The rules have their cases in the crate `cluster`.
+//! Two services claim one service port. The rules have their cases in the crate `cluster`.
 
 use std::time::Duration;
 

@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 use crate::fixtures::{agent::stop, check::*, plane::*};
 
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
-/// ServicePort that all hosts offer.
+/// Service port that all hosts offer.
 const SHARED: u16 = 9600;
-/// ServicePort that only one host offers, for each host.
+/// Service port that only one host offers, for each host.
 const OWN: [u16; 3] = [9601, 9602, 9603];
 /// Downtime of a restart. With three hosts, the suspicion timeout is five seconds.
 const AWAY: Duration = Duration::from_secs(2);
 
-/// Routes as ServicePort and host.
+/// Routes as service port and host.
 type Routes = BTreeSet<(u64, String)>;
 
 /// Starts the services and agents of all hosts. On `gamma`, SIGTERM does not cause a graceful leave.

@@ -100,7 +100,7 @@ services:
         contains(run(lab.host(0), "doctor").stdout, "service shop/db is down")
     });
 
-    // Each engine has made an image of its own.
+    // Each daemon has made an image of its own.
     front.types("sidecar deploy api db --watch 0s");
     shows(
         1,

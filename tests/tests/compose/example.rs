@@ -116,7 +116,7 @@ fn page_shows_the_projects(lab: &Lab) {
     assert_eq!(browser.errors(), [""; 0]);
 }
 
-/// Starts engines with the images of the example on the first hosts.
+/// Starts daemons with the images of the example on the first hosts.
 pub(super) fn engines<const HOSTS: usize>(lab: &Lab) -> [Engine; HOSTS] {
     let engines: [Engine; HOSTS] =
         std::array::from_fn(|host| Engine::launch(lab, lab.host(host), &[]));

@@ -502,7 +502,7 @@ fn renewed_stand_ins_keep_their_addresses() {
         );
         shop.types("docker network create shared && docker run -d --name early --network shared lab/app:1 busybox sleep 999");
         shop.types("V=first GRACE=10s sidecar deploy api web --watch 0s");
-        // The engine would prefer this lower address.
+        // The daemon would prefer this lower address.
         shop.types("docker rm -f early");
         let inspect = |field: &str| {
             shop.types(&format!(

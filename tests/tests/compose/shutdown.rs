@@ -3,8 +3,9 @@
 use super::*;
 use crate::fixtures::dock::{engine_process, program_beside_engine};
 
-/// After its stop signal, `worker` is busy until the engine has closed its socket. Then it calls the remote `db`, and the local
-/// `api`, which serves until that is done. It stays busy while the file `busy` exists.
+/// After its stop signal, `worker` is busy until the daemon has closed its socket. Then it calls
+/// the remote `db`, and the local `api`, which serves until that is done. It stays busy while the
+/// file `busy` exists.
 fn services() -> String {
     format!(
         "services:
@@ -43,7 +44,7 @@ fn stand_in_outlasts_its_callers_in_a_stop_but_not_in_a_restart() {
             .env("SIDECAR_DISCOVERY", "docker")
             .env("DOCKER_URL", &engines[host].url())
     };
-    // Without the engine, only its process shows that a stopping container still runs.
+    // Without the daemon, only its process shows that a stopping container still runs.
     let agents = [
         agent(0).program(&program_beside_engine(&lab, "")).start(),
         agent(1).start(),

@@ -32,7 +32,7 @@ fn example(name: &str) -> String {
     fs::read_to_string(project().join("examples/schedulers").join(name)).expect(name)
 }
 
-/// A host with an engine and an agent, and a second host without them.
+/// A host with a daemon and an agent, and a second host without them.
 struct Site {
     agent: Agent,
     engine: Engine,

@@ -1,4 +1,4 @@
-//! A restarted, frozen or stopped engine: running containers keep their routes.
+//! A restarted, frozen or stopped daemon: running containers keep their routes.
 
 use std::{thread, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::fixtures::{
 /// end of a closed connection for a minute, and NAT may then reset a new connection from the same port.
 const PACE: Duration = Duration::from_millis(200);
 
-/// Two hosts that reach a container, which survives its engine.
+/// Two hosts that reach a container, which survives its daemon.
 fn live_restore() -> Dock {
     let hold = [("SIDECAR_DOCKER_HOLD", "1h")];
     let dock = Dock::start(&["consumer"], &["--live-restore"], &hold);
@@ -127,7 +127,8 @@ fn docker_hold_expires_after_a_restart_of_the_agent() {
     dock.await_served(9500);
 }
 
-/// As after a reboot: the agent is there before the engine answers, and a published port leads to another container.
+/// As after a reboot: the agent is there before the daemon answers, and a published port leads to
+/// another container.
 #[test]
 fn returning_host_gets_no_requests_before_its_agent_has_seen_the_containers() {
     let mut dock = Dock::with_consumer();

@@ -1,4 +1,4 @@
-//! Docker engines over TCP, with and without TLS, configured by the variables of the Docker CLI.
+//! Docker daemons over TCP, with and without TLS, configured by the variables of the Docker CLI.
 
 use blackbox::{Engine, Identity, Lab, Relay, Status, eventually};
 
@@ -28,11 +28,11 @@ fn reaches_the_engine_by_socket_tcp_and_tls() {
     host.output(&["sh", "-c", CLIENT_FILES, &directory]);
     host.output(&["sh", "-c", CLIENT_FILES_V1, &directory]);
     let [version_1, mixed] = ["v1", "mixed"].map(|name| format!("{directory}/{name}"));
-    // The engine runs in the lab's directory.
+    // The daemon runs in the lab's directory.
     let files = "--tlscacert=ca.crt --tlscert=server.crt --tlskey=server.key".split(' ');
     let options = Vec::from_iter(files.chain(["--tlsverify", "--host", TLS_URL]));
     let engine = Engine::start_with(&lab, host, PAGE, &options);
-    // The plain port is a relay, because an engine uses TLS on all of its TCP ports or on none.
+    // The plain port is a relay, because a daemon uses TLS on all of its TCP ports or on none.
     Relay::start(
         host,
         (host.ip, 2375).into(),

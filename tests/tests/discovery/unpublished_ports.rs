@@ -13,7 +13,7 @@ use crate::fixtures::{
     source::{eventually_by_command, has_parts, record},
 };
 
-/// Starts the service `name` with this ServicePort and an HTTP check.
+/// Starts the service `name` with this service port and an HTTP check.
 fn run(engine: &Engine, name: &str, port: u16, options: &str) {
     let check = HTTP_CHECK.replace("9500", &port.to_string());
     engine.run(
@@ -22,8 +22,8 @@ fn run(engine: &Engine, name: &str, port: u16, options: &str) {
     );
 }
 
-/// Starts an engine, prepares it, and starts an agent in its PID namespace by the command `wrapper`. Other agents do
-/// not see the processes of containers.
+/// Starts a daemon, prepares it, and starts an agent in its PID namespace by the command `wrapper`.
+/// Other agents do not see the processes of containers.
 pub(crate) fn with_visible_processes(wrapper: &str, prepare: fn(&Lab, &Engine)) -> Dock {
     let lab = Lab::new(&["dock"]);
     let engine = Engine::start(&lab, lab.host(0), PAGE);
@@ -45,7 +45,7 @@ fn private_ports(agent: &Agent, service: &str) -> Vec<String> {
     ports.map(|port| describe(port).replace('"', "")).collect()
 }
 
-/// Waits until the service is healthy at this address, and responds at its ServicePort.
+/// Waits until the service is healthy at this address, and responds at its service port.
 fn await_served(dock: &Dock, service: &str, port: u16, ip: &str) {
     eventually(&format!("{service} is alive at {ip}"), SETTLED, || {
         let ports = private_ports(dock.agent(), service).join(" ");
@@ -55,7 +55,8 @@ fn await_served(dock: &Dock, service: &str, port: u16, ip: &str) {
     dock.await_served(port);
 }
 
-/// Waits until `explain` prints the reason why the container is unreachable, and its ServicePort is closed.
+/// Waits until `explain` prints the reason why the container is unreachable, and its service port
+/// is closed.
 fn await_explained(agent: &Agent, service: &str, port: u16, reason: &str) {
     eventually_by_command(&format!("{service} is explained"), || {
         let output = output_of(&agent.host, &["explain", service]);

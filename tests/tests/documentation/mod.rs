@@ -270,7 +270,8 @@ fn private_cluster(lab: &Lab) -> Reader<'_> {
     reader
 }
 
-/// Starts an engine on each host. Its image replaces those in the pages, and returns the name of the host.
+/// Starts a daemon on each host. Its image replaces those in the pages, and returns the name of the
+/// host.
 fn engines(lab: &Lab, reader: &Reader<'_>) -> Vec<Engine> {
     Vec::from_iter(lab.hosts().iter().enumerate().map(|(number, host)| {
         let engine = Engine::start(lab, host, &format!("Hostname: {}\n", host.name));

@@ -7,7 +7,7 @@ use crate::packaging::site::Site;
 
 const INSTALL: &str = "docs/start/install.md";
 
-/// An engine with substitutes for the tutorial's images.
+/// A daemon with substitutes for the tutorial's images.
 fn tutorial_engine(lab: &Lab, host: usize, postgres: &Image) -> Engine {
     let engine = Engine::launch(lab, lab.host(host), &[]);
     engine.wait();

@@ -22,7 +22,7 @@ const OTHER: u16 = 10_001;
 /// Downtime of a redeployed process.
 const AWAY: Duration = Duration::from_secs(1);
 
-/// Name, ServicePort and address of a service.
+/// Name, service port and address of a service.
 type Service<'a> = (&'a str, u16, Ipv4Addr);
 
 /// Starts `sidecar haproxy-api` on the first host, and waits for its API.

@@ -25,7 +25,7 @@ use crate::fixtures::{
 const WEB: u16 = 10001;
 const OTHER: u16 = 10002;
 const ECHO: u16 = 10003;
-/// A ServicePort outside HAProxy's range.
+/// A service port outside HAProxy's range.
 const OUTSIDE: u16 = 12000;
 /// Maximum time of a reload, and of the replacement of an HAProxy that has ended.
 const RELOADED: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use crate::fixtures::{agent::document, check::*, plane::*};
 /// Ports of the instances.
 const OLD: u16 = 8300;
 const NEW: u16 = 8301;
-/// ServicePorts.
+/// Service ports.
 const WEB: u16 = 10_000;
 const DB: u16 = 10_001;
 

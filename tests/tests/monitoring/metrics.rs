@@ -180,7 +180,7 @@ fn serves_prometheus_metrics_health_and_readiness() {
 #[test]
 fn readiness_lists_awaited_engine() {
     let lab = Lab::new(&["node-a"]);
-    // The agent waits for a missing engine for a while, then serves without it.
+    // The agent waits for a missing daemon for a while, then serves without it.
     let agent = AgentBuilder::new(&lab, 0)
         .env("SIDECAR_DISCOVERY", "docker")
         .env("DOCKER_URL", "unix:///nonexistent/docker.sock")

@@ -12,7 +12,7 @@ use crate::fixtures::{agent::document, check::*, plane::*};
 /// Ports of the instances: one that answers, and one that refuses connections.
 const OPEN: u16 = 8300;
 const CLOSED: u16 = 8301;
-/// ServicePorts.
+/// Service ports.
 const WEB: u16 = 10_000;
 const DB: u16 = 10_001;
 const BROKEN_WEB: u16 = 10_002;

@@ -19,7 +19,7 @@ const TOOLS: &str =
     "bash cat cut date dirname install mkdir mktemp mv readelf realpath rm sh sha256sum stat tar";
 const CERTIFICATES: &str = "/etc/ssl/certs/ca-certificates.crt";
 
-/// A host whose engine has a substitute for the Dockerfile's default base image.
+/// A host whose daemon has a substitute for the Dockerfile's default base image.
 fn with_base_image(lab: &Lab) -> Site<'_> {
     let host = lab.host(0);
     let engine = Engine::start(lab, host, "page");

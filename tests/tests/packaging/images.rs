@@ -1,4 +1,5 @@
-//! The images and Compose files of `docker/`, built and run by a real engine as their header comments describe.
+//! The images and Compose files of `docker/`, built and run by a real daemon as their header
+//! comments describe.
 //! [`life_cycle`](super::life_cycle) takes them through changes.
 
 use std::{fs, time::Instant};

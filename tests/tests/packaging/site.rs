@@ -26,7 +26,7 @@ pub(crate) struct Site<'lab> {
 }
 
 impl<'lab> Site<'lab> {
-    /// Starts an engine that has no images.
+    /// Starts a daemon that has no images.
     pub(super) fn start(lab: &'lab Lab, number: usize) -> Self {
         let host = lab.host(number);
         let engine = Engine::launch(lab, host, &[]);
@@ -68,7 +68,7 @@ impl<'lab> Site<'lab> {
         );
     }
 
-    /// Runs a command line in `docker/` against this site's engine. It must succeed.
+    /// Runs a command line in `docker/` against this host's daemon. It must succeed.
     pub(super) fn run(&self, line: &str, variables: &[(&str, &str)]) {
         let output = Command::new("sh")
             .args(["-c", line])

@@ -85,7 +85,8 @@ impl Site {
         self.until("one('#tabs a') !== null");
     }
 
-    /// Opens a section, and waits until the page has the four services of [`Site::cluster`].
+    /// Opens a section, and waits until the page has the four services of
+    /// [`WebUiFixture::cluster`].
     fn open_cluster(&self, section: &str) {
         self.open(section);
         self.until("visibleText('#live').trim() === 'live' && text('#tabs a[href^=\"#services\"] b') === '4'");

@@ -21,7 +21,7 @@ use crate::{
 };
 
 const SETTING: &str = "SIDECAR_PRIVATE_CLIENTS";
-/// ServicePorts of the private host, and of an instance with a published port.
+/// Service ports of the private host, and of an instance with a published port.
 const PRIVATE: Ports = Ports {
     web: 10_000,
     echo: 10_001,
@@ -282,7 +282,7 @@ fn request(mut stream: &TcpStream) -> Check {
     Ok(())
 }
 
-/// Entry of a ServicePort in `/api/v2/proxy`, of either protocol.
+/// Entry of a service port in `/api/v2/proxy`, of either protocol.
 fn port_in(proxy: &Value, number: u16) -> &Value {
     let lists = [&proxy["ports"], &proxy["udp_ports"]];
     let mut ports = lists.into_iter().filter_map(Value::as_array).flatten();

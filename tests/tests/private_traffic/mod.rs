@@ -36,7 +36,7 @@ use crate::{
 
 const SERVER: &str = env!("CARGO_BIN_EXE_lab-protocols");
 const IMAGE: &str = "lab/protocols:1";
-/// ServicePort of the web service.
+/// Service port of the web service.
 const HELLO: u16 = 10_000;
 const HTTP_TEXT: &str = "HTTP/1.1";
 /// Texts that packets would contain without encryption.
@@ -51,7 +51,7 @@ const PLAIN_TEXTS: &[&str] = &[
 ];
 const NO_TEXT: [&str; 0] = [];
 
-/// ServicePort at which only this host serves a protocol.
+/// Service port at which only this host serves a protocol.
 fn service_port(host: usize, protocol: Protocol) -> u16 {
     HELLO + 1 + u16::try_from(host * Protocol::ALL.len()).expect("few hosts") + protocol as u16
 }
@@ -81,7 +81,7 @@ fn targets(host: usize) -> Vec<Value> {
     Protocol::ALL.map(entry).into()
 }
 
-/// Starts an engine on each of the first hosts, with [`IMAGE`].
+/// Starts a daemon on each of the first hosts, with [`IMAGE`].
 fn engines<const N: usize>(lab: &Lab) -> [Engine; N] {
     let engines = std::array::from_fn(|host| Engine::launch(lab, lab.host(host), &[]));
     let entry = r#"ENTRYPOINT ["/server"]"#;
@@ -104,7 +104,7 @@ fn with_docker<'lab>(agent: AgentBuilder<'lab>, engine: &Engine) -> AgentBuilder
         .env("DOCKER_URL", &engine.url())
 }
 
-/// Label that gives a protocol the ServicePort of this host.
+/// Label that gives a protocol the service port of this host.
 fn label(host: usize, protocol: Protocol) -> String {
     let service_port = service_port(host, protocol);
     format!("-l ServicePort_{}={service_port}", protocol.port())

@@ -1,4 +1,4 @@
-//! An engine gives the address of a container to the next one, and the agent does not see it.
+//! A daemon gives the address of a container to the next one, and the agent does not see it.
 
 use std::os::unix::fs::symlink;
 

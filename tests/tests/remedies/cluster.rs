@@ -30,7 +30,8 @@ fn start_with_line(lab: &Lab, host: usize, line: &str) -> Agent {
     builder.env("SIDECAR_JOIN", line).start()
 }
 
-/// Types the remedy of the second host on the first one, and restarts the second agent with the printed line.
+/// Runs the remedy of the second host on the first one, and restarts the second agent with the
+/// printed line.
 fn joins_by_printed_line(lab: &Lab, agent: &mut Agent, problem: &str) {
     let (there, here) = (Shell::new(lab, 0), Shell::new(lab, 1));
     let command = here.remedy("doctor", problem);

@@ -132,7 +132,7 @@ fn containers_get_a_rule_unless_docker_has_its_own_zone() {
     engine.run("shop", SHOP);
     engine.run("client", "-l SidecarDiscover=false");
     dock.await_served(9500);
-    // This engine does not see the D-Bus, so its bridge is in the default zone.
+    // This daemon does not see the D-Bus, so its bridge is in the default zone.
     let firewalld = Firewalld::start(&dock.lab, dock.lab.host(0));
     assert!(!shell.run(&request_from("client")).status.success());
     let line = shell.remedy("doctor", "drops their packets");

@@ -1,5 +1,5 @@
-//! Mistakes of operators and their printed remedies. Each test makes a mistake, types the command that `doctor` or
-//! `explain` prints, and expects that the problem is gone.
+//! Mistakes of operators and their printed remedies. Each test makes a mistake, runs the command
+//! that `doctor` or `explain` prints, and expects that the problem is gone.
 
 mod api;
 mod checks;
@@ -46,7 +46,7 @@ impl Shell {
         }
     }
 
-    /// A shell on the host of the engine.
+    /// A shell on the host of the daemon.
     fn beside(dock: &Dock) -> Self {
         let url = dock.engine.url();
         Self::new(&dock.lab, 0)
@@ -67,14 +67,14 @@ impl Shell {
         self.host.run(&command)
     }
 
-    /// Types a line that must succeed, and returns its output.
+    /// Runs a line that must succeed, and returns its output.
     fn types(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "{line}: {output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Types a line until it succeeds.
+    /// Runs a line until it succeeds.
     fn retries(&self, line: &str) {
         eventually_by_command(line, || {
             let output = self.run(line);
@@ -130,7 +130,7 @@ impl Shell {
         is_gone().expect("the problem does not return");
     }
 
-    /// Types the remedy for the problem with this fragment, and expects that the problem is gone.
+    /// Runs the remedy for the problem with this fragment, and expects that the problem is gone.
     fn corrects(&self, command: &str, fragment: &str) {
         self.types(&self.remedy(command, fragment));
         self.expect_gone(command, fragment);

@@ -13,7 +13,7 @@ use crate::{
 
 pub(super) const SHOP: &str = "-l ServiceName=shop -l ServicePort_80=9500 -l HealthCheck=Tcp";
 
-/// A host with the newest engine and a second host, with a gossip key, and a shell on the first.
+/// A host with the newest daemon and a second host, with a gossip key, and a shell on the first.
 fn newest_dock() -> (Dock, Shell) {
     let lab = Lab::new(&["dock", "consumer"]);
     let engine = Engine::start_newest(&lab, lab.host(0), PAGE);

@@ -19,8 +19,9 @@ use crate::fixtures::{
 };
 
 /// Options of containers with one mistake each, and a part of the problem. Placeholders:
-/// - `NAME` and `PORT` are the container's name and a ServicePort of its own. `ServiceName` is `NAME` by default.
-/// - `PUBLISHED` publishes port 80 with that ServicePort.
+/// - `NAME` and `PORT` are the container's name and a service port of its own. `ServiceName` is
+///   `NAME` by default.
+/// - `PUBLISHED` publishes port 80 with that service port.
 /// - `TCP` is a check that passes.
 const MISTAKES: [(&str, &str); 23] = [
     ("PUBLISHED -l ServiceNam=NAME", "ServiceNam=web-"),
@@ -69,7 +70,7 @@ const MISTAKES: [(&str, &str); 23] = [
     ),
 ];
 
-/// Waits until the service responds at its ServicePort.
+/// Waits until the service responds at its service port.
 pub(super) fn await_service(dock: &Dock, service: &str) {
     eventually(&format!("{service} responds"), SETTLED, || {
         let routes = document(dock.agent(), "/api/v2/routes").unwrap();

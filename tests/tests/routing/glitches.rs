@@ -23,7 +23,7 @@ const SERVERS: [usize; 2] = [0, 1];
 const CLIENT: usize = 2;
 const PRIVATE_CLIENT: usize = 3;
 const PROTOCOLS: [Protocol; 3] = [Protocol::Database, Protocol::WebSocket, Protocol::Grpc];
-/// Distance from the port of a server to its ServicePort.
+/// Distance from the port of a server to its service port.
 const SERVICE_PORT_OFFSET: u16 = 10_000;
 
 const LOSS_LASTS: Duration = Duration::from_secs(10);

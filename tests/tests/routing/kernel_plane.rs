@@ -97,7 +97,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Opens connections to a ServicePort until one leads to this instance.
+    /// Opens connections to a service port until one leads to this instance.
     fn to(host: &Host, port: u16, instance: &'static str) -> Self {
         let attempts = (0..64).map(|_| host.connect(proxied(port)).unwrap());
         let mut attempts = attempts.map(|stream| Self { stream, instance });

@@ -15,7 +15,8 @@ use crate::fixtures::{check::*, plane::*};
 const ENDED: Duration = Duration::from_secs(45);
 /// Time without progress after which an instance that does not read has stopped its client.
 const STUCK: Duration = Duration::from_secs(1);
-/// First ServicePorts of the two hosts with instances: an echo, a WebSocket, and an instance that does not read.
+/// First service ports of the two hosts with instances: an echo, a WebSocket, and an instance that
+/// does not read.
 const LOST: u16 = 10_010;
 const RUNS: u16 = 10_020;
 

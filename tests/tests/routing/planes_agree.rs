@@ -1,8 +1,9 @@
 //! Equivalence of the data planes: the same records lead to the same instances on every plane.
 //!
-//! One table has the expected result at each ServicePort: first with the older instances only, then with all, then
-//! after changes. Each plane runs it with an agent of its own. The documented differences of HAProxy's classic mode are
-//! in the table, too. The choice of owner, mode and endpoints has its cases in the crate `routes`.
+//! One table has the expected result at each service port: first with the older instances only,
+//! then with all, then after changes. Each plane runs it with an agent of its own. The documented
+//! differences of HAProxy's classic mode are in the table, too. The choice of owner, mode and
+//! endpoints has its cases in the crate `routes`.
 //!
 //! Instances respond with the address at which they were reached, so the table lists addresses.
 

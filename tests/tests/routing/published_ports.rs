@@ -1,5 +1,5 @@
-//! Containers that publish the number of their ServicePort: they can always start, and the proxies of their hosts still
-//! balance.
+//! Containers that publish the number of their service port: they can always start, and the proxies
+//! of their hosts still balance.
 
 use std::time::Duration;
 

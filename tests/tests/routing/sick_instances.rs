@@ -79,7 +79,7 @@ impl Site {
     }
 }
 
-/// Makes the instance of this host sick, or heals it.
+/// Sets or clears the failure mode of this host's instance.
 fn set_sickness(host: &Host, sickness: Option<Sickness>) {
     let server = SocketAddr::from((Ipv4Addr::LOCALHOST, PORT));
     host.set_sickness(server, sickness).unwrap();

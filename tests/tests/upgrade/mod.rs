@@ -21,11 +21,11 @@ use crate::fixtures::{
 
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 const PORT: u16 = 8300;
-/// ServicePort of a service on all hosts.
+/// Service port of a service on all hosts.
 const SHOP: u16 = 10_000;
-/// ServicePort whose owner changes with each upgrade.
+/// Service port whose owner changes with each upgrade.
 const DISPUTED: u16 = 10_001;
-/// ServicePort of the first new service.
+/// Service port of the first new service.
 const NEW: u16 = 10_002;
 /// Request rate on each host.
 const PER_SECOND: u32 = 100;

@@ -6,7 +6,7 @@ use crate::headline::table::Table;
 
 /// Adds the figures of the container with this ID.
 pub(super) fn add(table: &mut Table, build: usize, container: &str) {
-    // The engine knows these processes by the numbers of another namespace.
+    // The daemon knows these processes by the numbers of another namespace.
     let own = mebibytes(|pid| process_file(pid, "cgroup").contains(container));
     let shim = mebibytes(|pid| {
         let command = process_file(pid, "cmdline");

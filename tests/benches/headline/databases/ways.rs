@@ -84,7 +84,7 @@ pub(super) fn name(way: &str, build: &str) -> String {
     format!("{way}, {build}")
 }
 
-/// Starts an engine on each host.
+/// Starts a daemon on each host.
 pub(super) fn start_engines(lab: &Lab) -> Vec<Engine> {
     for program in ["redis-server", "redis-benchmark", "iperf3"] {
         require(program);

@@ -1,4 +1,4 @@
-//! Core scenarios on two hosts with Docker engines, set up with the README's commands.
+//! Core scenarios on two hosts with Docker daemons, set up with the README's commands.
 
 use std::{collections::BTreeMap, net::Ipv4Addr, path::Path, sync::OnceLock, time::Duration};
 
@@ -74,7 +74,7 @@ struct Cluster<'lab> {
 }
 
 impl<'lab> Cluster<'lab> {
-    /// Starts an engine on each host, and the containers that are there before those of the README.
+    /// Starts a daemon on each host, and the containers that are there before those of the README.
     fn start(lab: &'lab Lab, profile: Profile) -> Self {
         let reader = Reader::new(lab);
         let hosts = lab.hosts().iter();
@@ -254,9 +254,9 @@ fn image(lab: &Lab) -> &'static Image {
 
 /// Runs the second and the third service.
 ///
-/// On hosts with IPv6, the port of the second is published under different numbers for IPv4 and IPv6. Engines before 27 do the same
-/// to the README's container: they have a port counter for each family, and a container with an IPv4 port only has
-/// shifted one of them.
+/// On hosts with IPv6, the port of the second is published under different numbers for IPv4 and
+/// IPv6. Daemons before 27 do the same to the README's container: they have a port counter for each
+/// family, and a container with an IPv4 port only has shifted one of them.
 fn run_beside(engine: &Engine, host: &str, profile: Profile) {
     let run = |options: &[&str], response: &str| {
         let command = ["/lab-backend", "0.0.0.0:80", response];

@@ -56,7 +56,7 @@ fn page_of(checkout: &ProjectDirectory<'_>, service: &str) -> String {
     ))
 }
 
-/// Runs a test with a checkout, and with a shell and an engine on each of the hosts `one` and `two`.
+/// Runs a test with a checkout, and with a shell and a daemon on each of the hosts `one` and `two`.
 fn on_hosts<const HOSTS: usize>(
     test: impl FnOnce(&Lab, &ProjectDirectory<'_>, &[ProjectDirectory<'_>; HOSTS], &[Engine; HOSTS]),
 ) {

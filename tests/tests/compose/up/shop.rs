@@ -10,7 +10,8 @@ use blackbox::{ServiceManager, project, require};
 use super::*;
 use crate::{compose::example, packaging::package::pack};
 
-/// The engine runs outside the system, so both see the home and the state directory at the same path.
+/// The daemon runs outside the system, so both see the home and the state directory at the same
+/// path.
 const INSTALL: &str = r#"
 useradd --create-home --home-dir "$1/de ploy's" --password '*' --shell /bin/sh deploy
 echo 'deploy ALL=(root) NOPASSWD: /usr/bin/sidecar' >/etc/sudoers.d/deploy

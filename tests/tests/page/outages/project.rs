@@ -12,7 +12,7 @@ use crate::{
     page::appearance::assert_readable,
 };
 
-/// The hosts with an engine, and their services. The outages of single services share one.
+/// The hosts with a daemon, and their services. The outages of single services share one.
 const CHOICES: [(&str, &str); 5] = [
     (DESK, "web"),
     ("h-apps", "orders basket mailer"),

@@ -9,7 +9,7 @@ use super::*;
 fn containers_are_reached(options: &[&str], by_kernel: u64, direct: f64) {
     let lab = Lab::new(&["dock"]);
     let host = lab.host(0);
-    // Containers are in the group of their engine, not in that of their host.
+    // Containers are in the group of their daemon, not in that of their host.
     let group = Engine::control_group(&lab).display().to_string();
     let engine = Engine::start_with(&lab, host, "container\n", options);
     let docker = |command: String| engine.docker(&Vec::from_iter(command.split_whitespace()));

@@ -1,11 +1,12 @@
-//! The owner of a ServicePort turns unhealthy, is drained and is removed. Until it is removed, no client reaches the
-//! other service that claims the port; then the port passes on at once, because the owner was drained.
+//! The owner of a service port turns unhealthy, is drained and is removed. Until it is removed, no
+//! client reaches the other service that claims the port; then the port passes on at once, because
+//! the owner was drained.
 
 use std::time::Duration;
 
 use super::*;
 
-/// ServicePorts that two services claim: the mode, the older service and the younger one.
+/// Service ports that two services claim: the mode, the older service and the younger one.
 const CLAIMED: [(u16, Mode, &str, &str); 3] = [
     (10050, Mode::Http, "first-web", "later-web"),
     (10051, Mode::Tcp, "first-db", "later-db"),

@@ -1,4 +1,4 @@
-//! The test table: announced records, and the expected result for a client at each ServicePort.
+//! The test table: announced records, and the expected result for a client at each service port.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -31,7 +31,7 @@ pub(super) enum Mode {
     Ws,
 }
 
-/// Name, mode and ServicePort of a service.
+/// Name, mode and service port of a service.
 #[derive(Clone, Copy)]
 pub(super) struct Case(pub(super) &'static str, pub(super) Mode, pub(super) u16);
 
@@ -75,7 +75,7 @@ pub(super) fn addresses(entry: &Value) -> impl Iterator<Item = SocketAddr> {
     })
 }
 
-/// Expected result for clients at a ServicePort.
+/// Expected result for clients at a service port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Expected {
     /// No route: refused, or 503 for a while after the last route was removed.
@@ -95,7 +95,7 @@ pub(super) struct Step {
     pub(super) ports: BTreeMap<u16, Expected>,
     /// Differences of HAProxy's classic mode: a template gets one address per instance for each port of its service.
     pub(super) classic: BTreeMap<u16, Expected>,
-    /// ServicePort, service and reason of excluded instances, as JSON.
+    /// Service port, service and reason of excluded instances, as JSON.
     pub(super) excluded: BTreeSet<String>,
 }
 
@@ -165,7 +165,7 @@ fn constant(step: &mut Step) {
         .gives(dns, &[(near(8019), 1)])
         .expects(Case("dns", Tcp, 10018), Expected::Closed);
 
-    // A service with two ServicePorts.
+    // A service with two service ports.
     let pair = Case("pair", Http, 10020);
     let [one, other] = [near, far].map(|host| and(pair.at(host(8020)), "tcp", host(8021), 10021));
     step.has([&one, &other])
@@ -175,7 +175,7 @@ fn constant(step: &mut Step) {
             &[(near(8021), 1), (far(8021), 1)],
         );
 
-    // An instance with one ServicePort at two addresses.
+    // An instance with one service port at two addresses.
     let double = Case("double", Tcp, 10026);
     step.has([&and(double.at(near(8026)), "tcp", near(8027), 10026)])
         .gives(double, &[(near(8026), 1), (near(8027), 1)])
@@ -259,7 +259,7 @@ fn unroutable([first, second, third]: &mut [Step; 3]) {
 
 /// Different numbers of addresses and instances.
 fn several_addresses([first, second, third]: &mut [Step; 3]) {
-    // A younger instance has only one of its service's ServicePorts.
+    // A younger instance has only one of its service's service ports.
     let (partly, rest) = (Case("partly", Http, 10022), Case("partly", Http, 10023));
     let whole = and(partly.at(near(8022)), "tcp", near(8023), 10023);
     for step in [&mut *first, &mut *second, &mut *third] {
@@ -307,7 +307,7 @@ fn changes([_, before, after]: &mut [Step; 3]) {
         before.serves(Case(name, from, port), &[near(8030)]);
         after.serves(Case(name, to, port), &[near(8030)]);
     }
-    // Services end, or move to another ServicePort.
+    // Services end, or move to another service port.
     for case in [
         Case("no-web", Http, 10033),
         Case("no-chat", Ws, 10035),
