@@ -41,6 +41,8 @@ jobs:
           SEQUENCES_SEED: ${{ github.run_id }}
 
   machine:
+    # It boots an emulated machine, which is too slow and too uncertain to hold up a release.
+    if: github.event_name != 'push'
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
