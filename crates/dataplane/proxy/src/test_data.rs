@@ -64,7 +64,7 @@ pub fn route(service: &str, mode: ProxyMode, addresses: &[SocketAddr]) -> Route 
     }
 }
 
-/// Builds routes without endpoints from `(ServicePort, service name, mode)` tuples.
+/// Builds routes without endpoints from `(service port, service name, mode)` tuples.
 pub fn routes(services: &[(u16, &str, ProxyMode)]) -> Routes {
     let mut routes = Routes::default();
     for (port, service, mode) in services {
@@ -82,7 +82,7 @@ pub fn now() -> WallAndMonotonicTime {
     }
 }
 
-/// Builds an alive instance in http mode at 10.0.0.1. `ports` holds `(ServicePort, real port)`
+/// Builds an alive instance in http mode at 10.0.0.1. `ports` holds `(service port, real port)`
 /// pairs.
 pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Service {
     let port = |&(service_port, port): &(u16, u16)| Port {
@@ -109,7 +109,7 @@ pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Servic
     }
 }
 
-/// Builds a catalog snapshot for a host named `here`. The hosts of `services` are its cluster
+/// Builds a catalog snapshot for a host named `here`. The hosts of `instances` are its cluster
 /// members.
 pub fn snapshot(services: impl IntoIterator<Item = Service>) -> Snapshot {
     let mut state = CatalogState::new("here", "test");

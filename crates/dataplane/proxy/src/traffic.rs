@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// Cumulative traffic counters of all ports.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Traffic {
-    /// Traffic by ServicePort.
+    /// Traffic by service port.
     pub ports: BTreeMap<u16, PortTraffic>,
     /// The ports of stand-ins, each with the name of its service.
     pub stand_in_ports: Vec<(String, PortKey, PortTraffic)>,
@@ -59,7 +59,7 @@ pub struct EndpointTraffic {
 }
 
 impl Traffic {
-    /// Returns the counters of a ServicePort. New ones are zero and have the current time.
+    /// Returns the counters of a service port. New ones are zero and have the current time.
     pub fn port_entry(&mut self, number: u16) -> &mut PortTraffic {
         self.ports
             .entry(number)

@@ -1,5 +1,5 @@
 //! Network namespaces of containers that the proxy can reach only by opening its socket inside the
-//! container's namespace: see [`routes::TunnelManager::namespaces`].
+//! container's namespace: see [`routes::TunnelProxyConfig::namespaces`].
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Mutex};
 

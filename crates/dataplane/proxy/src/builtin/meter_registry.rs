@@ -1,6 +1,6 @@
 //! Registry of meters. A meter counts calls (requests, TCP connections or UDP sessions), either
-//! from one source to one ServicePort, or to one instance. A connection looks up its meter once, so
-//! a request costs only a few additions.
+//! from one source to one service port, or to one instance. A connection looks up its meter once,
+//! so a request costs only a few additions.
 //!
 //! Reading the meters resets them, and removes those that are no longer in use.
 

@@ -1,4 +1,4 @@
-//! The built-in data plane: a proxy that listens on every ServicePort and relays the traffic. It
+//! The built-in data plane: a proxy that listens on every service port and relays the traffic. It
 //! needs no other software.
 //!
 //! The proxy applies only the newest [`routes::Routes`], skipping intermediate updates. A new route

@@ -81,7 +81,7 @@ async fn listen() -> (TcpListener, SocketAddr) {
 
 /// Running data plane with one service, and its control channels.
 struct Rig {
-    /// Bind address and ServicePort.
+    /// Bind address and service port.
     address: SocketAddr,
     mode: ProxyMode,
     views_tx: watch::Sender<Arc<RoutingView>>,
@@ -125,7 +125,7 @@ impl Rig {
         }
     }
 
-    /// Opens the ServicePort in this mode.
+    /// Opens the service port in this mode.
     async fn open(mut self, mode: ProxyMode, endpoints: &[SocketAddr]) -> Self {
         self.mode = mode;
         self.route(endpoints).await;
@@ -171,7 +171,7 @@ impl Rig {
         succeed(what, status).await.clone()
     }
 
-    /// Waits for a status of the ServicePort, in either protocol.
+    /// Waits for a status of the service port, in either protocol.
     async fn port(&mut self, holds: impl Fn(&PortStatus) -> bool) -> PortStatus {
         let number = self.address.port();
         let port = |status: &BuiltinProxyStatus| {

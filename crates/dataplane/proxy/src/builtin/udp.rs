@@ -1,4 +1,4 @@
-//! Relay of one UDP ServicePort.
+//! Relay of one UDP service port.
 //!
 //! All datagrams from one client address and port form a session with one endpoint. The session
 //! ends when it is idle or the endpoint leaves the route. If the endpoint's host reports that the
@@ -77,7 +77,7 @@ thread_local! {
     static REPLY_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; RECEIVE_BUFFER_BYTES]);
 }
 
-/// Open UDP socket of a ServicePort. It replies from the address that the client has used.
+/// Open UDP socket of a service port. It replies from the address that the client has used.
 #[derive(Debug)]
 pub(super) struct ServiceSocket {
     socket: UdpSocket,
@@ -599,7 +599,7 @@ fn record_unreachable_endpoint(
 struct ReplyRelay {
     guard: OpenConnectionCountGuard,
     session: Arc<UdpSession>,
-    /// The ServicePort's socket, on which replies are sent. Weak, so that sessions do not keep it
+    /// The service port's socket, on which replies are sent. Weak, so that sessions do not keep it
     /// open.
     socket: Weak<ServiceSocket>,
     shared: Arc<ProxyState>,

@@ -56,7 +56,7 @@ const IPTABLES_TABLE_LIST_PATHS: [&str; 2] =
 const NO_CONNTRACK_MESSAGE: &str =
     "connection tracking ignores the loopback interface, or its table is full";
 
-/// For each ServicePort, the port number of its socket.
+/// For each service port, the port number of its socket.
 type RedirectTargets = BTreeMap<PortKey, u16>;
 
 /// Manages the nftables redirect table of one proxy, and its [`SteeredPortFirewall`] table.
@@ -234,7 +234,7 @@ impl Redirects {
     }
 
     /// Returns the targets that belong in the nftables table. A UDP socket that is bound directly
-    /// to its ServicePort is omitted: Docker cannot publish a bound port, so its DNAT rules cannot
+    /// to its service port is omitted: Docker cannot publish a bound port, so its DNAT rules cannot
     /// take that traffic.
     fn table_targets(&self) -> impl Iterator<Item = (&PortKey, &u16)> {
         self.targets

@@ -96,7 +96,7 @@ impl PlaneReport {
 pub struct ServedRoutes {
     /// Version number of the newest routes that are in force; 0 while there are none.
     pub routes: u64,
-    /// ServicePorts of these routes that are not served, such as those at which another program
+    /// Service ports of these routes that are not served, such as those at which another program
     /// listens.
     pub missing_ports: BTreeSet<PortKey>,
     /// Instances of these routes that are not served, by host and ID.

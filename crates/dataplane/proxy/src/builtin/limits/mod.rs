@@ -49,9 +49,9 @@ pub struct ProxyLimits {
     pub connect_deadline: Duration,
     /// Time that open connections get to finish at shutdown; 5 s.
     pub drain_deadline: Duration,
-    /// Maximum number of concurrent connections, over all ServicePorts. It is 65,536, or fewer if
+    /// Maximum number of concurrent connections, over all service ports. It is 65,536, or fewer if
     /// the process's file descriptors do not suffice: see [`client_capacity`]. At the limit, each
-    /// ServicePort accepts one more connection, which waits until there is capacity. Further
+    /// service port accepts one more connection, which waits until there is capacity. Further
     /// clients wait in the listen queue.
     pub connections_max: usize,
     /// Time limit from the last byte of a request to the beginning of its response; 60 s by

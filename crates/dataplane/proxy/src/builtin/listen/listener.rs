@@ -1,4 +1,4 @@
-//! Listener of one ServicePort: accepts clients, and starts a task for each.
+//! Listener of one service port: accepts clients, and starts a task for each.
 
 use std::{
     io,
@@ -39,7 +39,7 @@ use crate::{
 /// kernel caps it at its own limit.
 pub(in crate::builtin) const LISTEN_BACKLOG: i32 = 4096;
 
-/// Open socket of a ServicePort.
+/// Open socket of a service port.
 #[derive(Debug, Clone)]
 pub(in crate::builtin) enum OpenSocket {
     Tcp(Arc<TcpListener>),
@@ -63,7 +63,7 @@ impl OpenSocket {
 pub(in crate::builtin) struct Listener {
     pub(in crate::builtin) socket: OpenSocket,
     pub(in crate::builtin) interception: InterceptionMode,
-    /// Port number to which the socket is bound. It differs from the ServicePort if clients are
+    /// Port number to which the socket is bound. It differs from the service port if clients are
     /// steered or redirected.
     pub(in crate::builtin) local_port: u16,
     clients: ClientAcceptor,

@@ -1,4 +1,4 @@
-//! The listening side of ServicePorts. The module [`port_table`] decides which sockets exist,
+//! The listening side of service ports. The module [`port_table`] decides which sockets exist,
 //! [`socket_opener`] opens them and configures the kernel, and [`listener`] accepts the clients of
 //! one socket.
 

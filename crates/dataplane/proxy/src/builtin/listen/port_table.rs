@@ -1,4 +1,4 @@
-//! The ServicePorts of the built-in proxy with their listeners. All sockets open and close here, a
+//! The service ports of the built-in proxy with their listeners. All sockets open and close here, a
 //! batch at a time.
 //!
 //! The interception mode of a port (direct bind, BPF steering or nftables redirect) can change
@@ -35,7 +35,7 @@ const UNROUTED_PORT_CLOSE_DELAY: Duration = Duration::from_secs(60);
 /// so that its TCP handshakes in progress can finish.
 const OLD_SOCKET_HANDSHAKE_GRACE: Duration = Duration::from_millis(20);
 
-/// Open sockets by ServicePort.
+/// Open sockets by service port.
 #[derive(Debug, Default)]
 pub struct ListeningSockets {
     /// Listening TCP sockets.
@@ -65,7 +65,7 @@ pub(in crate::builtin) struct PortTable {
     draining_udp: Vec<(Arc<ServedPort>, Arc<ServiceSocket>)>,
 }
 
-/// One ServicePort with its listeners and their state.
+/// One service port with its listeners and their state.
 #[derive(Debug)]
 pub(in crate::builtin) struct PortListeners {
     pub(in crate::builtin) port: Arc<ServedPort>,

@@ -1,4 +1,4 @@
-//! Opens the sockets of ServicePorts. Clients reach a socket in one of three ways
+//! Opens the sockets of service ports. Clients reach a socket in one of three ways
 //! ([`InterceptionMode`]): the socket is bound to the port directly, a BPF program steers clients
 //! to it, or nftables redirects them to it.
 //!
@@ -27,7 +27,7 @@ use crate::{nft::redirects::Redirects, steering::SteeringBpfProgram};
 /// can be bound to port 0.
 const REDIRECT_PORT_FOR_REFUSAL: u16 = 0;
 
-/// Opens the sockets of ServicePorts, and sets up steering and redirects for them in the kernel.
+/// Opens the sockets of service ports, and sets up steering and redirects for them in the kernel.
 #[derive(Debug)]
 pub(super) struct ServicePortSocketOpener {
     bind: IpAddr,

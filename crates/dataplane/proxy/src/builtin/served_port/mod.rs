@@ -1,4 +1,4 @@
-//! One ServicePort: its current route, its endpoints and its status.
+//! One service port: its current route, its endpoints and its status.
 
 pub(super) mod observed_protocol;
 
@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{calls::InstanceIdentifier, client_acl::PortAccessControlState, is_own_listener, lock};
 
-/// ServicePort with its current route and its counters.
+/// Service port with its current route and its counters.
 #[derive(Debug)]
 pub(super) struct ServedPort {
     pub(super) address: SocketAddr,
@@ -282,8 +282,8 @@ impl ServedPort {
         lock(&self.route_info).service.clone()
     }
 
-    /// Returns whether the port's counters or its endpoints' standings may have changed since the status
-    /// `published`. Route changes are not checked.
+    /// Returns whether the port's counters or its endpoints' standings may have changed since the
+    /// status `published`. Route changes are not checked.
     pub(super) fn status_may_differ_from(&self, published: &PortStatus) -> bool {
         let counts = &self.counts;
         let is_avoided = |endpoint: &EndpointStatus| endpoint.avoided;

@@ -136,7 +136,7 @@ impl Host {
     }
 }
 
-/// A ServicePort of `near` that leads through a tunnel to a listener of `far`.
+/// A service port of `near` that leads through a tunnel to a listener of `far`.
 struct Pair {
     near: Host,
     far: Host,

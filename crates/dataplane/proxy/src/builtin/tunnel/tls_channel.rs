@@ -50,7 +50,7 @@ enum TunnelControlFrame {
     /// The sender accepts no further stream, so the connection should be closed instead of pooled.
     Last = u32::MAX,
     /// Asks the server to send the instance a TCP ACK at once, since the client is waiting for the
-    /// rest of a message: see [`crate::builtin::link::Socket::send_quick_ack`].
+    /// rest of a message: see [`crate::builtin::link::BorrowedProxyStream::send_quick_ack`].
     Acknowledge = u32::MAX - 1,
 }
 

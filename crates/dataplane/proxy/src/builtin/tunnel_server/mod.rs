@@ -275,7 +275,7 @@ async fn relay(
     poll_fn(|cx| {
         let copied = copying.as_mut().poll(cx);
         // Send the instance a TCP ACK if the client asks for one. Until then, the instance may hold
-        // back the rest of a message: see `Socket::send_quick_ack`.
+        // back the rest of a message: see `BorrowedProxyStream::send_quick_ack`.
         let is_requested = channel.take_quick_ack_request();
         if is_requested {
             instance.send_quick_ack();

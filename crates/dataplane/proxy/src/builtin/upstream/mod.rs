@@ -49,7 +49,7 @@ pub(super) struct Upstream {
     pub(super) source_ports: SourcePortAllocator,
     pub(super) reachability: EndpointHostReachability,
     /// Hash that identifies the endpoint's instance. Set only if its route has
-    /// [`routes::LoadBalancingSettings`] settings.
+    /// [`routes::LoadBalancingSettings`].
     instance_token: AtomicU64,
     /// Key of the signal that closes the connections to this endpoint when its instance fails or
     /// its data moves; 0 if there is none. See [`Self::connection_close_signal_key`].
