@@ -3,7 +3,7 @@
 //!
 //! A service can have any name, even an image reference such as `nginx:1.2`. A label consists of
 //! letters, digits and hyphens. If two services map to the same label, the older service gets it.
-//! The same rule decides between two services that ask for one ServicePort.
+//! The same rule decides between two services that ask for one service port.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 

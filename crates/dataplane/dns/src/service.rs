@@ -13,7 +13,7 @@ use super::record::{AddressRecords, EncodedRecord};
 /// The data from which the DNS records of a service are built.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ServiceRecordInputs {
-    /// Whether the service owns a ServicePort.
+    /// Whether the service owns a service port.
     pub(super) owns_port: bool,
     pub(super) tcp: Vec<InstanceAddress>,
     pub(super) udp: Vec<InstanceAddress>,
@@ -22,7 +22,7 @@ pub(super) struct ServiceRecordInputs {
 /// Address and port that DNS gives to clients for one port of a service instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct InstanceAddress {
-    /// The ServicePort that maps to this port, or 0 if there is none.
+    /// The service port that maps to this port, or 0 if there is none.
     pub(super) service_port: u16,
     pub(super) address: SocketAddr,
     pub(super) weight: u8,
@@ -31,7 +31,7 @@ pub(super) struct InstanceAddress {
 /// The records of one service.
 #[derive(Debug)]
 pub(super) struct ServiceRecords {
-    /// Whether the service owns a ServicePort.
+    /// Whether the service owns a service port.
     pub(super) owns_port: bool,
     /// A and AAAA records of the service's instances.
     pub(super) addresses: AddressRecords,
@@ -44,7 +44,7 @@ pub(super) struct ServiceRecords {
 /// One IP address and port at which an instance listens, with its DNS records.
 #[derive(Debug)]
 pub(super) struct EndpointRecords {
-    /// The ServicePorts that map to this endpoint.
+    /// The service ports that map to this endpoint.
     pub(super) service_ports: BTreeSet<u16>,
     pub(super) ip: IpAddr,
     /// The endpoint's SRV record.

@@ -22,7 +22,7 @@ use super::{
 };
 use routes::{Router, Routes};
 
-/// An alive instance at `ip`, with ports as (kind, ServicePort, real port).
+/// An alive instance at `ip`, with ports as (kind, service port, real port).
 fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> Service {
     let port = |&(kind, service_port, port): &(&str, u16, u16)| Port {
         kind: kind.into(),

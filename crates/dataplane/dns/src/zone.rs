@@ -2,14 +2,14 @@
 //!
 //! | name | records |
 //! |---|---|
-//! | `NAME.service.sidecar` | the address at which services are reached, while the service owns a ServicePort |
+//! | `NAME.service.sidecar` | the address at which services are reached, while the service owns a service port |
 //! | `services.sidecar` | the same address, always |
 //! | `NAME.instances.service.sidecar` | the addresses of its instances |
-//! | `_NAME._tcp.service.sidecar`, `_PORT._NAME._tcp.service.sidecar` | their real ports, all or those of a ServicePort |
+//! | `_NAME._tcp.service.sidecar`, `_PORT._NAME._tcp.service.sidecar` | their real ports, all or those of a service port |
 //! | `10-0-0-1.NAME.instances.service.sidecar` | one address, which SRV records point to |
 //!
 //! For an instance that only the proxy may connect to, these records hold the services' address and
-//! the ServicePort instead of the instance's own address.
+//! the service port instead of the instance's own address.
 //!
 //! The domain `sidecar.local` has the same records as `service.sidecar`, for compatibility:
 //! sidecar-dns of the original Sidecar project served `_PORT._NAME._tcp.sidecar.local`.
@@ -47,7 +47,7 @@ const LABELS_PER_NAME_MAX: usize = 5;
 pub struct ZoneSettings {
     /// TTL of all records, in seconds.
     pub ttl: u32,
-    /// IP address at which clients reach all ServicePorts; `None` without a data plane.
+    /// IP address at which clients reach all service ports; `None` without a data plane.
     pub services: Option<IpAddr>,
     /// IP address of this DNS server, served as `ns.sidecar`.
     pub server: IpAddr,
@@ -97,12 +97,12 @@ pub(super) enum NameRecords<'a> {
     Addresses(&'a AddressRecords),
     /// The record of one instance address. SRV records use its name as their target.
     Address(&'a EndpointRecords),
-    /// The SRV endpoints of a service, optionally restricted to one ServicePort.
+    /// The SRV endpoints of a service, optionally restricted to one service port.
     Endpoints(&'a [EndpointRecords], Option<u16>),
 }
 
 /// Whether an instance has a port that DNS lists while the instance is healthy: a UDP port, or a
-/// TCP port with a ServicePort.
+/// TCP port with a service port.
 fn has_ports_listed_in_dns(instance: &catalog::Service) -> bool {
     let mut ports = instance.port_list().iter();
     ports.any(|port| match port.protocol() {
@@ -112,7 +112,7 @@ fn has_ports_listed_in_dns(instance: &catalog::Service) -> bool {
     })
 }
 
-/// Returns the services to which the cluster has assigned at least one ServicePort. Unhealthy
+/// Returns the services to which the cluster has assigned at least one service port. Unhealthy
 /// services are included so that their names keep resolving: programs such as nginx resolve a name
 /// once, at startup, and exit if it does not exist.
 fn services_owning_service_ports<'a>(
@@ -225,7 +225,7 @@ impl Zone {
             created.min().unwrap_or(Timestamp::EPOCH)
         };
         // Include services without healthy instances, so that another service cannot take their DNS
-        // label. Such services keep their ServicePorts in the same way.
+        // label. Such services keep their service ports in the same way.
         let unhealthy =
             existing().filter(|service| !service.is_alive() && has_ports_listed_in_dns(service));
         let unhealthy = unhealthy.map(|service| service.name.as_str());

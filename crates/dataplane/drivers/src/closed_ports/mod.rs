@@ -148,7 +148,7 @@ fn is_port_handled_by_a_proxy(planes: &DataPlaneRunner, port: u16) -> bool {
     has_route || status.is_some_and(|status| status.listen == ListenState::Listening)
 }
 
-/// Returns the ServicePorts that appear in the catalog's service records but have no route.
+/// Returns the service ports that appear in the catalog's instance records but have no route.
 fn find_ports_without_route(
     view: &RoutingView,
     bind: IpAddr,

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use routes::{Route, Routes};
 
-/// A ServicePort and the name of a service that uses it.
+/// A service port and the name of a service that uses it.
 pub(super) type PortAndServiceName = (u16, String);
 
-/// Name suffix of the xDS resources for gRPC requests. All other names end with a ServicePort.
+/// Name suffix of the xDS resources for gRPC requests. All other names end with a service port.
 const GRPC_SUFFIX: &str = ":grpc";
 
 /// Returns the name of the cluster for the gRPC requests of a listener.
@@ -20,7 +20,7 @@ pub(super) fn listener_name_for_cluster(cluster: &str) -> &str {
     cluster.strip_suffix(GRPC_SUFFIX).unwrap_or(cluster)
 }
 
-/// Returns the ServicePort in a resource's name.
+/// Returns the service port in a resource's name.
 pub(super) fn port_from_resource_name(name: &str) -> Option<u16> {
     listener_name_for_cluster(name)
         .rsplit_once(':')?
@@ -30,12 +30,12 @@ pub(super) fn port_from_resource_name(name: &str) -> Option<u16> {
 }
 
 /// Returns whether one of the agent's clusters is for gRPC requests. All other cluster names end
-/// with a ServicePort.
+/// with a service port.
 pub(super) fn is_grpc_cluster(cluster: &str) -> bool {
     cluster.ends_with("grpc")
 }
 
-/// Returns the ServicePort and route that belong to an Envoy cluster. The name may be
+/// Returns the service port and route that belong to an Envoy cluster. The name may be
 /// `web:80:grpc`, or `web_80_grpc` as in Envoy's statistics, where punctuation is replaced.
 ///
 /// Returns `None` if the port now belongs to another service. Also returns `None` if the cluster

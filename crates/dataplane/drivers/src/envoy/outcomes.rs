@@ -42,7 +42,7 @@ pub(super) struct CallOutcomesSinceLastRead {
     pub(super) instances: Vec<InstanceCallCounts>,
 }
 
-/// Numbers of failed calls to one ServicePort that are derived from Envoy's per-endpoint counters,
+/// Numbers of failed calls to one service port that are derived from Envoy's per-endpoint counters,
 /// because its cluster statistics do not show these failures.
 #[derive(Debug, Default)]
 pub(super) struct AbandonedAndGrpcErrorCounts {

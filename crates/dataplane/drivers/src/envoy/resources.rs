@@ -1,5 +1,5 @@
 //! xDS resources: one cluster, one set of endpoints and one listener for each service and
-//! ServicePort, all three with the name `<service>:<ServicePort>`. Pure.
+//! service port, all three with the name `<service>:<ServicePort>`. Pure.
 //!
 //! gRPC needs HTTP/2, but most other instances support only HTTP/1.1, and an Envoy cluster uses one
 //! HTTP version for all requests. gRPC requests therefore get a second cluster,

@@ -36,7 +36,7 @@ pub(super) struct CallDeltaTracker {
     /// PID and uptime of the HAProxy process whose counters were last read.
     process: Option<(u32, Duration)>,
     read_at: Instant,
-    /// In runtime mode, the ServicePort that each pool (pre-allocated backend) serves.
+    /// In runtime mode, the service port that each pool (pre-allocated backend) serves.
     pub(super) pools: HashMap<String, u16>,
     /// The counters from the last reading, keyed by backend name. A port without a backend is keyed
     /// by the name of its frontend.

@@ -118,7 +118,7 @@ fn config_write_error(action: &str, path: &Path, cause: &io::Error) -> HaproxyEr
     HaproxyError::Step("write", format!("cannot {action} {path}: {cause}"))
 }
 
-/// Renames `from` to `to`. A bind-mounted file, as container engines create for single files,
+/// Renames `from` to `to`. A bind-mounted file, as Docker and Podman create for single files,
 /// cannot be replaced by a rename, so its content is overwritten instead.
 fn rename_or_overwrite(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {

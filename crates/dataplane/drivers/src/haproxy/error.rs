@@ -70,14 +70,14 @@ pub(super) enum HaproxyError {
     /// HAProxy rejected a command, or reported a success that had no effect.
     #[error("HAProxy did not apply {0}")]
     CommandRejected(String),
-    /// HAProxy cannot listen on these ServicePorts.
+    /// HAProxy cannot listen on these service ports.
     #[error(
         "ServicePorts {} cannot be opened, because another program listens there or the file descriptors \
          have run out",
         format_ports(.0)
     )]
     PortsUnavailable(Vec<u16>),
-    /// These ServicePorts have no pool (pre-allocated backend): all pools are in use, and their
+    /// These service ports have no pool (pre-allocated backend): all pools are in use, and their
     /// number is at its maximum.
     #[error(
         "ServicePorts {} are not served: all pools of their mode are in use, and \

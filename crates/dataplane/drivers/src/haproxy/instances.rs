@@ -1,6 +1,6 @@
 //! The instances that templates see: the catalog combined with the routes.
 //!
-//! The routes decide where a ServicePort's traffic goes. A template, however, uses one list of
+//! The routes decide where a service port's traffic goes. A template, however, uses one list of
 //! instances for all ports of a service. That has two consequences:
 //! - An instance is listed only if it has exactly the same ports as its service.
 //! - A failover instance (one that gets traffic only when the others fail) cannot be left out for
@@ -31,8 +31,8 @@ use routes::Routes;
 pub(super) struct TemplateCatalog {
     /// Services by name, each with at least one instance.
     pub(super) services: BTreeMap<String, TemplateService>,
-    /// Maps each ServicePort that has no healthy instance to the sanitized name of the service that
-    /// the port is assigned to.
+    /// Maps each service port that has no healthy instance to the sanitized name of the service
+    /// that the port is assigned to.
     pub(super) vacant: BTreeMap<u16, String>,
     /// Live instances that have ports but are hidden from templates.
     pub(super) omitted: Vec<OmittedInstance>,
@@ -43,8 +43,8 @@ pub(super) struct TemplateCatalog {
 pub(super) struct TemplateService {
     /// Proxy mode of the service: `http`, `ws` or `tcp`.
     pub(super) mode: ProxyMode,
-    /// Maps each ServicePort to the port on which the first instance serves it. Empty for a service
-    /// that is not proxied.
+    /// Maps each service port to the port on which the first instance serves it. Empty for a
+    /// service that is not proxied.
     pub(super) ports: BTreeMap<u16, u16>,
     /// The service's instances, ordered by host and ID. Never empty.
     pub(super) instances: Vec<TemplateInstance>,
@@ -55,7 +55,7 @@ pub(super) struct TemplateService {
 pub(super) struct TemplateInstance {
     /// The instance's catalog record, with its text fields sanitized for HAProxy's configuration.
     pub(super) record: Service,
-    /// Addresses of the instance, by ServicePort.
+    /// Addresses of the instance, by service port.
     pub(super) routed: BTreeMap<u16, SocketAddr>,
 }
 
@@ -75,11 +75,11 @@ pub(super) struct OmittedInstance {
 /// Reason why templates do not see an instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TemplateOmissionReason {
-    /// The instance and its service have different ServicePorts.
+    /// The instance and its service have different service ports.
     PortsDiffer {
-        /// ServicePorts of the instance.
+        /// Service ports of the instance.
         has: Vec<u16>,
-        /// The ServicePorts that the service has in templates. They are those of its oldest
+        /// The service ports that the service has in templates. They are those of its oldest
         /// instance that appears in a route.
         service_has: Vec<u16>,
     },
@@ -112,7 +112,7 @@ impl fmt::Display for TemplateOmissionReason {
 /// The addresses and weight that an instance has in the routes.
 #[derive(Debug, Default)]
 struct InstanceAddressesAndWeight {
-    /// The first address for each ServicePort.
+    /// The first address for each service port.
     addresses: BTreeMap<u16, SocketAddr>,
     /// The instance's weight in the first route that sends it requests; `None` if it is only a
     /// failover instance.

@@ -1,4 +1,4 @@
-//! HAProxy data plane: a HAProxy on this host serves every ServicePort, and this module controls
+//! HAProxy data plane: a HAProxy on this host serves every service port, and this module controls
 //! it.
 //!
 //! There are two modes, each in its own module. They differ in how a change reaches HAProxy:
@@ -58,7 +58,7 @@ use routes::{Endpoint, Routes};
 
 /// Returns the routes that HAProxy can serve. Two things are removed:
 /// - ports on which HAProxy must not listen;
-/// - instances whose address is HAProxy's own listener (the bind address and ServicePort), because
+/// - instances whose address is HAProxy's own listener (the bind address and service port), because
 ///   HAProxy would connect to itself until it ran out of connections.
 ///
 /// A route that is left without instances is removed too.

@@ -1,4 +1,4 @@
-//! Implements [`Plane`] for HAProxy. This part is shared by classic mode and runtime mode.
+//! Implements [`DataPlane`] for HAProxy. This part is shared by classic mode and runtime mode.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 

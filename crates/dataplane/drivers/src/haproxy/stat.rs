@@ -7,7 +7,7 @@ use routes::{Route, Routes};
 /// Maps the names of HAProxy's frontends and backends to their routes.
 #[derive(Debug)]
 pub(super) struct RoutesByProxyName<'a> {
-    /// In runtime mode, the ServicePort that each pool (pre-allocated backend) serves.
+    /// In runtime mode, the service port that each pool (pre-allocated backend) serves.
     pub(super) pools: HashMap<String, u16>,
     pub(super) routes: &'a Routes,
 }
@@ -27,7 +27,7 @@ pub(super) struct StatRow<'a> {
 }
 
 impl<'a> RoutesByProxyName<'a> {
-    /// Returns the ServicePort and the route that belong to the HAProxy frontend or backend named
+    /// Returns the service port and the route that belong to the HAProxy frontend or backend named
     /// `proxy`.
     pub(super) fn route_for(&self, proxy: &str) -> Option<(u16, &'a Route)> {
         let port = self
@@ -68,7 +68,7 @@ impl<'a> StatRow<'a> {
     }
 }
 
-/// Parses the ServicePort from the name of a HAProxy frontend or backend. Both the built-in
+/// Parses the service port from the name of a HAProxy frontend or backend. Both the built-in
 /// template and Go Sidecar's templates name them `<service>-<ServicePort>`.
 pub(super) fn port_from_proxy_name(proxy: &str) -> Option<u16> {
     proxy.rsplit_once('-')?.1.parse().ok()

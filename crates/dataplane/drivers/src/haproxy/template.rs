@@ -177,7 +177,7 @@ fn template_functions<'a>(
         })
 }
 
-/// Parses a template function's first argument, the ServicePort, as Go's `ParseInt` does.
+/// Parses a template function's first argument, the service port, as Go's `ParseInt` does.
 fn parse_service_port_argument(arguments: &[Value]) -> Option<i64> {
     arguments[0].as_str()?.parse().ok()
 }
@@ -197,9 +197,9 @@ impl<'a> InstanceAddresses<'a> {
         Self(places.collect())
     }
 
-    /// Returns the IP address and port for a template function's arguments, which are a ServicePort
-    /// and an instance. The address comes from that port's route. If the instance is not in the
-    /// route, it comes from the first matching port of the instance's record.
+    /// Returns the IP address and port for a template function's arguments, which are a service
+    /// port and an instance. The address comes from that port's route. If the instance is not in
+    /// the route, it comes from the first matching port of the instance's record.
     fn find_ip_and_port(&self, arguments: &[Value]) -> (Option<IpAddr>, Option<u16>) {
         let wanted =
             parse_service_port_argument(arguments).and_then(|port| u16::try_from(port).ok());

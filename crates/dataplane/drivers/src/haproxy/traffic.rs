@@ -13,7 +13,7 @@ use proxy::{
 pub(super) type ResponseTimeTotalsByServer = HashMap<String, (u64, f64)>;
 
 /// Adds the counters of each server in HAProxy's `show stat` table to `traffic`. Skips servers
-/// without an address or a ServicePort.
+/// without an address or a service port.
 pub(super) fn add_server_traffic(
     table: &str,
     port_of: impl Fn(&str) -> Option<u16>,

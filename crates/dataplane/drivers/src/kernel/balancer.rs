@@ -162,7 +162,7 @@ impl KernelBalancer {
             .collect()
     }
 
-    /// Returns the status of each ServicePort, with connection counts per endpoint.
+    /// Returns the status of each service port, with connection counts per endpoint.
     pub(super) fn port_statuses(&self, protocol: Protocol) -> BTreeMap<u16, KernelPort> {
         let services = self.services.iter().filter(|(port, _)| port.0 == protocol);
         let ports = services.map(|(port, service)| {

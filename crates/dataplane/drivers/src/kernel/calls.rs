@@ -1,4 +1,4 @@
-//! Calls that the BPF programs have counted, by cgroup and ServicePort.
+//! Calls that the BPF programs have counted, by cgroup and service port.
 //!
 //! The counters only grow. To keep deleted cgroups from filling the map, an entry is removed if it
 //! has no open connections and has not changed since the last read. A call that arrives in the

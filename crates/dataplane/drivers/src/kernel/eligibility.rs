@@ -33,7 +33,7 @@ pub(super) enum KernelRouteIneligibility {
     /// The instances' host does not respond, and the kernel cannot make clients wait for it.
     #[error("the host of its instances does not respond")]
     UnresponsiveHost,
-    /// The ServicePort is one of the agent's own ports, which must stay reachable.
+    /// The service port is one of the agent's own ports, which must stay reachable.
     #[error("the ServicePort is one of the agent's own")]
     Reserved,
     /// No process accepts connections at an endpoint on this host. The usual cause is that Docker

@@ -23,7 +23,7 @@ const REMEMBERED_DEAD_ENDPOINTS_MAX: usize = 8192;
 /// connections that were still being opened during the first.
 const CLOSE_ATTEMPTS_PER_DEAD_ENDPOINT: u8 = 2;
 
-/// Identifies an endpoint: the protocol and ServicePort of its route, and its address.
+/// Identifies an endpoint: the protocol and service port of its route, and its address.
 pub type ServiceEndpoint = (PortKey, SocketAddr);
 /// An instance: its host and its ID.
 type InstanceKey = (String, String);

@@ -36,7 +36,7 @@ use crate::kernel::{
 
 /// Chain with the rules for new connections.
 const NEW_CONNECTIONS_CHAIN: &str = "route";
-/// Name of the set of endpoints that may have connections. Each key is a ServicePort followed by
+/// Name of the set of endpoints that may have connections. Each key is a service port followed by
 /// the endpoint's address.
 const LIVE_ENDPOINTS_SET: &str = "live";
 /// Bounds of the delay between conntrack scans. The delay grows over time: a scan reads all

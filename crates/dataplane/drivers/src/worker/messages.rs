@@ -73,7 +73,7 @@ pub(super) struct WorkerHello {
     pub(super) knows_programs: bool,
 }
 
-/// The ServicePorts that have no route ([`Routes::vacant`]), each with the proxy that is
+/// The service ports that have no route ([`Routes::vacant`]), each with the proxy that is
 /// responsible for it. A list rather than a map, since JSON keys must be strings.
 type PortsWithoutRoute = Vec<(PortKey, PortProxyPlacement)>;
 
@@ -87,13 +87,14 @@ fn list_ports_without_route(routes: &Routes) -> PortsWithoutRoute {
 pub(super) struct HandoverState {
     pub(super) routes: BTreeMap<u16, Arc<Route>>,
     pub(super) host: Option<IpAddr>,
-    /// The ServicePort of each TCP listening socket that is sent after this message, in the order
+    /// The service port of each TCP listening socket that is sent after this message, in the order
     /// in which they are sent.
     pub(super) ports: Vec<u16>,
     pub(super) udp_routes: BTreeMap<u16, Arc<Route>>,
-    /// The ServicePort of each UDP socket. These sockets are sent after the TCP sockets in `ports`.
+    /// The service port of each UDP socket. These sockets are sent after the TCP sockets in
+    /// `ports`.
     pub(super) udp_ports: Vec<u16>,
-    /// The ServicePort of each UDP socket that receives redirected traffic. These sockets are sent
+    /// The service port of each UDP socket that receives redirected traffic. These sockets are sent
     /// after all others. Workers of earlier releases close them.
     pub(super) redirected_udp_ports: Vec<u16>,
     pub(super) vacant: PortsWithoutRoute,
@@ -315,7 +316,7 @@ impl ProxyStatusDiff {
     }
 }
 
-/// Difference between two maps by ServicePort.
+/// Difference between two maps by service port.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PortMapDiff<T> {

@@ -19,7 +19,7 @@ const SEPARATELY_REREAD_POOLS_MAX: usize = 8;
 const SERVER_DELETIONS_PER_PASS_MAX: usize = 500;
 
 /// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns
-/// the ServicePorts for which no pre-allocated backend was free.
+/// the service ports for which no pre-allocated backend was free.
 pub(super) async fn apply_plan_until_converged(
     session: &mut AdminSession,
     mut plan: plan::AdminCommandPlan,

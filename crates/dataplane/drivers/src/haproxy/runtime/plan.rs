@@ -1,6 +1,6 @@
 //! Computes the HAProxy commands that turn its current state into the desired state. No I/O.
 //!
-//! HAProxy's port map assigns each ServicePort to a pool, which is a pre-allocated backend. The
+//! HAProxy's port map assigns each service port to a pool, which is a pre-allocated backend. The
 //! first letter of a pool's name gives its traffic mode. Commands are safe from injection, because
 //! they contain only names built in this module: text from the network is reduced to `a-z0-9-`, and
 //! addresses are typed values.
@@ -20,7 +20,7 @@ use catalog::ProxyMode;
 use super::super::template::replace_invalid_chars_with_hyphens;
 use routes::{Endpoint, Route, Routes};
 
-/// Path of the HAProxy map file that assigns each ServicePort to a pool (pre-allocated backend).
+/// Path of the HAProxy map file that assigns each service port to a pool (pre-allocated backend).
 /// HAProxy identifies the map by this path, which is relative to its working directory.
 pub(super) const PORT_MAP_PATH: &str = "current/ports.map";
 /// Maximum length of a server name, in bytes, not counting the numeric suffix that is added to
@@ -84,7 +84,7 @@ impl PreallocatedBackend {
     }
 
     /// Returns this pool and, for an HTTP pool, its gRPC counterpart. Both hold the servers of the
-    /// same ServicePort.
+    /// same service port.
     pub(super) fn self_and_grpc_pool(self) -> impl Iterator<Item = Self> {
         let grpc = (self.kind == PoolKind::Http).then_some(Self {
             kind: PoolKind::Grpc,
@@ -136,14 +136,14 @@ pub(super) struct DesiredServer {
     pub(super) weight: u8,
 }
 
-/// The kind of backend and the servers that HAProxy should have for one ServicePort.
+/// The kind of backend and the servers that HAProxy should have for one service port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DesiredBackend {
     pub(super) kind: PoolKind,
     pub(super) targets: BTreeSet<DesiredServer>,
 }
 
-/// Desired state of HAProxy, by ServicePort.
+/// Desired state of HAProxy, by service port.
 pub(super) type DesiredBackends = BTreeMap<u16, DesiredBackend>;
 
 /// Converts routes to the desired state.
@@ -216,7 +216,7 @@ pub(super) enum ServerState {
 /// Current state of HAProxy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ObservedHaproxyState {
-    /// The entries of HAProxy's port map: the backend names for each ServicePort. A port has more
+    /// The entries of HAProxy's port map: the backend names for each service port. A port has more
     /// than one only after manual changes.
     pub(super) ports: BTreeMap<u16, BTreeSet<String>>,
     /// Entries of the port map whose key is not a port number. Each is given by the reference
@@ -295,7 +295,7 @@ pub(super) struct AdminCommandPlan {
     /// Commands that delete disabled servers. Each may have to wait for the server's last
     /// connection.
     pub(super) cleanup: Vec<AdminSocketCommand>,
-    /// ServicePorts for which no backend pool is free yet. Applying `changes` may free pools for
+    /// Service ports for which no backend pool is free yet. Applying `changes` may free pools for
     /// the next plan.
     pub(super) unplaced: BTreeMap<u16, PoolKind>,
 }
@@ -303,7 +303,7 @@ pub(super) struct AdminCommandPlan {
 /// Computes the commands that bring HAProxy from the state `observed` to the state `wanted`.
 ///
 /// New servers are added before the port map points to their pool. A port's map entry is removed
-/// before the port's last server is removed. A ServicePort keeps its pool, even if all its
+/// before the port's last server is removed. A service port keeps its pool, even if all its
 /// endpoints change.
 pub(super) fn plan_commands(
     observed: &ObservedHaproxyState,
@@ -375,8 +375,8 @@ pub(super) fn plan_commands(
     plan
 }
 
-/// Assigns each wanted ServicePort its own pool (pre-allocated backend): its current one, or else a
-/// free one. A pool is not free while HAProxy's port map sends another port to it.
+/// Assigns each wanted service port its own pool (pre-allocated backend): its current one, or else
+/// a free one. A pool is not free while HAProxy's port map sends another port to it.
 fn assign_pools_to_ports(
     observed: &ObservedHaproxyState,
     wanted: &DesiredBackends,

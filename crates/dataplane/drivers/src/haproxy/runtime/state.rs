@@ -104,7 +104,7 @@ pub(super) async fn reread_port_map_and_pools(
     Ok(())
 }
 
-/// Maps each pool name, including the gRPC pools, to the ServicePort that is routed to it.
+/// Maps each pool name, including the gRPC pools, to the service port that is routed to it.
 pub(in crate::haproxy) async fn read_service_ports_by_pool(
     session: &mut AdminSession,
 ) -> Result<HashMap<String, u16>, SocketError> {
