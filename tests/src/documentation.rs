@@ -5,8 +5,8 @@
 //! `says TEXT` for expected output, `ends CODE` for the exit code, and `file PATH` for the content of a file:
 //! `<!-- test: web-02; says hello -->`.
 //!
-//! A tutorial's output is compared line by line; see [`Block::shows`]. Its commands run once, unless the comment has
-//! `repeats`.
+//! A tutorial's output is compared line by line; see [`Block::matches_output`]. Its commands run
+//! once, unless the comment has `repeats`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

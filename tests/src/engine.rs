@@ -338,8 +338,8 @@ impl Engine {
         self.import_files(lab, name, &files, &["EXPOSE 80", command]);
     }
 
-    /// Imports an image of files of this machine, each with its path in the image; see [`Image::of_files`] and
-    /// [`DockerDaemon::import`].
+    /// Imports an image of files of this machine, each with its path in the image; see
+    /// [`Image::from_files`] and [`DockerDaemon::import`].
     ///
     /// # Panics
     /// When the daemon rejects it.

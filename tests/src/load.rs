@@ -12,7 +12,7 @@ use crate::{Host, Route};
 /// Pause of a client between two requests. Without it, two clients would use the whole machine.
 const PAUSE: Duration = Duration::from_millis(4);
 
-/// [`under_load_of`] one host.
+/// [`under_load_from`] one host.
 pub fn under_load(host: &Host, ports: &[u16], act: impl FnOnce()) -> usize {
     under_load_of(&[host], ports, act)
 }
