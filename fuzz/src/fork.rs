@@ -2,9 +2,7 @@
 //! datagrams, which lists the rules. Every message that the library writes must pass.
 
 use memberlist::sim::go_sidecar::FieldType::{Address, Bool, Bytes, Name, Number, Text, Versions};
-use memberlist::sim::go_sidecar::{
-    DecodedMap, FieldSchema, Result, decompress, validate_message_against_go_schema,
-};
+use memberlist::sim::go_sidecar::{DecodedMap, FieldSchema, Result, decompress, validate_message};
 
 const PUSH_PULL: FieldSchema = &[
     ("ClusterName", Text(255)),
@@ -33,7 +31,7 @@ pub fn check_stream(stream: &[u8], cluster: &str) -> Result<()> {
     let (type_id, mut rest) = message.split_first().ok_or("empty stream")?;
     let mut read = |fields| DecodedMap::read(&mut rest, fields, cluster);
     let declared = match type_id {
-        0 | 2 => return validate_message_against_go_schema(&message, cluster),
+        0 | 2 => return validate_message(&message, cluster),
         6 => {
             let header = read(PUSH_PULL)?;
             for _ in 0..header.number_field("Nodes").unwrap_or_default() {

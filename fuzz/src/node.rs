@@ -17,7 +17,7 @@ use memberlist::node::{
     Config, Event, LostMember, Member, MemberlistVariant, Node, STREAM_USER_MESSAGE_BYTES_MAX,
     StreamRequest, TcpPingOutcome, Transmit,
 };
-use memberlist::sim::go_sidecar::validate_and_unwrap_datagram;
+use memberlist::sim::go_sidecar::validate_and_unwrap;
 use memberlist::wire::{Message, NodeState, StreamDecoder, StreamMessage, decode_packet};
 
 use self::operation::{Answer, Operation};
@@ -270,7 +270,7 @@ impl Bench {
         let config = self.node.config();
         assert!(transmit.bytes.len() <= config.udp_buffer_size + BUDGET_EXCESS);
         assert_ne!(transmit.to.port(), 0);
-        if let Err(problem) = validate_and_unwrap_datagram(&transmit.bytes, CLUSTER) {
+        if let Err(problem) = validate_and_unwrap(&transmit.bytes, CLUSTER) {
             panic!("the fork would reject {:?}: {problem}", transmit.bytes);
         }
         let decoded = decode_packet(&transmit.bytes, &config.cluster_name_filter());
@@ -330,14 +330,13 @@ impl Bench {
 
     fn check_bounds(&self) {
         let (node, config) = (&self.node, self.node.config());
-        assert!(node.queued_membership_message_count() <= config.members_max);
-        assert!(node.queued_user_broadcast_count() <= config.broadcasts_max);
+        assert!(node.membership_queue_len() <= config.members_max);
+        assert!(node.user_queue_len() <= config.broadcasts_max);
         assert!(node.health_score() < config.awareness_max_multiplier);
         let late = node.counters().late_wakeups;
         assert_eq!(late, self.pauses, "there was no pause");
         let next = node.poll_timeout().expect("timers are armed");
-        let queued =
-            node.queued_membership_message_count() + node.queued_user_broadcast_count() > 0;
+        let queued = node.membership_queue_len() + node.user_queue_len() > 0;
         let is_alone = node.members().iter().all(|member| member.name == US);
         let longest = if queued && !is_alone {
             config.gossip_interval + node.gossip_round_delay()

@@ -1,7 +1,7 @@
 //! Fuzz target for one datagram under several filters.
 
-use memberlist::sim::go_sidecar::validate_and_unwrap_datagram;
-use memberlist::wire::limits::{COMPOUND_PARTS_MAX, MESSAGES_AND_ERRORS_PER_PACKET_MAX};
+use memberlist::sim::go_sidecar::validate_and_unwrap;
+use memberlist::wire::limits::{COMPOUND_PARTS_MAX, RESULTS_PER_PACKET_MAX};
 use memberlist::wire::{
     ClusterNameFilter, Message, PacketBuilder, WireError, decode_packet, encode_message,
 };
@@ -13,7 +13,7 @@ pub fn run(input: &[u8]) {
     for filter in filters() {
         let packet = decode_packet(input, &filter);
 
-        assert!(packet.messages.len() + packet.errors.len() <= MESSAGES_AND_ERRORS_PER_PACKET_MAX);
+        assert!(packet.messages.len() + packet.errors.len() <= RESULTS_PER_PACKET_MAX);
         for error in &packet.errors {
             check_error(error);
         }
@@ -46,7 +46,7 @@ fn reads_back(messages: &[&Message], filter: &ClusterNameFilter) {
     }
     for (compress, crc) in [(false, false), (true, false), (true, true)] {
         let datagram = builder.clone().build_datagram(compress, crc);
-        if let Err(problem) = validate_and_unwrap_datagram(&datagram, &filter.name) {
+        if let Err(problem) = validate_and_unwrap(&datagram, &filter.name) {
             panic!("the fork would reject {messages:?}: {problem}");
         }
         let again = decode_packet(&datagram, filter);

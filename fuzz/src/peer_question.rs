@@ -51,9 +51,7 @@ fn responder() -> QueryResponder {
         address: [192, 0, 2, 1].into(),
         is_copy: false,
     };
-    responder.add_handler(move |other| {
-        Some(own.is_original_and_report_clone(other, &watch::Sender::default()))
-    });
+    responder.add_handler(move |other| Some(own.detect_clone(other, &watch::Sender::default())));
     responder.add_handler(merge_homes);
     responder
 }

@@ -72,7 +72,7 @@ fn read<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, filter: &ClusterNameFilt
         message,
         at_eof: decoder.check_complete_at_eof(),
         skipped: decoder.skipped_entry_count(),
-        first_skipped: decoder.first_skipped_entry_error().cloned(),
+        first_skipped: decoder.first_entry_error().cloned(),
     }
 }
 

@@ -3,14 +3,14 @@
 //! Steps and output of a template are limited, not its time, so this target checks those limits.
 
 use gotemplate::{
-    Functions, OUTPUT_BYTES_MAX, ParameterType, PlainStruct, TEMPLATE_SOURCE_BYTES_MAX, Template,
-    Time, Value,
+    Functions, OUTPUT_BYTES_MAX, ParameterType, PlainStruct, SOURCE_BYTES_MAX, Template, Time,
+    Value,
 };
 
 /// Parses `input` and executes it.
 pub fn run(input: &[u8]) {
     let source = String::from_utf8_lossy(input);
-    if source.len() > TEMPLATE_SOURCE_BYTES_MAX {
+    if source.len() > SOURCE_BYTES_MAX {
         return;
     }
     let functions = functions();

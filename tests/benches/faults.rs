@@ -18,7 +18,7 @@ fn main() {
     let faults = Faults::from_variables(SECONDS, PER_SECOND);
     let program = Path::new(env!("CARGO_BIN_EXE_lab-faults"));
     let command = "cargo bench -p blackbox --bench faults";
-    faults.run(&Lab::alone(HOSTS), program, command);
+    faults.run(&Lab::exclusive(HOSTS), program, command);
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -9,7 +9,7 @@ fn main() {
 
     const SEEDS: u64 = 50;
     let program = env!("CARGO_BIN_EXE_lab-spread").as_ref();
-    spread::compare(Lab::alone, program, SEEDS);
+    spread::compare(Lab::exclusive, program, SEEDS);
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
-    Exit, Json, Lab, Process, Response, SETTLED, binary, host::Host, tools, wait::eventually,
+    Exit, Json, Lab, Process, Response, WAIT_TIMEOUT, binary, host::Host, tools, wait::eventually,
 };
 
 /// Port of every agent's API.
@@ -78,7 +78,7 @@ fn is_no_instance_error(body: &str) -> bool {
 impl Host {
     /// Requests `/` at a service port, as a client on this host does.
     pub fn route(&self, service_port: u16) -> Route {
-        match self.get_patiently((PROXY_IP, service_port).into(), "/", crate::PATIENCE) {
+        match self.get_with_timeout((PROXY_IP, service_port).into(), "/", crate::CONNECT_TIMEOUT) {
             Ok(Response {
                 status: 200, body, ..
             }) => Route::Answer(body.trim_end().to_owned()),
@@ -95,7 +95,7 @@ impl Host {
     ///
     /// # Errors
     /// At the first request without a 200.
-    pub fn answers(
+    pub fn count_responses(
         &self,
         service_port: u16,
         requests: usize,
@@ -191,7 +191,7 @@ impl<'lab> AgentBuilder<'lab> {
 
     /// Removes an environment variable.
     #[must_use]
-    pub fn without(mut self, name: &str) -> Self {
+    pub fn env_remove(mut self, name: &str) -> Self {
         self.env.remove(name);
         self
     }
@@ -296,8 +296,8 @@ impl Agent {
     /// When the agent ends or does not respond in time.
     pub fn wait_for_api(&mut self) {
         let what = format!("the API of {} answers", self.host.name);
-        eventually(&what, SETTLED, || {
-            if let Some(exit) = self.process.exit() {
+        eventually(&what, WAIT_TIMEOUT, || {
+            if let Some(exit) = self.process.exit_status() {
                 panic!(
                     "the agent of {} ended with {exit:?}:\n{}",
                     self.host.name,
@@ -340,7 +340,7 @@ impl Agent {
     }
 
     /// Sets an environment variable from the next start on.
-    pub fn set(&mut self, name: &str, value: &str) {
+    pub fn set_env(&mut self, name: &str, value: &str) {
         self.env.retain(|(variable, _)| variable != name);
         self.env.push((name.to_owned(), value.to_owned()));
     }
@@ -359,13 +359,13 @@ impl Agent {
     }
 
     /// Waits until the agent ends; see [`Process::wait_for_exit`].
-    pub fn ends(&mut self, within: Duration) -> (Exit, Duration) {
-        self.process.ends(within)
+    pub fn wait_for_exit(&mut self, within: Duration) -> (Exit, Duration) {
+        self.process.wait_for_exit(within)
     }
 
     /// Exit status, if it has ended.
-    pub fn exit(&mut self) -> Option<Exit> {
-        self.process.exit()
+    pub fn exit_status(&mut self) -> Option<Exit> {
+        self.process.exit_status()
     }
 
     /// Process ID.
@@ -379,8 +379,8 @@ impl Agent {
     }
 
     /// Number of log lines with this text.
-    pub fn mentions(&self, word: &str) -> usize {
-        self.process.mentions(word)
+    pub fn count_log_lines(&self, word: &str) -> usize {
+        self.process.count_log_lines(word)
     }
 
     /// Address of its API.

@@ -26,7 +26,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::sickness::{CONTROL_PATH, Health, Reaction};
+use crate::failure_mode::{CONTROL_PATH, Health, Reaction};
 
 /// Size of the body of `/large`.
 pub const LARGE_BYTES: usize = 1 << 20;

@@ -73,7 +73,7 @@ impl Browser {
             is_settled.then_some(()).ok_or(listed)
         });
         let title = format!("browser-{}", lab.host(host).name);
-        let driver = lab.program(
+        let driver = lab.spawn(
             host,
             &title,
             &["chromedriver", &format!("--port={DRIVER_PORT}")],
@@ -109,7 +109,7 @@ impl Browser {
         let session = response["sessionId"].as_str().expect("a session has an ID");
         browser.session = format!("/session/{session}");
         browser.resize(1280, 900);
-        browser.prefer_colours("light");
+        browser.set_colour_scheme("light");
         browser
     }
 
@@ -212,7 +212,7 @@ impl Browser {
     }
 
     /// Emulates the preferred colour scheme `light` or `dark`.
-    pub fn prefer_colours(&self, scheme: &str) {
+    pub fn set_colour_scheme(&self, scheme: &str) {
         let feature = json!({ "name": "prefers-color-scheme", "value": scheme });
         self.devtools(
             "Emulation.setEmulatedMedia",

@@ -27,7 +27,7 @@ const KINDS: u32 = 20;
 
 /// Results at one port. The program prints them by port, as JSON.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Measured {
+pub struct PortStats {
     /// Responses with a status from 500.
     pub errors: u64,
     /// Time of each request until its response.
@@ -56,7 +56,7 @@ pub fn main() -> ExitCode {
     writeln!(std::io::stdout(), "{json}").map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-async fn call(port: u16, delay_ms: u64, per_second: u32, seconds: u32) -> Measured {
+async fn call(port: u16, delay_ms: u64, per_second: u32, seconds: u32) -> PortStats {
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / per_second);
     let (idle, mut requests) = (Arc::<Mutex<Vec<TcpStream>>>::default(), JoinSet::new());
     for number in 0..per_second * seconds {
@@ -79,7 +79,7 @@ async fn call(port: u16, delay_ms: u64, per_second: u32, seconds: u32) -> Measur
             (status, sent.elapsed())
         });
     }
-    let mut measured = Measured::default();
+    let mut measured = PortStats::default();
     for (status, time) in requests.join_all().await {
         measured.errors += u64::from(status >= 500);
         measured.millis.push(time.as_secs_f64() * 1e3);

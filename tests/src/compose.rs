@@ -7,14 +7,14 @@ use std::{
 };
 
 use crate::{
-    Engine, Host, Lab,
-    engine::{fetched, newest_programs},
+    DockerDaemon, Host, Lab,
+    daemon::{fetched, newest_programs},
     gate::is_gate,
     sidecar, tools,
 };
 
 /// The directory with the `docker-compose` of all tests of projects.
-pub fn plugins() -> PathBuf {
+pub fn plugin_directory() -> PathBuf {
     match std::env::var_os("LAB_COMPOSE") {
         Some(directory) => directory.into(),
         None if is_gate() => stable_plugins(),
@@ -47,19 +47,19 @@ impl<'lab> ProjectDirectory<'lab> {
     ///
     /// # Panics
     /// When the lab's directory is not writable.
-    pub fn new(lab: &'lab Lab, host: usize, engine: &Engine, name: &str) -> Self {
+    pub fn new(lab: &'lab Lab, host: usize, daemon: &DockerDaemon, name: &str) -> Self {
         let host = lab.host(host);
         let home = lab.dir().join(format!("home-{}-{name}", host.name));
         let path = home.join(name);
         fs::create_dir_all(&path)
             .and_then(|()| symlink(sidecar(), home.join("sidecar")))
-            .and_then(|()| symlink(engine.client(), home.join("docker")))
-            .and_then(|()| symlink(plugins(), home.join("cli-plugins")))
+            .and_then(|()| symlink(daemon.client(), home.join("docker")))
+            .and_then(|()| symlink(plugin_directory(), home.join("cli-plugins")))
             .expect("the lab's directory is writable");
         let variables = vec![
             format!("PATH={}:{}", home.display(), tools::search_path()),
             format!("DOCKER_CONFIG={}", home.display()),
-            format!("DOCKER_HOST={}", engine.url()),
+            format!("DOCKER_HOST={}", daemon.url()),
             "SIDECAR_ADDR=127.0.0.1".to_owned(),
         ];
         Self {
@@ -114,15 +114,15 @@ impl<'lab> ProjectDirectory<'lab> {
     ///
     /// # Errors
     /// The same, when it fails or takes more than five minutes.
-    pub fn attempts(&self, script: &str) -> Result<String, String> {
-        self.attempts_within(300, script)
+    pub fn try_run(&self, script: &str) -> Result<String, String> {
+        self.try_run_within(300, script)
     }
 
     /// The same with another limit.
     ///
     /// # Errors
     /// All its output, when it fails or takes longer.
-    pub fn attempts_within(&self, seconds: u32, script: &str) -> Result<String, String> {
+    pub fn try_run_within(&self, seconds: u32, script: &str) -> Result<String, String> {
         let seconds = seconds.to_string();
         let script = format!("exec 2>&1; cd {}; {script}", self.path.display());
         let mut command = vec!["env"];
@@ -143,8 +143,8 @@ impl<'lab> ProjectDirectory<'lab> {
     ///
     /// # Panics
     /// When it does not.
-    pub fn types(&self, script: &str) -> String {
-        let outcome = self.attempts(script);
+    pub fn run(&self, script: &str) -> String {
+        let outcome = self.try_run(script);
         outcome.unwrap_or_else(|output| panic!("{}: {script}\n{output}", self.host.name))
     }
 }

@@ -13,8 +13,8 @@ use std::{
 use rustix::process::Signal;
 
 use crate::{
-    Agent, AgentBuilder, Engine, Exit, Failure, Lab, PROXY_IP, Report, Route, SETTLED, Status,
-    Traffic, eventually,
+    Agent, AgentBuilder, DockerDaemon, Exit, Failure, Lab, PROXY_IP, Report, Route, Status,
+    Traffic, WAIT_TIMEOUT, eventually,
 };
 
 const IMAGE: &str = "lab/backend:1.0";
@@ -44,7 +44,7 @@ pub struct Round {
 /// A host with a daemon, an agent, and instances that are started and stopped.
 #[derive(Debug)]
 pub struct Deploys<'lab> {
-    engine: &'lab Engine,
+    daemon: &'lab DockerDaemon,
     agent: Agent,
     /// Running containers, the oldest first.
     running: VecDeque<String>,
@@ -66,14 +66,19 @@ impl<'lab> Deploys<'lab> {
     ///
     /// # Panics
     /// When they do not.
-    pub fn start(lab: &Lab, engine: &'lab Engine, agent: AgentBuilder<'_>, backend: &Path) -> Self {
-        engine.import_backend(lab, backend, IMAGE);
+    pub fn start(
+        lab: &Lab,
+        daemon: &'lab DockerDaemon,
+        agent: AgentBuilder<'_>,
+        backend: &Path,
+    ) -> Self {
+        daemon.import_backend(lab, backend, IMAGE);
         let agent = agent
             .env("SIDECAR_DISCOVERY", "docker")
-            .env("DOCKER_URL", &engine.url())
+            .env("DOCKER_URL", &daemon.url())
             .start();
         let mut deploys = Self {
-            engine,
+            daemon,
             agent,
             running: VecDeque::new(),
             number: 0,
@@ -83,7 +88,7 @@ impl<'lab> Deploys<'lab> {
         };
         deploys.scale(2);
         deploys.await_ready();
-        eventually("they are reached", SETTLED, || {
+        eventually("they are reached", WAIT_TIMEOUT, || {
             match deploys.agent.host.route(SERVICE_PORT) {
                 Route::Answer(_) => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -149,12 +154,12 @@ impl<'lab> Deploys<'lab> {
     /// Starts a container and waits until the agent lists it as healthy.
     fn run(&self, name: &str) {
         self.event(format!("start of {name}"));
-        let id = self.engine.cli(&format!(
+        let id = self.daemon.cli(&format!(
             "run -d --rm -P --name {name} -l ServiceName={SERVICE} -l ServicePort_80={SERVICE_PORT} \
              -l HealthCheck=HttpGet -l 'HealthCheckArgs=http://{{{{ host }}}}:{{{{ tcp {SERVICE_PORT} }}}}/' \
              {IMAGE} /lab-backend 0.0.0.0:80 {name} {LINGER_MS}"
         ));
-        eventually(&format!("{name} is healthy"), SETTLED, || {
+        eventually(&format!("{name} is healthy"), WAIT_TIMEOUT, || {
             let instances = self.agent.instances(SERVICE)?;
             let new = instances
                 .iter()
@@ -169,7 +174,7 @@ impl<'lab> Deploys<'lab> {
 
     fn stop(&self, name: &str) {
         self.event(format!("stop of {name}"));
-        self.engine.docker(&["stop", name]);
+        self.daemon.docker(&["stop", name]);
         self.event(format!("end of {name}"));
     }
 
@@ -178,14 +183,14 @@ impl<'lab> Deploys<'lab> {
         self.ended += 1;
         self.event(format!("kill of {name}"));
         let begun = Instant::now();
-        self.engine.docker(&["kill", &name]);
+        self.daemon.docker(&["kill", &name]);
         self.kills.push((begun, Instant::now() + KILL_DELAY));
     }
 
     fn restart_agent(&mut self) {
         self.event("restart of the agent".to_owned());
         self.agent.signal(Signal::USR1);
-        let (exit, _) = self.agent.ends(STOPPED);
+        let (exit, _) = self.agent.wait_for_exit(STOPPED);
         assert_eq!(exit, Exit::Code(0));
         self.agent.restart();
         self.await_ready();
@@ -193,12 +198,14 @@ impl<'lab> Deploys<'lab> {
     }
 
     fn await_ready(&self) {
-        eventually("the agent is ready", SETTLED, || self.agent.expect_ready());
+        eventually("the agent is ready", WAIT_TIMEOUT, || {
+            self.agent.expect_ready()
+        });
     }
 
     /// Failures that a deploy must not cause. Allowed are only those of non-idempotent requests that were in flight
     /// when an instance was killed.
-    pub fn inexcusable<'a>(&self, report: &'a Report) -> Vec<&'a Failure> {
+    pub fn unexpected_failures<'a>(&self, report: &'a Report) -> Vec<&'a Failure> {
         let excused = |failure: &Failure| {
             let overlaps =
                 |(begun, over): &(_, _)| failure.failed >= *begun && failure.sent <= *over;
@@ -220,7 +227,7 @@ impl<'lab> Deploys<'lab> {
             report.requests,
             self.ended,
             report.failed,
-            self.inexcusable(report).len(),
+            self.unexpected_failures(report).len(),
             report.answers.len(),
             report.time(0.5),
             report.time(0.99),

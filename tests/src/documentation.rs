@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Root directory of the project.
-pub fn project() -> PathBuf {
+pub fn project_root() -> PathBuf {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     tests
         .parent()
@@ -70,7 +70,7 @@ impl Page {
     /// # Panics
     /// When there is no such file.
     pub fn read(name: &str) -> Self {
-        let path = project().join(name);
+        let path = project_root().join(name);
         let text =
             fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         Self {
@@ -81,7 +81,7 @@ impl Page {
 
     /// The README and all pages below `docs`.
     pub fn all() -> Vec<Self> {
-        let root = project();
+        let root = project_root();
         let mut names = vec!["README.md".to_owned()];
         let mut directories = vec![root.join("docs")];
         while let Some(directory) = directories.pop() {
@@ -146,7 +146,7 @@ impl Page {
     ///
     /// # Panics
     /// When there is no such heading; and as [`Page::blocks`].
-    pub fn part(&self, heading: &str) -> Vec<Block> {
+    pub fn section(&self, heading: &str) -> Vec<Block> {
         let level = heading
             .split(' ')
             .next()
@@ -271,7 +271,7 @@ impl Block {
     ///
     /// A line `…` stands for any number of lines, and `…` at the end of a line for any rest. The width of blanks does not
     /// count, and neither do the values that differ between runs: IDs, fingerprints, times of day and durations.
-    pub fn shows(&self, output: &str) -> bool {
+    pub fn matches_output(&self, output: &str) -> bool {
         let printed = self.text.lines().filter(|line| !line.starts_with("$ "));
         // A release adds such a line for each step that is slow, after the name of the host.
         let real = output.lines().filter(|line| !line.contains("  … "));
@@ -282,7 +282,7 @@ impl Block {
     }
 
     /// Header rows of tables in its output, with single blanks between the columns.
-    pub fn table_heads(&self) -> Vec<String> {
+    pub fn table_headers(&self) -> Vec<String> {
         let lines = self.text.lines().map(words);
         let is_head = |line: &String| {
             let mut words = line.split(' ');
@@ -350,11 +350,11 @@ mod tests {
             note: Note::default(),
         };
         let output = "release 1 at c47d18e0b5a2 in 2 min\nWrote a file\n";
-        assert!(block.shows(output));
-        assert!(block.shows(&format!("a\nb\n{output}")));
-        assert!(!block.shows(&format!("{output}a\n")));
-        assert!(!block.shows(&output.replace("release 1", "release 2")));
-        assert!(!block.shows(""));
+        assert!(block.matches_output(output));
+        assert!(block.matches_output(&format!("a\nb\n{output}")));
+        assert!(!block.matches_output(&format!("{output}a\n")));
+        assert!(!block.matches_output(&output.replace("release 1", "release 2")));
+        assert!(!block.matches_output(""));
     }
 
     #[test]
@@ -376,7 +376,7 @@ mod tests {
         assert_eq!(blocks.len(), 1);
         assert_eq!(blocks[0].line, 4);
         assert_eq!(blocks[0].script().as_deref(), Some("one \\\ntwo\n"));
-        assert_eq!(blocks[0].table_heads(), ["NAME STATE"]);
+        assert_eq!(blocks[0].table_headers(), ["NAME STATE"]);
         let note = Note {
             host: Some("web-02".to_owned()),
             stays: true,

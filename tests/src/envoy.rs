@@ -18,12 +18,12 @@ pub struct Bootstrap(Value);
 
 impl Bootstrap {
     /// Output of `sidecar envoy-bootstrap`: incremental xDS.
-    pub fn ours() -> Self {
+    pub fn delta() -> Self {
         Self::printed(&[])
     }
 
     /// Output of `sidecar envoy-bootstrap --sotw`: state-of-the-world xDS.
-    pub fn ours_sotw() -> Self {
+    pub fn sotw() -> Self {
         Self::printed(&["--sotw"])
     }
 
@@ -44,7 +44,7 @@ impl Bootstrap {
 
     /// Configuration of users of Go Sidecar: state-of-the-world xDS, HTTP/2 by the deprecated option, no settings for
     /// retry back-off or keep-alive.
-    pub fn as_users_have_it(node: &str) -> Self {
+    pub fn legacy(node: &str) -> Self {
         let ads = json!({ "ads": {}, "resource_api_version": "V3" });
         let address =
             |port: u16| json!({ "socket_address": { "address": "127.0.0.1", "port_value": port } });
@@ -102,7 +102,7 @@ impl Envoy {
         let mut command = vec!["envoy", "--disable-hot-restart", "--concurrency", "1"];
         command.extend(["-l", "info", "-c", &file]);
         Self {
-            process: lab.program(host, "envoy", &command),
+            process: lab.spawn(host, "envoy", &command),
         }
     }
 

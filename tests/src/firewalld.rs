@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::{Lab, SETTLED, host::Host, process::Process, tools, wait::eventually};
+use crate::{Lab, WAIT_TIMEOUT, host::Host, process::Process, tools, wait::eventually};
 
 /// Unpacks firewalld, and the dependencies that this machine lacks, into `$1/root`.
 const UNPACK: &str = r#"
@@ -76,7 +76,7 @@ impl Firewalld {
         let rules = format!("--config-file={}", lab.write("bus.conf", &rules).display());
         let command = [&*format!("{root}/usr/bin/dbus-daemon"), "--nofork", &rules];
         let bus_process = Process::start(host, lab.dir(), "dbus", &[], &command, &env);
-        eventually("D-Bus listens", SETTLED, || {
+        eventually("D-Bus listens", WAIT_TIMEOUT, || {
             std::os::unix::net::UnixStream::connect(&bus).map_err(|error| error.to_string())
         });
 
@@ -90,7 +90,7 @@ impl Firewalld {
             client,
             _processes: [daemon, bus_process],
         };
-        eventually("firewalld runs", SETTLED, || {
+        eventually("firewalld runs", WAIT_TIMEOUT, || {
             firewalld.try_run(&["--state"])
         });
         firewalld

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::SETTLED;
+use crate::WAIT_TIMEOUT;
 
 /// Whether `tests/run gate` runs this test.
 pub(crate) fn is_gate() -> bool {
@@ -15,7 +15,7 @@ pub(crate) fn is_gate() -> bool {
 /// The deadline for a condition that is promised within this time.
 pub(crate) fn deadline(promised: Duration) -> Duration {
     if is_gate() {
-        promised.max(SETTLED)
+        promised.max(WAIT_TIMEOUT)
     } else {
         promised
     }

@@ -17,7 +17,7 @@ use crate::Host;
 /// A request: its path, its cookie and its document.
 #[derive(Debug, Clone)]
 #[expect(missing_docs, reason = "described above")]
-pub struct Posted {
+pub struct HookRequest {
     pub path: String,
     pub cookie: String,
     pub body: Value,
@@ -26,7 +26,7 @@ pub struct Posted {
 /// A receiver that listens until the test ends.
 #[derive(Debug)]
 pub struct Hook {
-    received: Arc<Mutex<Vec<Posted>>>,
+    received: Arc<Mutex<Vec<HookRequest>>>,
     status: Arc<AtomicU16>,
 }
 
@@ -47,7 +47,7 @@ impl Hook {
     }
 
     /// Sets the status of all further responses.
-    pub fn answer(&self, status: u16) {
+    pub fn set_status(&self, status: u16) {
         self.status.store(status, Ordering::SeqCst);
     }
 
@@ -55,7 +55,7 @@ impl Hook {
     ///
     /// # Panics
     /// When the receiver panicked.
-    pub fn taken(&self) -> Vec<Posted> {
+    pub fn requests(&self) -> Vec<HookRequest> {
         self.received
             .lock()
             .expect("the lock is not poisoned")
@@ -63,7 +63,7 @@ impl Hook {
     }
 }
 
-fn serve(listener: &TcpListener, received: &Mutex<Vec<Posted>>, status: &AtomicU16) {
+fn serve(listener: &TcpListener, received: &Mutex<Vec<HookRequest>>, status: &AtomicU16) {
     for mut stream in listener.incoming().flatten() {
         let Some(event) = read(&stream) else { continue };
         received
@@ -77,7 +77,7 @@ fn serve(listener: &TcpListener, received: &Mutex<Vec<Posted>>, status: &AtomicU
     }
 }
 
-fn read(stream: &TcpStream) -> Option<Posted> {
+fn read(stream: &TcpStream) -> Option<HookRequest> {
     let mut reader = BufReader::new(stream);
     let mut line = String::new();
     reader.read_line(&mut line).ok()?;
@@ -98,5 +98,5 @@ fn read(stream: &TcpStream) -> Option<Posted> {
     let mut body = vec![0; length];
     reader.read_exact(&mut body).ok()?;
     let body = serde_json::from_slice(&body).ok()?;
-    Some(Posted { path, cookie, body })
+    Some(HookRequest { path, cookie, body })
 }

@@ -27,9 +27,9 @@ pub(crate) const ENTER_GROUP: &str = r#"[ -z "$1" ] || echo $$ > "$1" || exit 1;
 
 /// Timeout of one read or write. A poll whose request is lost has time for further attempts within
 /// [`crate::WAIT_TIMEOUT`].
-const TRANSFER: Duration = Duration::from_secs(15);
+const IO_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of one connection attempt, and of a poll for which silence is a result.
-pub const PATIENCE: Duration = Duration::from_secs(3);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A host of the lab. Its methods open sockets in its own network.
 #[derive(Debug)]
@@ -105,9 +105,9 @@ impl Host {
     /// # Errors
     /// As the system reports them; a refused connection is [`io::ErrorKind::ConnectionRefused`].
     pub fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        let stream = self.within(|| TcpStream::connect_timeout(&to, PATIENCE))?;
-        stream.set_read_timeout(Some(TRANSFER))?;
-        stream.set_write_timeout(Some(TRANSFER))?;
+        let stream = self.within(|| TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))?;
+        stream.set_read_timeout(Some(IO_TIMEOUT))?;
+        stream.set_write_timeout(Some(IO_TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
@@ -125,7 +125,7 @@ impl Host {
     ///
     /// # Panics
     /// When the system refuses.
-    pub fn datagrams(&self, at: SocketAddr) -> UdpSocket {
+    pub fn bind_udp(&self, at: SocketAddr) -> UdpSocket {
         self.within(|| UdpSocket::bind(at))
             .unwrap_or_else(|error| panic!("{} cannot bind {at}: {error}", self.name))
     }
@@ -150,14 +150,14 @@ impl Host {
     ///
     /// # Errors
     /// As [`Host::request`].
-    pub fn get_patiently(
+    pub fn get_with_timeout(
         &self,
         to: SocketAddr,
         path: &str,
-        patience: Duration,
+        timeout: Duration,
     ) -> io::Result<Response> {
         let stream = self.connect(to)?;
-        stream.set_read_timeout(Some(patience))?;
+        stream.set_read_timeout(Some(timeout))?;
         Response::read(stream, &Request::get(path))
     }
 
@@ -186,7 +186,7 @@ impl Host {
     ///
     /// # Errors
     /// When there is no connection.
-    pub fn stalled(&self, to: SocketAddr, path: &str) -> io::Result<TcpStream> {
+    pub fn send_without_reading(&self, to: SocketAddr, path: &str) -> io::Result<TcpStream> {
         let mut stream = self.connect(to)?;
         Request::get(path).write(&mut stream)?;
         Ok(stream)

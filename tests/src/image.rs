@@ -22,7 +22,7 @@ impl Image {
     ///
     /// # Panics
     /// When a file is missing.
-    pub fn of_files(lab: &Lab, files: &[(&Path, &str)]) -> Self {
+    pub fn from_files(lab: &Lab, files: &[(&Path, &str)]) -> Self {
         let root = directory(lab);
         let copy = |from: &Path, to: &Path| {
             fs::create_dir_all(to.parent().expect("it lies in a directory"))
@@ -59,7 +59,7 @@ impl Image {
     ///
     /// # Panics
     /// When it is not installed.
-    pub fn of_postgres(lab: &Lab) -> Self {
+    pub fn postgres(lab: &Lab) -> Self {
         let programs = tools::postgres_programs();
         let start = format!(
         "#!/bin/sh
@@ -109,7 +109,7 @@ impl Image {
                 .to_owned();
             files.push((path, place));
         }
-        Self::of_files(
+        Self::from_files(
             lab,
             &Vec::from_iter(files.iter().map(|(path, place)| (&**path, &**place))),
         )

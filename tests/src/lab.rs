@@ -16,12 +16,12 @@ use rustix::{
 
 pub use self::packet_filter::PacketFilter;
 use crate::{
-    SETTLED,
+    WAIT_TIMEOUT,
     host::Host,
     leftovers,
     process::Process,
     profile::{Interface, Link, Profile},
-    recording::Recording,
+    recording::PacketCapture,
     tools,
     wait::eventually,
 };
@@ -59,7 +59,7 @@ impl Lab {
     ///
     /// # Panics
     /// As [`Lab::new`].
-    pub fn alone(names: &[&str]) -> Self {
+    pub fn exclusive(names: &[&str]) -> Self {
         let lock = open_lock();
         lock.lock().expect("the lock can be waited for");
         Self::build(lock, Profile::Private(PRIVATE), names)
@@ -233,7 +233,7 @@ impl Lab {
     ///
     /// # Panics
     /// When the system refuses.
-    pub fn behind(&self, number: usize) -> Arc<Host> {
+    pub fn add_network_behind(&self, number: usize) -> Arc<Host> {
         let host = self.host(number);
         let namespace = format!("{}-behind{number}", self.tag);
         let (gateway, ip) = ([172, 31, 0, 1], Ipv4Addr::new(172, 31, 0, 2));
@@ -268,13 +268,13 @@ impl Lab {
     ///
     /// # Panics
     /// When it is not installed or cannot be started.
-    pub fn program(&self, host: usize, title: &str, command: &[&str]) -> Process {
+    pub fn spawn(&self, host: usize, title: &str, command: &[&str]) -> Process {
         tools::require(command[0]);
         Process::start(self.host(host), self.dir(), title, &[], command, &[])
     }
 
     /// Disconnects all interfaces of a host, or connects them again.
-    pub fn cable(&self, number: usize, up: bool) {
+    pub fn set_link_up(&self, number: usize, up: bool) {
         let state = if up { "up" } else { "down" };
         for port in &self.ports[number] {
             ip(&self.bridge, &format!("link set {port} {state}"));
@@ -312,8 +312,8 @@ impl Lab {
     /// [`Lab::set_link_up`] connects it again.
     pub fn cut_power(&self, number: usize) {
         let host = self.host(number);
-        self.cable(number, false);
-        eventually("the host's programs end", SETTLED, || {
+        self.set_link_up(number, false);
+        eventually("the host's programs end", WAIT_TIMEOUT, || {
             leftovers::end_processes(&host.namespace);
             let pids = host.pids();
             pids.is_empty()
@@ -335,7 +335,7 @@ impl Lab {
     ///
     /// # Panics
     /// When the system refuses.
-    pub fn lose(&self, number: usize, percent: u8) {
+    pub fn start_packet_loss(&self, number: usize, percent: u8) {
         let rules = format!(
             "table inet loss {{ chain input {{ type filter hook input priority 0; \
              iifname \"eth0\" numgen random mod 100 < {percent} counter drop; }}; }}"
@@ -349,7 +349,7 @@ impl Lab {
     ///
     /// # Panics
     /// When no loss was set.
-    pub fn lose_no_more(&self, number: usize) -> u64 {
+    pub fn stop_packet_loss(&self, number: usize) -> u64 {
         tools::require("nft");
         let nft = ["ip", "netns", "exec", &self.host(number).namespace, "nft"];
         let rules = tools::run(&[&nft[..], &["list", "table", "inet", "loss"]].concat());
@@ -365,7 +365,7 @@ impl Lab {
     ///
     /// # Panics
     /// When the system refuses.
-    pub fn pass_only(&self, number: usize, port: u16) {
+    pub fn allow_only_port(&self, number: usize, port: u16) {
         let rules = format!(
             "table inet firewall {{ chain incoming {{ type filter hook prerouting priority -150; \
              iifname != \"eth0\" accept; ct direction reply accept; \
@@ -378,9 +378,9 @@ impl Lab {
     ///
     /// # Panics
     /// When the system refuses.
-    pub fn record(&self, texts: &'static [&'static str]) -> Recording {
+    pub fn capture_packets(&self, texts: &'static [&'static str]) -> PacketCapture {
         let nowhere = Ipv4Addr::UNSPECIFIED.into();
-        Recording::start(Host::new("bridge", &[nowhere], self.bridge.clone()), texts)
+        PacketCapture::start(Host::new("bridge", &[nowhere], self.bridge.clone()), texts)
     }
 
     /// Logs of all programs, each below its file name.

@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, fs, os::unix::fs::symlink, path::PathBuf};
 
-use crate::{Lab, Process, ProjectDirectory, SETTLED, eventually, sidecar, tools};
+use crate::{Lab, Process, ProjectDirectory, WAIT_TIMEOUT, eventually, sidecar, tools};
 
 /// Gives a server its own `/run`, and a root that is not locked and has no profile.
 const SERVE: &str = r#"
@@ -77,7 +77,7 @@ impl<'lab> Laptop<'lab> {
     }
 
     /// Starts a server on the host of a directory. Root logs in with the variables of that, and has its home above it.
-    pub fn gets_login(&mut self, directory: &ProjectDirectory<'_>) {
+    pub fn start_ssh_server(&mut self, directory: &ProjectDirectory<'_>) {
         let (host, variables) = (directory.host, directory.variables.join(" "));
         let home = directory.path.with_file_name("");
         let login = format!(
@@ -97,8 +97,8 @@ impl<'lab> Laptop<'lab> {
             &command,
             &[],
         ));
-        eventually("the login works", SETTLED, || {
-            self.project.attempts(&format!("ssh {} true", host.name))
+        eventually("the login works", WAIT_TIMEOUT, || {
+            self.project.try_run(&format!("ssh {} true", host.name))
         });
     }
 }

@@ -14,7 +14,7 @@ const PAUSE: Duration = Duration::from_millis(4);
 
 /// [`under_load_from`] one host.
 pub fn under_load(host: &Host, ports: &[u16], act: impl FnOnce()) -> usize {
-    under_load_of(&[host], ports, act)
+    under_load_from(&[host], ports, act)
 }
 
 /// Runs a function while one client for each of these hosts and service ports sends requests, each on a new connection.
@@ -22,7 +22,7 @@ pub fn under_load(host: &Host, ports: &[u16], act: impl FnOnce()) -> usize {
 ///
 /// # Panics
 /// When a request failed.
-pub fn under_load_of(hosts: &[impl Borrow<Host>], ports: &[u16], act: impl FnOnce()) -> usize {
+pub fn under_load_from(hosts: &[impl Borrow<Host>], ports: &[u16], act: impl FnOnce()) -> usize {
     let (done, requests) = (AtomicBool::new(false), AtomicUsize::new(0));
     let send = |host: &Host, port| {
         let mut failures = Vec::new();

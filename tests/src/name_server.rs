@@ -24,7 +24,7 @@ impl<'lab> NameServer<'lab> {
             write_zone(lab, hosts).display()
         );
         let title = format!("dnsmasq-{}", hosts[0]);
-        let process = lab.program(on, &title, &Vec::from_iter(command.split(' ')));
+        let process = lab.spawn(on, &title, &Vec::from_iter(command.split(' ')));
         Self { lab, process }
     }
 

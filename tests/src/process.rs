@@ -112,7 +112,7 @@ impl Process {
     }
 
     /// Number of log lines with `word`.
-    pub fn mentions(&self, word: &str) -> usize {
+    pub fn count_log_lines(&self, word: &str) -> usize {
         self.log()
             .lines()
             .filter(|line| line.contains(word))
@@ -120,7 +120,7 @@ impl Process {
     }
 
     /// Exit status, if it has ended.
-    pub fn exit(&mut self) -> Option<Exit> {
+    pub fn exit_status(&mut self) -> Option<Exit> {
         let status = self
             .child
             .try_wait()
@@ -135,11 +135,11 @@ impl Process {
     ///
     /// # Panics
     /// When it still runs after that time.
-    pub fn ends(&mut self, within: Duration) -> (Exit, Duration) {
+    pub fn wait_for_exit(&mut self, within: Duration) -> (Exit, Duration) {
         let start = Instant::now();
         let what = format!("{} ends", self.title);
         let exit = eventually(&what, within, || {
-            self.exit().ok_or_else(|| "it runs".to_owned())
+            self.exit_status().ok_or_else(|| "it runs".to_owned())
         });
         (exit, start.elapsed())
     }
@@ -150,7 +150,7 @@ impl Process {
     /// When it has ended.
     pub fn signal(&mut self, signal: Signal) {
         assert_eq!(
-            self.exit(),
+            self.exit_status(),
             None,
             "{} ended before it was sent {signal:?}",
             self.title

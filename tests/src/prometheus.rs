@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{API_PORT, Host, Lab, Process, SETTLED, eventually, project};
+use crate::{API_PORT, Host, Lab, Process, WAIT_TIMEOUT, eventually, project_root};
 
 /// All durations of the rules, and the usual interval of 15 s, are divided by this factor.
 const SPEED: u32 = 10;
@@ -35,7 +35,7 @@ impl Prometheus {
     /// # Panics
     /// When it is not installed, or does not reach all these agents.
     pub fn start(lab: &Lab, host: usize, targets: &[usize]) -> Self {
-        let rules = fs::read_to_string(project().join("packaging/alerts.yml"));
+        let rules = fs::read_to_string(project_root().join("packaging/alerts.yml"));
         let rules = lab.write("alerts.yml", &faster(&rules.expect("the rules exist")));
         let groups = targets.iter().map(|number| {
             let host = lab.host(*number);
@@ -50,7 +50,7 @@ impl Prometheus {
             "scrape_configs": [{ "job_name": "any-name", "static_configs": Vec::from_iter(groups) }],
         });
         let prometheus = Self::with_config(lab, host, &config.to_string());
-        eventually("Prometheus has scraped all agents", SETTLED, || {
+        eventually("Prometheus has scraped all agents", WAIT_TIMEOUT, || {
             let agents = prometheus.query("sidecar:agent")?;
             let is_complete = agents.len() == targets.len();
             is_complete
@@ -71,7 +71,7 @@ impl Prometheus {
             &listen,
         ];
         Self {
-            _process: Some(lab.program(host, "prometheus", &command)),
+            _process: Some(lab.spawn(host, "prometheus", &command)),
             ..Self::at(lab.host(host), Ipv4Addr::LOCALHOST.into())
         }
     }
@@ -111,7 +111,9 @@ impl Prometheus {
     pub fn query(&self, expression: &str) -> Result<Vec<BTreeMap<String, String>>, String> {
         let encoded = Vec::from_iter(expression.bytes().map(|byte| format!("%{byte:02x}")));
         let path = format!("/api/v1/query?query={}", encoded.concat());
-        let response = self.host.get_patiently(self.address, &path, SETTLED);
+        let response = self
+            .host
+            .get_with_timeout(self.address, &path, WAIT_TIMEOUT);
         let body = response.map_err(|error| error.to_string())?.body;
         let document: Value = serde_json::from_str(&body).map_err(|_| body.clone())?;
         let series = document["data"]["result"].as_array().ok_or(body)?;

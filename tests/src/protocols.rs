@@ -256,7 +256,7 @@ impl Session {
 impl Transport {
     fn open(host: &Host, protocol: Protocol, to: SocketAddr) -> Result<Self, Failure> {
         if protocol == Protocol::Udp {
-            let socket = host.datagrams((Ipv4Addr::UNSPECIFIED, 0).into());
+            let socket = host.bind_udp((Ipv4Addr::UNSPECIFIED, 0).into());
             socket.set_read_timeout(Some(REPLY))?;
             host.within(|| socket.connect(to))?;
             return Ok(Self::Udp(socket));

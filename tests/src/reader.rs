@@ -8,8 +8,8 @@ use std::{cell::RefCell, fs, ops::Range, os::unix::fs::symlink, path::PathBuf};
 use rustix::process::Signal;
 
 use crate::{
-    Engine, Exit, Lab, Process, SETTLED, binary,
-    documentation::{Block, Page, project, words},
+    DockerDaemon, Exit, Lab, Process, WAIT_TIMEOUT, binary,
+    documentation::{Block, Page, project_root, words},
     tools,
     wait::eventually,
 };
@@ -33,7 +33,7 @@ exec $3 bash -e -o pipefail -c "$2"
 
 /// A shell on each host of a lab.
 #[derive(Debug)]
-pub struct Reader<'lab> {
+pub struct DocRunner<'lab> {
     lab: &'lab Lab,
     home: PathBuf,
     running: Vec<Running>,
@@ -50,7 +50,7 @@ struct Running {
     process: Process,
 }
 
-impl<'lab> Reader<'lab> {
+impl<'lab> DocRunner<'lab> {
     /// Creates the working directory.
     ///
     /// # Panics
@@ -60,7 +60,7 @@ impl<'lab> Reader<'lab> {
         fs::create_dir(&home).expect("the lab's directory is writable");
         // Directories of a clone of the project.
         for name in ["docker", "docs", "examples"] {
-            symlink(project().join(name), home.join(name))
+            symlink(project_root().join(name), home.join(name))
                 .expect("the lab's directory is writable");
         }
         // The tests run as root already, and the real `sudo` would not find the program under test.
@@ -83,7 +83,7 @@ impl<'lab> Reader<'lab> {
             }
             let etc = own.join("etc").display().to_string();
             tools::run(&["cp", "-a", "/etc/.", &etc]);
-            reader.puts(
+            reader.write_file(
                 number,
                 "/etc/hosts",
                 &format!("127.0.0.1 localhost\n{names}"),
@@ -101,7 +101,7 @@ impl<'lab> Reader<'lab> {
     ///
     /// # Panics
     /// When writing fails.
-    pub fn puts(&self, host: usize, path: &str, content: &str) {
+    pub fn write_file(&self, host: usize, path: &str, content: &str) {
         let at = match path.strip_prefix('/') {
             Some(path) => self.own(host).join(path),
             None => self.home.join(path),
@@ -115,9 +115,9 @@ impl<'lab> Reader<'lab> {
     ///
     /// # Panics
     /// When writing fails.
-    pub fn has_engine(&self, host: usize, engine: &Engine) {
+    pub fn link_docker_socket(&self, host: usize, daemon: &DockerDaemon) {
         let at = self.own(host).join("run/docker.sock");
-        symlink(engine.socket(), at).expect("the lab's directory is writable");
+        symlink(daemon.socket(), at).expect("the lab's directory is writable");
     }
 
     /// The command that runs a script on a host.
@@ -142,7 +142,7 @@ impl<'lab> Reader<'lab> {
     ///
     /// # Panics
     /// When it cannot be started.
-    pub fn starts(&mut self, host: usize, script: &str) {
+    pub fn spawn(&mut self, host: usize, script: &str) {
         let title = format!("reader-{}", self.running.len() + 1);
         let process = self.launch(host, &title, script);
         self.running.push(Running {
@@ -163,19 +163,19 @@ impl<'lab> Reader<'lab> {
     fn launch(&self, host: usize, title: &str, script: &str) -> Process {
         let command = self.command(host, &self.with_join_line(script), "");
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
-        self.lab.program(host, title, &command)
+        self.lab.spawn(host, title, &command)
     }
 
     /// Sends a signal to the first program that was started on a host, waits for its end, and starts it again.
     ///
     /// # Panics
     /// When no program was started there, or its exit code is not 0.
-    pub fn restarts(&mut self, host: usize, signal: Signal) {
+    pub fn restart(&mut self, host: usize, signal: Signal) {
         let place = self.running.iter().position(|running| running.host == host);
         let place = place.expect("a program runs on the host");
         let running = &mut self.running[place];
         running.process.signal(signal);
-        let (exit, _) = running.process.ends(SETTLED);
+        let (exit, _) = running.process.wait_for_exit(WAIT_TIMEOUT);
         assert_eq!(exit, Exit::Code(0), "{:?}", running.script);
         let script = running.script.clone();
         self.running[place].process = self.launch(host, &format!("reader-{}", place + 1), &script);
@@ -185,20 +185,20 @@ impl<'lab> Reader<'lab> {
     ///
     /// # Panics
     /// When no program was started there.
-    pub fn stops(&mut self, host: usize) {
+    pub fn stop(&mut self, host: usize) {
         let place = self.running.iter().position(|running| running.host == host);
         let mut running = self
             .running
             .remove(place.expect("a program runs on the host"));
         running.process.signal(Signal::TERM);
-        running.process.ends(SETTLED);
+        running.process.wait_for_exit(WAIT_TIMEOUT);
     }
 
     /// Runs a script and returns its output if it has the code `exit_code`.
     ///
     /// # Errors
     /// With its output, for any other exit code.
-    pub fn types(&self, host: usize, script: &str, ends: i32) -> Result<String, String> {
+    pub fn try_run(&self, host: usize, script: &str, exit_code: i32) -> Result<String, String> {
         let script = self.with_join_line(script);
         let name = &self.lab.host(host).name;
         // `hostname` must return the name of the host.
@@ -215,7 +215,7 @@ impl<'lab> Reader<'lab> {
         if let Some(line) = out.lines().find(|line| line.starts_with("SIDECAR_JOIN=")) {
             self.join_line.replace(Some(line.to_owned()));
         }
-        if output.status.code() == Some(ends) {
+        if output.status.code() == Some(exit_code) {
             Ok(out)
         } else {
             Err(format!("{}:\n{out}{err}", output.status))
@@ -226,33 +226,33 @@ impl<'lab> Reader<'lab> {
     ///
     /// # Panics
     /// When a command does not give the documented result before the timeout.
-    pub fn follows(&mut self, page: &str, aside: &[&str]) {
+    pub fn run_page(&mut self, page: &str, skipped: &[&str]) {
         let page = Page::read(page);
-        self.follows_blocks(&page, page.blocks(), aside);
+        self.run_blocks(&page, page.blocks(), skipped);
     }
 
     /// Runs the command blocks below one heading.
     ///
     /// # Panics
     /// As [`DocRunner::run_page`], and when there is no such heading.
-    pub fn follows_part(&mut self, page: &str, heading: &str) {
+    pub fn run_section(&mut self, page: &str, heading: &str) {
         let page = Page::read(page);
-        let blocks = page.part(heading);
-        self.follows_blocks(&page, blocks, &[]);
+        let blocks = page.section(heading);
+        self.run_blocks(&page, blocks, &[]);
     }
 
-    fn follows_blocks(&mut self, page: &Page, blocks: Vec<Block>, aside: &[&str]) {
+    fn run_blocks(&mut self, page: &Page, blocks: Vec<Block>, skipped: &[&str]) {
         for block in blocks {
             let script = block.script().unwrap_or_default();
-            if !aside.contains(&script.lines().next().unwrap_or_default()) {
-                self.follows_block(page, &block);
+            if !skipped.contains(&script.lines().next().unwrap_or_default()) {
+                self.run_block(page, &block);
             }
         }
         for Running {
             script, process, ..
         } in &mut self.running
         {
-            let exit = process.exit();
+            let exit = process.exit_status();
             assert_eq!(exit, None, "{script:?} has ended:\n{}", process.log());
         }
     }
@@ -278,24 +278,24 @@ impl<'lab> Reader<'lab> {
     ///
     /// # Panics
     /// As [`DocRunner::run_page`].
-    pub fn follows_block(&mut self, page: &Page, block: &Block) {
+    pub fn run_block(&mut self, page: &Page, block: &Block) {
         let note = &block.note;
         for host in self.hosts_of(page, block) {
             if let Some(file) = &note.file {
-                self.puts(host, file, &block.text);
+                self.write_file(host, file, &block.text);
             }
             let Some(script) = block.script() else {
                 continue;
             };
             if note.stays {
-                self.starts(host, &script);
+                self.spawn(host, &script);
                 continue;
             }
             let goal = format!("{}:{} on host {}", page.name, block.line, host + 1);
-            eventually(&goal, SETTLED, || {
-                let out = self.types(host, &script, note.ends)?;
+            eventually(&goal, WAIT_TIMEOUT, || {
+                let out = self.try_run(host, &script, note.ends)?;
                 let flat = words(&out);
-                let mut expected = note.says.iter().cloned().chain(block.table_heads());
+                let mut expected = note.says.iter().cloned().chain(block.table_headers());
                 match expected.find(|part| !flat.contains(part.as_str())) {
                     Some(missing) => Err(format!("no {missing:?} in:\n{out}")),
                     None => Ok(()),

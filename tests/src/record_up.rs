@@ -11,7 +11,9 @@ use std::{
     thread,
 };
 
-use crate::{Engine, IMAGE, Lab, Laptop, ProjectDirectory, SETTLED, eventually, project};
+use crate::{
+    DockerDaemon, IMAGE, Lab, Laptop, ProjectDirectory, WAIT_TIMEOUT, eventually, project_root,
+};
 
 /// Uses every key.
 const SETTINGS: &str = "\
@@ -59,33 +61,33 @@ pub fn main() -> io::Result<()> {
     let arguments = Vec::from_iter(std::env::args().skip(1));
     match arguments.as_slice() {
         [flag, directory, ssh @ ..] if flag == "--relay" => relay(Path::new(directory), ssh),
-        [commit] => record(&project().join("tests/vectors/released").join(commit)),
+        [commit] => record(&project_root().join("tests/vectors/released").join(commit)),
         _ => Err(io::Error::other("usage: lab-record-up COMMIT")),
     }
 }
 
 fn record(result: &Path) -> io::Result<()> {
     let lab = Lab::new(&["one", "two", "laptop"]);
-    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), "page"));
+    let daemons = [0, 1].map(|host| DockerDaemon::start(&lab, lab.host(host), "page"));
     let agents = [0, 1].map(|host| {
-        engines[host]
+        daemons[host]
             .agent(&lab, host)
-            .without("SIDECAR_SEEDS")
+            .env_remove("SIDECAR_SEEDS")
             .start()
     });
-    let hosts = [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    let hosts = [0, 1].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     let mut laptop = Laptop::new(&lab, "shop");
     for (agent, host) in agents.iter().zip(&hosts) {
-        eventually("the agent is ready", SETTLED, || agent.expect_ready());
-        laptop.gets_login(host);
+        eventually("the agent is ready", WAIT_TIMEOUT, || agent.expect_ready());
+        laptop.start_ssh_server(host);
         // Before a move, the hosts compare a read-only volume that both have.
-        host.types(&format!(
+        host.run(&format!(
             "docker tag {IMAGE} lab/web:one; docker tag {IMAGE} lab/web:two
             docker run --rm -v seed:/seed {IMAGE} /bin/busybox sh -c 'echo row >/seed/rows'"
         ));
     }
     let (checkout, result, directory) = (&laptop.project, result.display(), lab.dir().display());
-    checkout.types(&format!(
+    checkout.run(&format!(
         "mv ../ssh ../real-ssh; mkdir -p ../sessions {result}/state {result}/deployed"
     ));
     let itself = std::env::current_exe()?;
@@ -96,7 +98,7 @@ fn record(result: &Path) -> io::Result<()> {
     lab.script("laptop/ssh", &format!("#!/bin/sh\nexec {relay} \"$@\"\n"));
 
     let save_placement = |name: &str| {
-        hosts[0].types(&format!(
+        hosts[0].run(&format!(
             "docker volume inspect --format '{{{{json .Labels}}}}' $(docker volume ls -qf name=sidecar-choice) >{result}/{name}"
         ))
     };
@@ -104,7 +106,7 @@ fn record(result: &Path) -> io::Result<()> {
     checkout.write("sidecar.yaml", SETTINGS);
     checkout.write("compose.yaml", &compose_file());
     checkout.write("start", "exec /bin/busybox httpd -f -h /www\n");
-    checkout.types(&format!(
+    checkout.run(&format!(
         "cp sidecar.yaml {result}; echo TAG=1 >production.env; printf '%s\\n' production.env assets >.gitignore
         touch notes; mkdir assets; echo logo >assets/logo; ln -s start run
         git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm first
@@ -125,18 +127,17 @@ fn record(result: &Path) -> io::Result<()> {
     );
     checkout.write("sidecar.yaml", &moved);
     checkout.write("compose.yaml", &broken);
-    checkout.types("! RELEASE=one sidecar up --move-data");
+    checkout.run("! RELEASE=one sidecar up --move-data");
     // After a rollback, the host still has both versions of the mounted file, and the variable that is no longer listed.
-    checkout.types("git checkout .; echo 'exit 3' >start; ! RELEASE=two sidecar up");
-    hosts[0].types(&format!(
+    checkout.run("git checkout .; echo 'exit 3' >start; ! RELEASE=two sidecar up");
+    hosts[0].run(&format!(
         "cd ../sidecar-projects/shop; cp -r start .sidecar-up {result}/deployed; rm {result}/deployed/.sidecar-up/.gitignore
         cp {directory}/state-one/deploys.json {result}/state"
     ));
     checkout.write("sidecar.yaml", &moved);
-    checkout
-        .types("git checkout start; RELEASE=one sidecar up --move-data --watch 0s; sidecar down");
+    checkout.run("git checkout start; RELEASE=one sidecar up --move-data --watch 0s; sidecar down");
     save_placement("down-choice-labels.json");
-    checkout.types(&format!(
+    checkout.run(&format!(
         "sidecar down --volumes --yes; cd ../sessions; cat $(ls -rt) >{result}/sessions"
     ));
     Ok(())

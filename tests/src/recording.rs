@@ -23,13 +23,13 @@ const PACKET_BYTES_MAX: usize = 128 * 1024;
 
 /// A running recording: see [`Lab::capture_packets`](crate::Lab::capture_packets).
 #[derive(Debug)]
-pub struct Recording {
+pub struct PacketCapture {
     bridge: Host,
     is_over: Arc<AtomicBool>,
     search: Option<JoinHandle<(usize, BTreeSet<&'static str>)>>,
 }
 
-impl Recording {
+impl PacketCapture {
     pub(crate) fn start(bridge: Host, texts: &'static [&'static str]) -> Self {
         let (family, flags) = (AddressFamily::PACKET, SocketFlags::CLOEXEC);
         let socket = bridge.within(|| socket_with(family, SocketType::RAW, flags, Some(eth::ALL)));
@@ -67,7 +67,7 @@ impl Recording {
     ///
     /// # Panics
     /// When the recording is empty or incomplete.
-    pub fn found(mut self) -> Vec<&'static str> {
+    pub fn finish(mut self) -> Vec<&'static str> {
         let socket = self.bridge.output(&["ss", "--packet", "--memory", "--all"]);
         assert!(socket.contains(",d0)"), "packets were dropped: {socket}");
         self.is_over.store(true, Ordering::Relaxed);
@@ -78,7 +78,7 @@ impl Recording {
     }
 }
 
-impl Drop for Recording {
+impl Drop for PacketCapture {
     fn drop(&mut self) {
         self.is_over.store(true, Ordering::Relaxed);
     }

@@ -55,8 +55,8 @@ impl Relay {
 
 /// Relays both directions of a connection. When either side closes it or fails, both are closed.
 fn relay_connection(client: TcpStream, socket: &str, control: &Arc<Control>) -> io::Result<()> {
-    let engine = UnixStream::connect(socket)?;
-    let (mut from_client, mut to_engine) = (client.try_clone()?, engine.try_clone()?);
+    let daemon = UnixStream::connect(socket)?;
+    let (mut from_client, mut to_daemon) = (client.try_clone()?, daemon.try_clone()?);
     let is_events = Arc::new(AtomicBool::new(false));
     let (is_watching, control) = (Arc::clone(&is_events), Arc::clone(control));
     thread::spawn(move || {
@@ -70,16 +70,16 @@ fn relay_connection(client: TcpStream, socket: &str, control: &Arc<Control>) -> 
             if path.windows(7).any(|part| part == b"/events") {
                 is_watching.store(true, Ordering::SeqCst);
             }
-            if to_engine.write_all(request).is_err() {
+            if to_daemon.write_all(request).is_err() {
                 break;
             }
         }
-        let _ = to_engine.shutdown(Shutdown::Both);
+        let _ = to_daemon.shutdown(Shutdown::Both);
     });
-    let (mut from_engine, mut to_client) = (engine, client);
+    let (mut from_daemon, mut to_client) = (daemon, client);
     thread::spawn(move || {
         let mut buffer = [0; 16 << 10];
-        while let Ok(length @ 1..) = from_engine.read(&mut buffer) {
+        while let Ok(length @ 1..) = from_daemon.read(&mut buffer) {
             let data = &buffer[..length];
             let is_event = is_events.load(Ordering::SeqCst)
                 && data.windows(8).any(|part| part == b"\"Action\"");
@@ -92,7 +92,7 @@ fn relay_connection(client: TcpStream, socket: &str, control: &Arc<Control>) -> 
                 break;
             }
         }
-        let _ = from_engine.shutdown(Shutdown::Both);
+        let _ = from_daemon.shutdown(Shutdown::Both);
         let _ = to_client.shutdown(Shutdown::Both);
     });
     Ok(())

@@ -13,14 +13,14 @@ use crate::{host::Host, lab::Lab};
 
 /// Response of a path.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct MockResponse {
     /// The status code.
     pub status: u16,
     /// The body.
     pub body: String,
 }
 
-impl Answer {
+impl MockResponse {
     /// 200 with a body.
     pub fn ok(body: &str) -> Self {
         Self {
@@ -87,14 +87,14 @@ impl Responder {
     pub fn on_each(lab: &Lab, port: u16) -> Vec<Self> {
         let services = lab.hosts().iter().map(|host| {
             let service = Self::start(host, (Ipv4Addr::UNSPECIFIED, port).into());
-            service.set("/", Answer::ok(&host.name));
+            service.set("/", MockResponse::ok(&host.name));
             service
         });
         services.collect()
     }
 
     /// Sets the response of `path`.
-    pub fn set(&self, path: &str, response: Answer) {
+    pub fn set(&self, path: &str, response: MockResponse) {
         self.set_raw(path, &response.serialise());
     }
 
@@ -159,7 +159,8 @@ fn respond(mut stream: TcpStream, script: &Mutex<Script>) -> std::io::Result<()>
             times.push(Instant::now());
             script.responses.get(&path).cloned()
         };
-        let response = response.unwrap_or_else(|| Answer::ok(&format!("{path}\n")).serialise());
+        let response =
+            response.unwrap_or_else(|| MockResponse::ok(&format!("{path}\n")).serialise());
         stream.write_all(response.as_bytes())?;
     }
 }

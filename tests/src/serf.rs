@@ -37,7 +37,7 @@ impl Serf {
         let seeds = seeds.filter(|seed| *seed != number);
         line.extend(seeds.map(|seed| format!(" -retry-join={}", lab.host(seed).ip)));
         let command = Vec::from_iter(line.split(' '));
-        let process = lab.program(number, &format!("serf-{name}"), &command);
+        let process = lab.spawn(number, &format!("serf-{name}"), &command);
         Self { host, process }
     }
 

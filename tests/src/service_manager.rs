@@ -2,7 +2,9 @@
 
 use std::{fmt::Write as _, fs};
 
-use crate::{AgentBuilder, Lab, Process, SETTLED, binary, project, tools, wait::eventually};
+use crate::{
+    AgentBuilder, Lab, Process, WAIT_TIMEOUT, binary, project_root, tools, wait::eventually,
+};
 
 /// Prepares the files of this machine for systemd: state and runtime files are its own, and `$2` has its units.
 const THIS_MACHINE: &str = r#"
@@ -80,7 +82,7 @@ impl ServiceManager {
                 .and_then(|()| fs::write(&path, text))
                 .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         };
-        let unit = project().join("packaging/sidecar.service");
+        let unit = project_root().join("packaging/sidecar.service");
         let unit =
             fs::read_to_string(&unit).unwrap_or_else(|error| panic!("{}: {error}", unit.display()));
         write("sidecar.service", &unit);
@@ -109,7 +111,7 @@ impl ServiceManager {
         // `tests/run` has installed it there; otherwise the first test does.
         let root = std::env::temp_dir().join("sidecar-tests/debian");
         let root = root.display().to_string();
-        let installer = project().join("tests/scripts/debian-root");
+        let installer = project_root().join("tests/scripts/debian-root");
         tools::run(&[&installer.display().to_string(), &root]);
         Self::boot(lab, host, DEBIAN, &root)
     }
@@ -140,7 +142,7 @@ impl ServiceManager {
             &[("container".to_owned(), "lab".to_owned())],
         );
         let manager = Self { process };
-        eventually("systemd responds", SETTLED, || {
+        eventually("systemd responds", WAIT_TIMEOUT, || {
             manager.systemctl(&["is-active", "lab.target"])
         });
         manager

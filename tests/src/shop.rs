@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, path::Path, thread, time::Duration};
 use serde_json::Value;
 
 use crate::{
-    Agent, AgentBuilder, Engine, GOSSIP_PORT, Lab, Process, caller::Measured, eventually,
+    Agent, AgentBuilder, DockerDaemon, GOSSIP_PORT, Lab, Process, caller::PortStats, eventually,
     haproxy_target,
 };
 
@@ -28,7 +28,7 @@ pub struct Shop<'lab> {
     /// One for each host.
     pub agents: Vec<Agent>,
     /// Daemons of the first hosts.
-    engines: Vec<Engine>,
+    daemons: Vec<DockerDaemon>,
     caller: &'lab str,
     _backends: Vec<Process>,
 }
@@ -43,7 +43,7 @@ pub struct Line {
     /// Delay of most responses.
     pub delay_ms: u64,
     /// Results of the load generator.
-    pub measured: Measured,
+    pub measured: PortStats,
 }
 
 /// A load generator.
@@ -60,19 +60,19 @@ impl<'lab> Shop<'lab> {
     ///
     /// # Panics
     /// When a host does not route all services in time.
-    pub fn start(lab: &'lab Lab, [backend, caller]: [&'lab str; 2], engines: usize) -> Self {
+    pub fn start(lab: &'lab Lab, [backend, caller]: [&'lab str; 2], daemons: usize) -> Self {
         let hosts = 0..lab.hosts().len();
-        let engines =
-            Vec::from_iter((0..engines).map(|host| Engine::launch(lab, lab.host(host), &[])));
+        let daemons =
+            Vec::from_iter((0..daemons).map(|host| DockerDaemon::launch(lab, lab.host(host), &[])));
         let listen = format!("0.0.0.0:{BACKEND_PORT}");
         let backends = hosts.clone().map(|host| {
-            lab.pass_only(host, GOSSIP_PORT);
-            lab.program(host, &format!("backend-{host}"), &[backend, &listen, "ok"])
+            lab.allow_only_port(host, GOSSIP_PORT);
+            lab.spawn(host, &format!("backend-{host}"), &[backend, &listen, "ok"])
         });
         let backends = backends.collect();
-        for engine in &engines {
-            engine.wait();
-            engine.import_files(lab, IMAGE, &[(Path::new(caller), "caller")], &[]);
+        for daemon in &daemons {
+            daemon.wait();
+            daemon.import_files(lab, IMAGE, &[(Path::new(caller), "caller")], &[]);
         }
         let agents = hosts.clone().map(|host| {
             let services = host * SERVICES_PER_HOST..(host + 1) * SERVICES_PER_HOST;
@@ -82,10 +82,10 @@ impl<'lab> Shop<'lab> {
                 .services(&Vec::from_iter(services.map(target)))
                 .env("SIDECAR_GOSSIP_KEY", "c2hvcCBzaG9wIHNob3AgIQ==")
                 .env("SIDECAR_PRIVATE", "true");
-            match engines.get(host) {
-                Some(engine) => agent
+            match daemons.get(host) {
+                Some(daemon) => agent
                     .env("SIDECAR_DISCOVERY", "static,docker")
-                    .env("DOCKER_URL", &engine.url()),
+                    .env("DOCKER_URL", &daemon.url()),
                 None => agent,
             }
             .start()
@@ -109,7 +109,7 @@ impl<'lab> Shop<'lab> {
         Self {
             lab,
             agents,
-            engines,
+            daemons,
             caller,
             _backends: backends,
         }
@@ -130,7 +130,7 @@ impl<'lab> Shop<'lab> {
                 (0..fan_out).map(|step| ((host + 1) * SERVICES_PER_HOST + step) % count),
             ),
         });
-        let containers = (0..2 * self.engines.len()).map(|number| {
+        let containers = (0..2 * self.daemons.len()).map(|number| {
             let (host, role) = (number / 2, number % 2);
             let service = host * SERVICES_PER_HOST + role;
             Caller {
@@ -151,7 +151,7 @@ impl<'lab> Shop<'lab> {
                 Some(name) => {
                     let labels = format!("-l ServiceName={name} -l SidecarDiscover=false");
                     let line = format!("run --rm {labels} {IMAGE} /caller {arguments}");
-                    let output = self.engines[caller.host].docker(&Vec::from_iter(line.split(' ')));
+                    let output = self.daemons[caller.host].docker(&Vec::from_iter(line.split(' ')));
                     ("service", name, output)
                 }
                 None => {
@@ -160,7 +160,7 @@ impl<'lab> Shop<'lab> {
                     ("host", host.name.clone(), output)
                 }
             };
-            let measured: BTreeMap<u16, Measured> = serde_json::from_str(&output).expect(&output);
+            let measured: BTreeMap<u16, PortStats> = serde_json::from_str(&output).expect(&output);
             Vec::from_iter(caller.targets.iter().map(|service| Line {
                 caller: (kind, caller_name.clone()),
                 service: name(*service),

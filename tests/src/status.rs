@@ -26,7 +26,7 @@ struct Line {
 
 impl StatusReport {
     /// Whether a failure says that this service is down or failing, or that its clients cannot reach it.
-    pub fn names_outage_of(&self, service: &str) -> bool {
+    pub fn reports_outage_of(&self, service: &str) -> bool {
         let lines = ["down", "failing"].map(|state| format!("{service} is {state}"));
         self.failures().any(|line| {
             let unreachable = line
@@ -45,7 +45,7 @@ impl StatusReport {
 
     /// # Errors
     /// If a failure is about reachability.
-    pub fn judge_served(&self) -> Result<(), String> {
+    pub fn check_served(&self) -> Result<(), String> {
         let failure = self
             .failures()
             .find(|line| REACHABILITY_STEPS.contains(&&*line.step));
@@ -53,13 +53,13 @@ impl StatusReport {
     }
 
     /// Whether it says that hosts have not answered in time, as on a busy machine.
-    pub fn admits_gap(&self) -> bool {
+    pub fn is_incomplete(&self) -> bool {
         self.hints.iter().any(|line| line.step == "traffic")
     }
 
     /// # Errors
     /// If there is any problem.
-    pub fn judge_quiet(&self) -> Result<(), String> {
+    pub fn check_quiet(&self) -> Result<(), String> {
         let problem = self
             .problems
             .iter()

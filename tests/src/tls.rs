@@ -20,7 +20,7 @@ impl Identity {
     ///
     /// # Panics
     /// When `openssl` is missing or fails.
-    pub fn make(directory: &Path, ip: &str) -> Self {
+    pub fn generate(directory: &Path, ip: &str) -> Self {
         let at = |name: &str| directory.join(name).display().to_string();
         let [ca, ca_key, cert, key] = ["ca.crt", "ca.key", "server.crt", "server.key"].map(at);
         let request =

@@ -37,7 +37,7 @@ const KEPT: usize = 32;
 /// The same for [`Traffic::busy`].
 const KEPT_BUSY: usize = 2;
 /// Timeout from a request to its complete response.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response. No response here is larger.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// Failures with details in the report. The others are only counted.
@@ -264,8 +264,9 @@ impl Clients {
         let sent = Instant::now();
         let old = if kind.kept { self.kept() } else { None };
         let was_kept = old.is_some();
-        let exchanged = timeout(PATIENCE, exchange(old, self.to, &kind)).await;
-        let outcome = exchanged.unwrap_or_else(|_| Err(format!("no response within {PATIENCE:?}")));
+        let exchanged = timeout(REQUEST_TIMEOUT, exchange(old, self.to, &kind)).await;
+        let outcome =
+            exchanged.unwrap_or_else(|_| Err(format!("no response within {REQUEST_TIMEOUT:?}")));
         let now = Instant::now();
 
         let mut state = self.state();

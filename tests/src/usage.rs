@@ -11,12 +11,12 @@ use rustix::{
 use crate::Host;
 
 /// CPU time of a process and its threads, in the kernel's ticks.
-pub fn processor(pid: u32) -> Duration {
+pub fn cpu_time(pid: u32) -> Duration {
     ticks(&format!("/proc/{pid}/stat"), 11)
 }
 
 /// The same in nanoseconds, for an idle process or a short time. Threads that have ended are missing.
-pub fn exact_processor(pid: u32) -> Duration {
+pub fn exact_cpu_time(pid: u32) -> Duration {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let spent = threads.flatten().filter_map(|thread| {
         let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
@@ -26,7 +26,7 @@ pub fn exact_processor(pid: u32) -> Duration {
 }
 
 /// CPU time of this program's children that have ended.
-pub fn ended_children() -> Duration {
+pub fn children_cpu_time() -> Duration {
     ticks("/proc/self/stat", 13)
 }
 

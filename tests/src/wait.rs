@@ -6,7 +6,7 @@ use std::{
 };
 
 /// Deadline for anything whose time is not promised. Only a failing test waits that long.
-pub const SETTLED: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Polling interval for a condition that must hold for a whole period.
 pub const POLL: Duration = Duration::from_millis(50);
 /// Maximum polling interval of [`eventually`]. The interval is a fifth of the elapsed time, so that short waits stay

@@ -219,7 +219,7 @@ pub fn unknown_argument_message(
     // Most agent settings have a variable but no flag. Subcommands have only flags.
     let variable = name
         .filter(|_| path == "sidecar")
-        .and_then(env_variable_resembling_flag);
+        .and_then(setting_resembling_flag);
     let remedy = match (variable, context(ContextKind::SuggestedArg)) {
         (Some(variable), _) => match variable.flag {
             Some(flag) => format!("use --{}, or set {}", flag.long, variable.name),
@@ -269,7 +269,7 @@ fn find_subcommand_path(words: impl Iterator<Item = OsString>) -> (String, clap:
 
 /// Returns the setting whose variable resembles a flag. The `SIDECAR_` prefix is ignored, since it
 /// would make all names look similar.
-fn env_variable_resembling_flag(flag: &str) -> Option<&'static EnvVariableSpec> {
+fn setting_resembling_flag(flag: &str) -> Option<&'static EnvVariableSpec> {
     let short = |name: &'static str| name.strip_prefix("SIDECAR_").unwrap_or(name);
     let mut all = variables::VARIABLES.iter();
     let names: SpellingDictionary<'_> = all.clone().map(|variable| short(variable.name)).collect();

@@ -22,7 +22,7 @@ use api::{
 use config::{Config, FlagValues, LogFormat};
 use data_encoding::{BASE64, HEXLOWER};
 use discovery::{
-    docker::{Encryption, EngineEndpoint, ping_engine},
+    docker::{DaemonEndpoint, Encryption, ping_daemon},
     kubernetes::{self, ApiAccess, KubernetesConfig},
     static_file::{self, StaticConfig},
 };
@@ -290,14 +290,14 @@ async fn engine_certificates(dir: &Path, errors: &mut Errors) {
     let certificates = Some(dir.to_owned());
     let url = format!("tcp://127.0.0.1:{port}");
     let endpoint =
-        EngineEndpoint::parse_with_encryption(&url, &Encryption::Tls { certificates }).unwrap();
+        DaemonEndpoint::parse_with_encryption(&url, &Encryption::Tls { certificates }).unwrap();
     for content in broken_files() {
         for broken in ["ca.pem", "cert.pem", "key.pem"] {
             fs::write(dir.join("ca.pem"), pem("CERTIFICATE", CERTIFICATE)).unwrap();
             fs::write(dir.join("cert.pem"), pem("CERTIFICATE", CERTIFICATE)).unwrap();
             fs::write(dir.join("key.pem"), pem("PRIVATE KEY", KEY)).unwrap();
             fs::write(dir.join(broken), &content).unwrap();
-            errors.add(ping_engine(&endpoint, &Resolver::default(), TIMEOUT).await);
+            errors.add(ping_daemon(&endpoint, &Resolver::default(), TIMEOUT).await);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{any::Any, net::SocketAddr};
 
-use blackbox::{AgentBuilder, Lab, PROXY_IP, SETTLED, Status, eventually, haproxy_target};
+use blackbox::{AgentBuilder, Lab, PROXY_IP, Status, WAIT_TIMEOUT, eventually, haproxy_target};
 use serde_json::json;
 
 use crate::{
@@ -40,7 +40,7 @@ fn builtin(lab: &Lab) -> Box<dyn Any> {
     let client = client.start();
     for service in services(lab) {
         let alive = vec![(server.host.name.as_str(), Status::Alive); service.instances.len()];
-        eventually("all instances are alive", SETTLED, || {
+        eventually("all instances are alive", WAIT_TIMEOUT, || {
             client.expect_instances(&service.name, &alive)
         });
     }
@@ -70,7 +70,7 @@ fn haproxy(lab: &Lab, is_tuned: bool) -> Box<dyn Any> {
     }
     let file = lab.write("haproxy.cfg", &config).display().to_string();
     add_proxy_address(lab);
-    Box::new(lab.program(CLIENT, "haproxy", &["haproxy", "-db", "-f", &file]))
+    Box::new(lab.spawn(CLIENT, "haproxy", &["haproxy", "-db", "-f", &file]))
 }
 
 fn tuned_envoy(lab: &Lab) -> Box<dyn Any> {

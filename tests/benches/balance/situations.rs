@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use blackbox::{Host, Lab, PROXY_IP, SETTLED, Sickness, eventually};
+use blackbox::{FailureMode, Host, Lab, PROXY_IP, WAIT_TIMEOUT, eventually};
 
 use crate::{peers, table::Table};
 
@@ -27,13 +27,13 @@ const AFTERWARDS: u32 = 35 * TICKS_PER_SECOND;
 const END: u32 = 45 * TICKS_PER_SECOND;
 /// The requests that count. [`FailureMode::Slow`] takes ten times as long.
 const ORDINARY: &str = "/after/100";
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     None,
-    OfOne(Sickness),
-    OfAll(Sickness),
+    OfOne(FailureMode),
+    OfAll(FailureMode),
     LongRequest,
     /// Requests that fail on every instance, also before and after the fault's time.
     Bug,
@@ -43,15 +43,15 @@ enum Fault {
 #[rustfmt::skip]
 const SITUATIONS: [(&str, u16, Fault); 10] = [
     ("all are healthy", 3, Fault::None),
-    ("one of two answers 500 at once", 2, Fault::OfOne(Sickness::Fails)),
-    ("one of three answers 503 at once", 3, Fault::OfOne(Sickness::Unavailable)),
-    ("one of three fails half of its requests", 3, Fault::OfOne(Sickness::FailsHalf)),
-    ("one of three is ten times slower", 3, Fault::OfOne(Sickness::Slow)),
-    ("one of three hangs", 3, Fault::OfOne(Sickness::Hangs)),
+    ("one of two answers 500 at once", 2, Fault::OfOne(FailureMode::Fails)),
+    ("one of three answers 503 at once", 3, Fault::OfOne(FailureMode::Unavailable)),
+    ("one of three fails half of its requests", 3, Fault::OfOne(FailureMode::FailsHalf)),
+    ("one of three is ten times slower", 3, Fault::OfOne(FailureMode::Slow)),
+    ("one of three hangs", 3, Fault::OfOne(FailureMode::Hangs)),
     ("one request takes 10 s", 3, Fault::LongRequest),
-    ("one of two closes at once, mode `tcp`", 2, Fault::OfOne(Sickness::Closes)),
+    ("one of two closes at once, mode `tcp`", 2, Fault::OfOne(FailureMode::Closes)),
     ("a fifth of the requests hit a bug", 3, Fault::Bug),
-    ("all answer 500", 3, Fault::OfAll(Sickness::Fails)),
+    ("all answer 500", 3, Fault::OfAll(FailureMode::Fails)),
 ];
 
 /// The service of a situation. Each instance answers with its address.
@@ -68,7 +68,7 @@ pub(crate) struct Service {
 pub(crate) fn services(lab: &Lab) -> Vec<Service> {
     let service = |(number, (title, instances, fault)): (u16, _)| {
         let address = |instance| (lab.host(SERVER).ip, 8_000 + 10 * number + instance).into();
-        let is_tcp = fault == Fault::OfOne(Sickness::Closes);
+        let is_tcp = fault == Fault::OfOne(FailureMode::Closes);
         Service {
             name: format!("s{number}"),
             mode: if is_tcp { "tcp" } else { "http" },
@@ -82,10 +82,10 @@ pub(crate) fn services(lab: &Lab) -> Vec<Service> {
 }
 
 impl Service {
-    fn sick_instances(&self) -> Option<(&[SocketAddr], Sickness)> {
+    fn sick_instances(&self) -> Option<(&[SocketAddr], FailureMode)> {
         match self.fault {
-            Fault::OfOne(sickness) => Some((&self.instances[..1], sickness)),
-            Fault::OfAll(sickness) => Some((&self.instances, sickness)),
+            Fault::OfOne(failure_mode) => Some((&self.instances[..1], failure_mode)),
+            Fault::OfAll(failure_mode) => Some((&self.instances, failure_mode)),
             Fault::None | Fault::LongRequest | Fault::Bug => None,
         }
     }
@@ -94,13 +94,13 @@ impl Service {
     fn call(&self, client: &Host, tick: u32) -> Option<Call> {
         // Random, but the same for all proxies.
         let is_unlucky = BuildHasherDefault::<DefaultHasher>::new().hash_one(tick) < u64::MAX / 5;
-        let (path, patience) = match self.fault {
-            Fault::LongRequest if tick == FAULT => ("/after/10000", SETTLED),
-            Fault::Bug if is_unlucky => ("/fail", PATIENCE),
-            _ => (ORDINARY, PATIENCE),
+        let (path, timeout) = match self.fault {
+            Fault::LongRequest if tick == FAULT => ("/after/10000", WAIT_TIMEOUT),
+            Fault::Bug if is_unlucky => ("/fail", REQUEST_TIMEOUT),
+            _ => (ORDINARY, REQUEST_TIMEOUT),
         };
         let sent = Instant::now();
-        let instance = self.ask(client, path, patience);
+        let instance = self.ask(client, path, timeout);
         (path == ORDINARY).then(|| Call {
             tick,
             instance,
@@ -109,9 +109,9 @@ impl Service {
     }
 
     /// Returns the instance that has answered. Like most clients, and unlike [`Host::get`], it sends no `Connection: close`.
-    fn ask(&self, client: &Host, path: &str, patience: Duration) -> Option<SocketAddr> {
+    fn ask(&self, client: &Host, path: &str, timeout: Duration) -> Option<SocketAddr> {
         let mut stream = client.connect((PROXY_IP, self.port).into()).ok()?;
-        stream.set_read_timeout(Some(patience)).unwrap();
+        stream.set_read_timeout(Some(timeout)).unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: lab\r\n\r\n");
         stream.write_all(request.as_bytes()).ok()?;
         let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
@@ -185,7 +185,7 @@ fn measure(start: peers::Start) -> Vec<(&'static str, [f64; 3])> {
     let lab = Lab::new(&["client", "server"]);
     let (client, services) = (lab.host(CLIENT), services(&lab));
     let await_response = |at: SocketAddr| {
-        eventually(&format!("{at} responds"), SETTLED, || {
+        eventually(&format!("{at} responds"), WAIT_TIMEOUT, || {
             match client.get(at, "/health") {
                 Ok(response) if response.status == 200 => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -195,7 +195,7 @@ fn measure(start: peers::Start) -> Vec<(&'static str, [f64; 3])> {
     let instances = services.iter().flat_map(|service| &service.instances);
     let _servers = Vec::from_iter(instances.map(|at| {
         let address = at.to_string();
-        let server = lab.program(SERVER, "backends", &[BACKEND, &address, &address]);
+        let server = lab.spawn(SERVER, "backends", &[BACKEND, &address, &address]);
         await_response(*at);
         server
     }));
@@ -224,12 +224,12 @@ fn load(client: &Host, service: &Service, begun: Instant) -> Vec<Call> {
         for tick in 0..END {
             let due = begun + Duration::from_secs(tick.into()) / TICKS_PER_SECOND;
             thread::sleep(due.saturating_duration_since(Instant::now()));
-            if let (FAULT | RECOVERY, Some((instances, sickness))) =
+            if let (FAULT | RECOVERY, Some((instances, failure_mode))) =
                 (tick, service.sick_instances())
             {
                 for at in instances {
-                    let sickness = (tick == FAULT).then_some(sickness);
-                    client.set_sickness(*at, sickness).unwrap();
+                    let failure_mode = (tick == FAULT).then_some(failure_mode);
+                    client.set_failure_mode(*at, failure_mode).unwrap();
                 }
             }
             let finished = &finished;

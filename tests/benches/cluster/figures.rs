@@ -14,7 +14,7 @@ use serde_json::Value;
 const SERVICES_PER_HOST: usize = 10;
 const SERVICE_NAMES: usize = 200;
 /// After this long, an event counts as not complete.
-const PATIENCE: Duration = Duration::from_secs(120);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The agents pay for each answer, so the bench asks one of them at a time, and seldom.
 const POLL: Duration = Duration::from_millis(500);
 /// Time after completion in which the agents may still be busy.
@@ -36,7 +36,7 @@ pub(crate) fn run() {
     let names = Vec::from_iter((1..=hosts).map(|number| format!("n{number}")));
     let names = Vec::from_iter(names.iter().map(String::as_str));
     for (build, program) in builds() {
-        let lab = Lab::alone(&names);
+        let lab = Lab::exclusive(&names);
         let mut cluster = Cluster {
             lab: &lab,
             program: &program,
@@ -119,8 +119,8 @@ impl<'a> Cluster<'a> {
             .services(&Vec::from_iter(services));
         match &self.join_line {
             Some(line) => (builder
-                .without("SIDECAR_SEEDS")
-                .without("SIDECAR_CLUSTER_NAME"))
+                .env_remove("SIDECAR_SEEDS")
+                .env_remove("SIDECAR_CLUSTER_NAME"))
             .env("SIDECAR_JOIN", line),
             None => builder,
         }
@@ -151,7 +151,7 @@ impl<'a> Cluster<'a> {
 
     /// Waits until each host in turn lists as many live instances as `wanted` says. Returns whether all did in time.
     fn wait_for_instances(&self, wanted: impl Fn(usize) -> usize) -> bool {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + EVENT_TIMEOUT;
         self.agents.iter().enumerate().all(|(host, agent)| {
             while live_instances(agent) != Some(wanted(host)) {
                 if Instant::now() > deadline {
@@ -170,13 +170,13 @@ impl<'a> Cluster<'a> {
         };
         for agent in &self.agents {
             totals.bytes += usage::sent_bytes(&agent.host);
-            totals.deaths += agent.mentions("member is gone");
+            totals.deaths += agent.count_log_lines("member is gone");
         }
         totals
     }
 
     fn cpu_seconds(&self) -> f64 {
-        let spent = self.agents.iter().map(Agent::pid).map(usage::processor);
+        let spent = self.agents.iter().map(Agent::pid).map(usage::cpu_time);
         spent.sum::<Duration>().as_secs_f64()
     }
 }

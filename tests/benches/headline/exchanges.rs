@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use blackbox::SETTLED;
+use blackbox::WAIT_TIMEOUT;
 use rustix::{
     buffer::spare_capacity,
     event::{Timespec, epoll},
@@ -83,7 +83,7 @@ impl Client {
         let streams = Vec::from_iter((0..CONNECTIONS).map(|key| {
             let stream = TcpStream::connect(to).unwrap();
             stream.set_nodelay(true).unwrap();
-            stream.set_read_timeout(Some(SETTLED)).unwrap();
+            stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
             poll.add(&stream, key);
             stream
         }));
@@ -103,7 +103,7 @@ impl Client {
         let mut sent = Vec::from_iter(self.streams.iter().map(send));
         let (mut in_flight, mut latencies) = (sent.len(), Vec::new());
         while in_flight > 0 {
-            for key in self.poll.readable(Some(SETTLED)) {
+            for key in self.poll.readable(Some(WAIT_TIMEOUT)) {
                 receive(&self.streams[key], b"\r\n\r\nhello\n").expect("the backend's response");
                 let now = Instant::now();
                 latencies.push(now - sent[key]);

@@ -3,8 +3,8 @@
 use std::{net::Ipv4Addr, path::Path, thread, time::Duration};
 
 use blackbox::{
-    Agent, AgentBuilder, Lab, PROXY_IP, Responder, SETTLED, builds, eventually, haproxy_target,
-    usage,
+    Agent, AgentBuilder, Lab, PROXY_IP, Responder, WAIT_TIMEOUT, builds, eventually,
+    haproxy_target, usage,
 };
 use serde_json::{Value, json};
 
@@ -108,7 +108,7 @@ impl Totals {
     fn of(agent: &Agent) -> Self {
         Self {
             sent_bytes: usage::sent_bytes(&agent.host),
-            processor: usage::exact_processor(agent.pid()),
+            processor: usage::exact_cpu_time(agent.pid()),
         }
     }
 }
@@ -116,7 +116,7 @@ impl Totals {
 /// A lab with this many hosts for each program.
 fn lab_with(hosts: usize) -> Lab {
     let names = Vec::from_iter((0..hosts * builds().len()).map(|number| format!("h{number:02}")));
-    Lab::alone(&Vec::from_iter(names.iter().map(String::as_str)))
+    Lab::exclusive(&Vec::from_iter(names.iter().map(String::as_str)))
 }
 
 fn start_member(lab: &Lab, host: usize, seed: usize, program: &Path) -> Agent {
@@ -145,9 +145,9 @@ fn checked_service(number: u16) -> Value {
 fn single_agents(lab: &Lab) -> Vec<Agent> {
     Vec::from_iter(builds().iter().enumerate().map(|(host, (_, program))| {
         let agent = AgentBuilder::new(lab, host).program(program);
-        let agent = agent.without("SIDECAR_SEEDS").services(&[service(0)]);
+        let agent = agent.env_remove("SIDECAR_SEEDS").services(&[service(0)]);
         let agent = agent.start();
-        eventually("the port is open", SETTLED, || {
+        eventually("the port is open", WAIT_TIMEOUT, || {
             let connected = agent.host.connect((PROXY_IP, FIRST_SERVICE_PORT).into());
             connected.map_err(|error| error.to_string())
         });

@@ -11,8 +11,8 @@ use std::{
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Engine, Host, IMAGE, Lab, Responder, Route, SETTLED, Status,
-    builds, eventually,
+    Agent, AgentBuilder, DockerDaemon, Host, IMAGE, Lab, MockResponse, Responder, Route, Status,
+    WAIT_TIMEOUT, builds, eventually,
 };
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ const CHANGES: [&str; 3] = [
 pub(super) fn run() {
     let builds = builds();
     let names = ["dock", "file", "caller", "dock2", "file2", "caller2"];
-    let lab = Lab::alone(&names[..HOSTS * builds.len()]);
+    let lab = Lab::exclusive(&names[..HOSTS * builds.len()]);
     let programs = builds.iter().map(|(_, program)| program).enumerate();
     let clusters = programs.map(|(index, program)| Cluster::start(&lab, HOSTS * index, program));
     let clusters = Vec::from_iter(clusters);
@@ -76,7 +76,7 @@ pub(super) fn run() {
 struct Cluster<'lab> {
     lab: &'lab Lab,
     hosts: &'lab [Arc<Host>],
-    engine: Engine,
+    daemon: DockerDaemon,
     /// The service in the static file.
     service: Responder,
     agents: [Agent; HOSTS],
@@ -85,29 +85,31 @@ struct Cluster<'lab> {
 impl<'lab> Cluster<'lab> {
     fn start(lab: &'lab Lab, first: usize, program: &Path) -> Self {
         let hosts = &lab.hosts()[first..first + HOSTS];
-        let engine = Engine::start(lab, &hosts[0], "container\n");
-        engine.cli(&format!(
+        let daemon = DockerDaemon::start(lab, &hosts[0], "container\n");
+        daemon.cli(&format!(
             "create --name web -p {PUBLISHED_PORT}:80 -l ServiceName=container -l ServicePort_80={CONTAINER_PORT} \
              -l HealthCheck=HttpGet -l 'HealthCheckArgs=http://{{{{ host }}}}:{{{{ tcp {CONTAINER_PORT} }}}}/' {IMAGE}"
         ));
         let service = Responder::start(&hosts[1], (Ipv4Addr::UNSPECIFIED, 8100).into());
-        service.set("/", Answer::ok("static\n"));
+        service.set("/", MockResponse::ok("static\n"));
         let seed = hosts[0].ip.to_string();
         let agents = [
-            engine.agent(lab, first),
+            daemon.agent(lab, first),
             AgentBuilder::new(lab, first + 1),
             AgentBuilder::new(lab, first + 2),
         ]
         .map(|agent| agent.program(program).env("SIDECAR_SEEDS", &seed).start());
         let names = Vec::from_iter(hosts.iter().map(|host| host.name.as_str()));
         for agent in &agents {
-            eventually("all are members", SETTLED, || agent.expect_members(&names));
-            eventually("the agent is ready", SETTLED, || agent.expect_ready());
+            eventually("all are members", WAIT_TIMEOUT, || {
+                agent.expect_members(&names)
+            });
+            eventually("the agent is ready", WAIT_TIMEOUT, || agent.expect_ready());
         }
         Self {
             lab,
             hosts,
-            engine,
+            daemon,
             service,
             agents,
         }
@@ -118,7 +120,7 @@ impl<'lab> Cluster<'lab> {
         let time = thread::scope(|scope| {
             let own = scope.spawn(|| until(|| self.container_responds()));
             let elsewhere = scope.spawn(|| until(|| is_open(&self.hosts[2], CONTAINER_PORT)));
-            self.engine.docker(&["start", "web"]);
+            self.daemon.docker(&["start", "web"]);
             joined(elsewhere).saturating_duration_since(joined(own))
         });
         self.until_all(|host| is_open(host, CONTAINER_PORT));
@@ -130,7 +132,7 @@ impl<'lab> Cluster<'lab> {
         thread::scope(|scope| {
             let own = scope.spawn(|| until(|| !self.container_responds()));
             let everywhere = scope.spawn(|| self.until_all(|host| is_closed(host, CONTAINER_PORT)));
-            self.engine.docker(&["kill", "web"]);
+            self.daemon.docker(&["kill", "web"]);
             joined(everywhere).saturating_duration_since(joined(own))
         })
     }
@@ -138,13 +140,13 @@ impl<'lab> Cluster<'lab> {
     /// From the first check that gets an error to the end of the route on all hosts.
     fn fail_check(&self, round: usize) -> Duration {
         let earlier = self.alive_ids();
-        self.service.set("/health", Answer::ok("fine"));
+        self.service.set("/health", MockResponse::ok("fine"));
         let file = format!("static-{}.json", self.hosts[1].name);
         self.lab.write(&file, &json!([checked(round)]).to_string());
         until(|| !self.alive_ids().is_subset(&earlier));
         self.until_all(|host| is_open(host, CHECKED_PORT));
 
-        self.service.set("/health", Answer::status(500));
+        self.service.set("/health", MockResponse::status(500));
         let passed = self.service.request_times("/health").len();
         let withdrawn = self.until_all(|host| is_closed(host, CHECKED_PORT));
         // A check that has arrived between the two statements above has failed, too.
@@ -210,8 +212,8 @@ fn until(holds: impl Fn() -> bool) -> Instant {
     let start = Instant::now();
     while !holds() {
         assert!(
-            start.elapsed() < SETTLED,
-            "the condition does not hold within {SETTLED:?}"
+            start.elapsed() < WAIT_TIMEOUT,
+            "the condition does not hold within {WAIT_TIMEOUT:?}"
         );
         thread::sleep(PAUSE);
     }

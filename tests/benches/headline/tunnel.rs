@@ -14,7 +14,7 @@ use std::{
 };
 
 use blackbox::{
-    Agent, AgentBuilder, GOSSIP_PORT, Host, Identity, Lab, PROXY_IP, Process, SETTLED, builds,
+    Agent, AgentBuilder, GOSSIP_PORT, Host, Identity, Lab, PROXY_IP, Process, WAIT_TIMEOUT, builds,
     eventually, haproxy_target, usage,
 };
 
@@ -48,7 +48,7 @@ struct Pair<'lab> {
 pub(super) fn run() {
     let builds = builds();
     let names = ["a1", "a2", "b1", "b2", "c1", "c2"];
-    let lab = Lab::alone(&names[..2 * (builds.len() + 1)]);
+    let lab = Lab::exclusive(&names[..2 * (builds.len() + 1)]);
     for hosts in lab.hosts().chunks(2) {
         start_backend(&hosts[RECEIVER]);
     }
@@ -83,7 +83,7 @@ pub(super) fn run() {
 fn measure(pair: &Pair<'_>, (mode, port): (&str, u16), mut add: impl FnMut(&str, f64)) -> Client {
     usage::pin_thread(core(SENDER));
     let millis = |time: &Duration| time.as_secs_f64() * 1e3;
-    let spent = || -> Duration { pair.pids.iter().copied().map(usage::exact_processor).sum() };
+    let spent = || -> Duration { pair.pids.iter().copied().map(usage::exact_cpu_time).sum() };
 
     let start = Instant::now();
     let client = Client::open((pair.entrance, port).into());
@@ -168,7 +168,7 @@ fn sidecars<'lab>(
 fn haproxies(lab: &Lab, first: usize) -> (Pair<'_>, [Process; 2]) {
     let (sender, receiver) = (lab.host(first + SENDER), lab.host(first + RECEIVER).ip);
     let entrance = Ipv4Addr::LOCALHOST;
-    Identity::make(lab.dir(), &receiver.to_string());
+    Identity::generate(lab.dir(), &receiver.to_string());
     let read = |name: &str| fs::read_to_string(lab.dir().join(name)).unwrap();
     lab.write("server.pem", &(read("server.crt") + &read("server.key")));
     let tls = "ssl crt server.pem ca-file ca.crt verify required \
@@ -194,7 +194,7 @@ fn haproxies(lab: &Lab, first: usize) -> (Pair<'_>, [Process; 2]) {
         }
         let file = lab.write(&format!("haproxy-{side}.cfg"), &config);
         let command = ["haproxy", "-db", "-f", file.to_str().unwrap()];
-        lab.program(first + side, "haproxy", &command)
+        lab.spawn(first + side, "haproxy", &command)
     });
     await_responses(sender, entrance);
     for (side, process) in processes.iter().enumerate() {
@@ -212,7 +212,7 @@ fn haproxies(lab: &Lab, first: usize) -> (Pair<'_>, [Process; 2]) {
 fn await_responses(sender: &Host, entrance: Ipv4Addr) {
     for (_, port) in MODES {
         let at = SocketAddr::from((entrance, port));
-        eventually(&format!("{at} answers"), SETTLED, || {
+        eventually(&format!("{at} answers"), WAIT_TIMEOUT, || {
             let response = sender.get(at, "/").map_err(|error| error.to_string())?;
             (response.status == 200).then_some(()).ok_or(response.body)
         });

@@ -23,7 +23,7 @@ pub(crate) fn start(lab: &Lab, host: usize, listeners: &[Value], clusters: &[Val
     let file = file.display().to_string();
     let mut command = vec!["envoy", "--disable-hot-restart", "--concurrency", "1"];
     command.extend(["-l", "warn", "-c", &file]);
-    lab.program(host, "envoy", &command)
+    lab.spawn(host, "envoy", &command)
 }
 
 pub(crate) fn listener(at: SocketAddr, filter: Value) -> Value {

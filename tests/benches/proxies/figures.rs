@@ -23,7 +23,7 @@ pub(crate) fn run() {
         .iter()
         .any(|part| !["memory", "instructions"].contains(part))
     {
-        let lab = Lab::alone(&["plain", "redirecting"]);
+        let lab = Lab::exclusive(&["plain", "redirecting"]);
         // The kernel accounts for the processor time of each group, so all hosts have one.
         for host in lab.hosts() {
             host.control_group();

@@ -19,7 +19,7 @@ const FORMER_FILES: usize = 8;
 /// A proxy may release buffers of clients that are idle for a while.
 const QUIET: Duration = Duration::from_secs(8);
 const SETTLED: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn run() {
     let connections = connections();
@@ -46,7 +46,7 @@ pub(crate) fn run() {
 }
 
 fn with_lab(act: impl FnOnce(&Lab)) {
-    let lab = Lab::alone(&["plain"]);
+    let lab = Lab::exclusive(&["plain"]);
     let _backend = ways::backend(&lab, 0);
     act(&lab);
 }
@@ -107,6 +107,6 @@ fn settled(proxy: u32, all_there: impl Fn() -> bool) -> u64 {
         if all_there() && usage::resident_kib(proxy) <= memory {
             return memory;
         }
-        assert!(start.elapsed() < PATIENCE, "not all connections arrive");
+        assert!(start.elapsed() < TIMEOUT, "not all connections arrive");
     }
 }

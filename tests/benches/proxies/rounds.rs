@@ -110,8 +110,8 @@ impl<'lab> Rounds<'lab> {
 
     fn measure(&self, way: &Way, load: Load, seconds: u64) -> Figures {
         let host = self.lab.host(way.host);
-        let of_proxy = || way.proxy.map_or(Duration::ZERO, usage::processor);
-        let others = || usage::ended_children() + usage::processor(self.backends[way.host]);
+        let of_proxy = || way.proxy.map_or(Duration::ZERO, usage::cpu_time);
+        let others = || usage::children_cpu_time() + usage::cpu_time(self.backends[way.host]);
         let (proxy_before, others_before) = (of_proxy(), others());
         let report = wrk::run(
             host,

@@ -36,7 +36,7 @@ pub(crate) struct Way {
 /// Starts the web server on a host.
 pub(crate) fn backend(lab: &Lab, host: usize) -> Process {
     let at = format!("0.0.0.0:{BACKEND_PORT}");
-    let process = lab.program(host, "backend", &[BACKEND, &at, BODY]);
+    let process = lab.spawn(host, "backend", &[BACKEND, &at, BODY]);
     serves(lab.host(host), direct(lab, host).at);
     process
 }
@@ -82,7 +82,7 @@ pub(crate) fn sockets(lab: &Lab, host: usize) -> (Agent, Way) {
 
 fn builder<'lab>(lab: &'lab Lab, host: usize, plane: &str) -> AgentBuilder<'lab> {
     AgentBuilder::new(lab, host)
-        .without("SIDECAR_SEEDS")
+        .env_remove("SIDECAR_SEEDS")
         .env("SIDECAR_PROXY", plane)
         .env("SIDECAR_PROXY_THREADS", "1")
         .services(&[
@@ -133,7 +133,7 @@ pub(crate) fn haproxy(lab: &Lab, host: usize) -> (Process, [Way; 2]) {
         );
     }
     let file = lab.write("haproxy.cfg", &config).display().to_string();
-    let process = lab.program(host, "haproxy", &["haproxy", "-db", "-f", &file]);
+    let process = lab.spawn(host, "haproxy", &["haproxy", "-db", "-f", &file]);
     let ways = ways.map(|(name, _, port)| started(lab, host, name, port, &process));
     (process, ways)
 }

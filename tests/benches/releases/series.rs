@@ -115,31 +115,31 @@ pub(crate) enum Way {
 }
 
 pub(crate) fn run(way: Way) {
-    let lab = Lab::alone(&["one", "two", "three"]);
-    let (engines, _agents) = site::start(&lab);
-    site::import_images(&lab, &engines);
-    let projects = [0, 1, 2].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    let lab = Lab::exclusive(&["one", "two", "three"]);
+    let (daemons, _agents) = site::start(&lab);
+    site::import_images(&lab, &daemons);
+    let projects = [0, 1, 2].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     let mut laptop = Laptop::new(&lab, "shop");
     if way == Way::Plain {
         for (project, choice) in projects.iter().zip(CHOICES) {
             check_out(project, 0, "");
-            project.types(&format!(
+            project.run(&format!(
                 "sidecar deploy {choice} --http=web,api --watch 0s"
             ));
         }
     } else {
         projects
             .iter()
-            .for_each(|project| laptop.gets_login(project));
+            .for_each(|project| laptop.start_ssh_server(project));
         let ([one, two, three], is_http) = (
             CHOICES.map(|choice| choice.replace(' ', ", ")),
             way == Way::Http,
         );
         laptop.project.write("sidecar.yaml", &format!("hosts: {{one: [{one}], two: [{two}], three: [{three}]}}\nservices: {{web: &mode {{http: {is_http}}}, api: *mode}}"));
         check_out(&laptop.project, 0, "");
-        laptop.project.types("sidecar up --watch 0s");
+        laptop.project.run("sidecar up --watch 0s");
     }
-    let database = || engines[0].inspect("shop-db-1")["State"]["StartedAt"].clone();
+    let database = || daemons[0].inspect("shop-db-1")["State"]["StartedAt"].clone();
     let (database_before, began) = (database(), Instant::now());
     let traffic = Traffic::posts(lab.host(1), (PROXY_IP, SERVICE_PORT).into(), PER_SECOND);
     let (mut broken_reported, mut sound_failed, mut starts) = (0, 0, Vec::new());
@@ -155,7 +155,7 @@ pub(crate) fn run(way: Way) {
             check_out(&laptop.project, release, fault);
             laptop
                 .project
-                .attempts("sidecar up --timeout 20s --watch 3s")
+                .try_run("sidecar up --timeout 20s --watch 3s")
                 .map(drop)
         };
         match outcome {
@@ -169,7 +169,7 @@ pub(crate) fn run(way: Way) {
     }
     let report = traffic.stop();
     let query = "select count(*), count(distinct release) from steps";
-    let steps = projects[0].types(&format!(
+    let steps = projects[0].run(&format!(
         "docker exec shop-db-1 psql -h 127.0.0.1 -U postgres -Atc '{query}'"
     ));
     let (runs, migrations) = steps.split_once('|').unwrap();
@@ -207,7 +207,7 @@ fn roll_out_by_compose(
     let script = "sidecar compose && docker compose up -d --build --wait";
     let deploy = |project: &ProjectDirectory<'_>| {
         check_out(project, release, fault);
-        project.attempts(script).map(drop)
+        project.try_run(script).map(drop)
     };
     if release % 4 == 3 {
         return projects.iter().try_for_each(deploy);

@@ -2,27 +2,27 @@
 
 use std::path::{Path, PathBuf};
 
-use blackbox::{Agent, Engine, Image, Lab, require};
+use blackbox::{Agent, DockerDaemon, Image, Lab, require};
 
 /// Starts a daemon and an agent of a private cluster on each host.
-pub(crate) fn start(lab: &Lab) -> (Vec<Engine>, Vec<Agent>) {
-    let engines = Vec::from_iter(
+pub(crate) fn start(lab: &Lab) -> (Vec<DockerDaemon>, Vec<Agent>) {
+    let daemons = Vec::from_iter(
         lab.hosts()
             .iter()
-            .map(|host| Engine::start(lab, host, "page")),
+            .map(|host| DockerDaemon::start(lab, host, "page")),
     );
-    let agents = engines.iter().enumerate().map(|(host, engine)| {
-        let agent = engine.agent(lab, host).env("SIDECAR_PRIVATE", "true");
+    let agents = daemons.iter().enumerate().map(|(host, daemon)| {
+        let agent = daemon.agent(lab, host).env("SIDECAR_PRIVATE", "true");
         agent
             .env("SIDECAR_GOSSIP_KEY", "c2hvcCBzaG9wIHNob3AgIQ==")
             .start()
     });
     let agents = Vec::from_iter(agents);
-    (engines, agents)
+    (daemons, agents)
 }
 
 /// Imports this machine's nginx, Python and PostgreSQL.
-pub(crate) fn import_images(lab: &Lab, engines: &[Engine]) {
+pub(crate) fn import_images(lab: &Lab, daemons: &[DockerDaemon]) {
     let (busybox, accounts) = (
         require("busybox"),
         lab.write("accounts", "root:x:0:0::/:/bin/sh\n"),
@@ -33,7 +33,7 @@ pub(crate) fn import_images(lab: &Lab, engines: &[Engine]) {
         (&*accounts, "etc/group"),
     ];
     let nginx = require("nginx");
-    let nginx = Image::of_files(
+    let nginx = Image::from_files(
         lab,
         &[
             &base[..],
@@ -45,15 +45,15 @@ pub(crate) fn import_images(lab: &Lab, engines: &[Engine]) {
     let python = python
         .iter()
         .map(|path| (&**path, path.to_str().unwrap().trim_start_matches('/')));
-    let python = Image::of_files(
+    let python = Image::from_files(
         lab,
         &Vec::from_iter(python.chain(base).chain([(&*accounts, "tmp/.keep")])),
     );
-    let postgres = Image::of_postgres(lab);
-    for engine in engines {
-        engine.import(&nginx, "lab/nginx", &["ENV PATH=/bin", "EXPOSE 80"]);
-        engine.import(&python, "lab/python", &["ENV PATH=/bin:/usr/bin"]);
-        engine.import(
+    let postgres = Image::postgres(lab);
+    for daemon in daemons {
+        daemon.import(&nginx, "lab/nginx", &["ENV PATH=/bin", "EXPOSE 80"]);
+        daemon.import(&python, "lab/python", &["ENV PATH=/bin:/usr/bin"]);
+        daemon.import(
             &postgres,
             "lab/postgres",
             &["EXPOSE 5432", r#"CMD ["/start"]"#],

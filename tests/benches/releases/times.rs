@@ -10,12 +10,12 @@ const SERVICES: usize = 15;
 const ROUNDS: usize = 7;
 
 pub(crate) fn run() {
-    let lab = Lab::alone(&["one"]);
-    let (engines, _agents) = site::start(&lab);
-    let project = ProjectDirectory::new(&lab, 0, &engines[0], "shop");
+    let lab = Lab::exclusive(&["one"]);
+    let (daemons, _agents) = site::start(&lab);
+    let project = ProjectDirectory::new(&lab, 0, &daemons[0], "shop");
     let names = write_project(&project);
 
-    project.types(&format!("sidecar deploy {} --watch 0s", names.join(" ")));
+    project.run(&format!("sidecar deploy {} --watch 0s", names.join(" ")));
     let median = |script: &dyn Fn(usize) -> String| median(&project, script);
     let unchanged = median(&|_| "sidecar deploy".to_owned());
     let plain = median(&|_| "docker compose up -d".to_owned());
@@ -51,7 +51,7 @@ fn write_project(project: &ProjectDirectory<'_>) -> Vec<String> {
 fn median(project: &ProjectDirectory<'_>, script: &dyn Fn(usize) -> String) -> f64 {
     let mut seconds = Vec::from_iter((0..ROUNDS).map(|round| {
         let began = Instant::now();
-        project.types(&script(round));
+        project.run(&script(round));
         began.elapsed().as_secs_f64()
     }));
     seconds.sort_by(f64::total_cmp);
@@ -60,17 +60,17 @@ fn median(project: &ProjectDirectory<'_>, script: &dyn Fn(usize) -> String) -> f
 
 /// Two hosts, so that each has a core of a small machine.
 pub(crate) fn run_up() {
-    let lab = Lab::alone(&["one", "two"]);
-    let (engines, _agents) = site::start(&lab);
-    let hosts = [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    let lab = Lab::exclusive(&["one", "two"]);
+    let (daemons, _agents) = site::start(&lab);
+    let hosts = [0, 1].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     let mut laptop = Laptop::new(&lab, "shop");
-    hosts.iter().for_each(|host| laptop.gets_login(host));
+    hosts.iter().for_each(|host| laptop.start_ssh_server(host));
     let names = write_project(&laptop.project).join(", ");
     laptop.project.write(
         "sidecar.yaml",
         &format!("hosts: {{one: [{names}], two: [{names}]}}"),
     );
-    laptop.project.types("sidecar up --watch 0s");
+    laptop.project.run("sidecar up --watch 0s");
     let up = median(&laptop.project, &|_| "sidecar up".to_owned());
     let login = median(&laptop.project, &|_| "ssh one true".to_owned());
     let deploy = median(&hosts[0], &|_| {

@@ -3,13 +3,13 @@
 use std::{fs, net::Ipv4Addr, path::Path, thread, time::Duration};
 
 use blackbox::{
-    Agent, AgentBuilder, Engine, IMAGE, Lab, PROXY_IP, ProjectDirectory, builds, eventually,
+    Agent, AgentBuilder, DockerDaemon, IMAGE, Lab, PROXY_IP, ProjectDirectory, builds, eventually,
     haproxy_target, usage,
 };
 use rustix::process::Signal;
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(300);
 const FIRST_PORT: u16 = 10_000;
 /// Each answer costs the agent more with a larger catalog, so the bench asks seldom.
 const POLL: Duration = Duration::from_millis(200);
@@ -61,7 +61,7 @@ fn static_file(count: u16, service_port: fn(u16) -> u16) -> Vec<Cost> {
     let target = |number| haproxy_target(&format!("s{number}"), "http", 8000, service_port(number));
     let targets = Vec::from_iter((0..count).map(target));
     for_each_build(|program| {
-        let lab = Lab::alone(&["one"]);
+        let lab = Lab::exclusive(&["one"]);
         let agent = AgentBuilder::new(&lab, 0)
             .program(program)
             .services(&targets)
@@ -75,17 +75,17 @@ fn static_file(count: u16, service_port: fn(u16) -> u16) -> Vec<Cost> {
 }
 
 fn containers(count: u16) -> Vec<Cost> {
-    let lab = Lab::alone(&["one"]);
-    let engine = Engine::start(&lab, lab.host(0), "page");
+    let lab = Lab::exclusive(&["one"]);
+    let daemon = DockerDaemon::start(&lab, lab.host(0), "page");
     for number in 0..count {
         let labels = format!(
             "-l ServiceName=s{number} -l HealthCheck=Tcp -l ServicePort_80={}",
             FIRST_PORT + number
         );
-        engine.run(&format!("s{number}"), &labels);
+        daemon.run(&format!("s{number}"), &labels);
     }
     for_each_build(|program| {
-        let agent = engine
+        let agent = daemon
             .agent(&lab, 0)
             .program(program)
             .env("SIDECAR_GOSSIP_KEY", KEY)
@@ -97,9 +97,9 @@ fn containers(count: u16) -> Vec<Cost> {
 
 /// The stand-ins are those of services that run nowhere.
 fn stand_ins(count: u16) -> Vec<Cost> {
-    let lab = Lab::alone(&["one"]);
-    let engine = Engine::start(&lab, lab.host(0), "page");
-    let project = ProjectDirectory::new(&lab, 0, &engine, "bench");
+    let lab = Lab::exclusive(&["one"]);
+    let daemon = DockerDaemon::start(&lab, lab.host(0), "page");
+    let project = ProjectDirectory::new(&lab, 0, &daemon, "bench");
     let services =
         (0..=count).map(|number| format!("  s{number}: {{ image: {IMAGE}, expose: ['80'] }}\n"));
     project.write(
@@ -107,15 +107,15 @@ fn stand_ins(count: u16) -> Vec<Cost> {
         &format!("services:\n{}", String::from_iter(services)),
     );
     let start = |program: &Path| {
-        engine
+        daemon
             .agent(&lab, 0)
             .program(program)
             .env("SIDECAR_GOSSIP_KEY", KEY)
             .start()
     };
     let first = start(&blackbox::sidecar());
-    eventually("the agent is ready", PATIENCE, || first.expect_ready());
-    project.types("sidecar compose s0; docker compose up -d");
+    eventually("the agent is ready", EVENT_TIMEOUT, || first.expect_ready());
+    project.run("sidecar compose s0; docker compose up -d");
     stop(&lab, first);
     for_each_build(|program| {
         let agent = start(program);
@@ -130,7 +130,7 @@ fn stand_ins(count: u16) -> Vec<Cost> {
 
 fn guests(count: u16) -> Vec<Cost> {
     for_each_build(|program| {
-        let lab = Lab::alone(&["member", "laptop"]);
+        let lab = Lab::exclusive(&["member", "laptop"]);
         let state = format!(
             "SIDECAR_STATE_DIR={}",
             lab.dir().join("state-member").display()
@@ -153,9 +153,9 @@ fn guests(count: u16) -> Vec<Cost> {
         };
         let agent = AgentBuilder::new(&lab, 0)
             .program(program)
-            .without("SIDECAR_SEEDS");
+            .env_remove("SIDECAR_SEEDS");
         let agent = agent
-            .without("SIDECAR_CLUSTER_NAME")
+            .env_remove("SIDECAR_CLUSTER_NAME")
             .env("SIDECAR_JOIN", &line_of(&["join-token"]));
         let agent = agent
             .services(&[haproxy_target("web", "http", 8000, FIRST_PORT)])
@@ -166,7 +166,7 @@ fn guests(count: u16) -> Vec<Cost> {
                 format!("SIDECAR_JOIN={}", line_of(&["invite", "--guest"])),
                 20_000 + number,
             );
-            let guest = lab.program(
+            let guest = lab.spawn(
                 1,
                 "guests",
                 &["env", &line, path, "connect", &format!("{port}:web")],
@@ -185,7 +185,7 @@ fn await_instances(agent: &Agent, count: u16) {
 }
 
 fn await_number(agent: &Agent, path: &str, wanted: u16, number: fn(&Value) -> u64) {
-    eventually("all are served", PATIENCE, || {
+    eventually("all are served", EVENT_TIMEOUT, || {
         thread::sleep(POLL);
         let response = agent.api(path).map_err(|error| error.to_string())?;
         let seen = number(&serde_json::from_str(&response.body).unwrap_or_default());
@@ -196,7 +196,7 @@ fn await_number(agent: &Agent, path: &str, wanted: u16, number: fn(&Value) -> u6
 }
 
 fn await_port(lab: &Lab, host: usize, ip: Ipv4Addr, port: u16) {
-    eventually("the port is open", PATIENCE, || {
+    eventually("the port is open", EVENT_TIMEOUT, || {
         let connected = lab.host(host).connect((ip, port).into());
         connected.map_err(|error| error.to_string())
     });
@@ -205,15 +205,15 @@ fn await_port(lab: &Lab, host: usize, ip: Ipv4Addr, port: u16) {
 /// Returns the cost so far, and leaves nothing for the next agent but the directory that stand-ins have mounted.
 fn stop(lab: &Lab, mut agent: Agent) -> Cost {
     let host = lab.host(0);
-    let proxy = eventually("the proxy runs", PATIENCE, || {
+    let proxy = eventually("the proxy runs", EVENT_TIMEOUT, || {
         host.processes("proxy-worker").pop().ok_or_else(String::new)
     });
     // Only the ticks include threads that have ended, and they are rounded down.
-    let spent = |pid| usage::processor(pid).max(usage::exact_processor(pid));
+    let spent = |pid| usage::cpu_time(pid).max(usage::exact_cpu_time(pid));
     let cost = [agent.pid(), proxy.cast_unsigned()].map(|pid| spent(pid).as_secs_f64());
     agent.signal(Signal::TERM);
-    agent.ends(PATIENCE);
-    eventually("the proxy has ended", PATIENCE, || {
+    agent.wait_for_exit(EVENT_TIMEOUT);
+    eventually("the proxy has ended", EVENT_TIMEOUT, || {
         host.processes("proxy-worker")
             .is_empty()
             .then_some(())

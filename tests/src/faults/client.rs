@@ -22,7 +22,7 @@ use super::{
 use crate::{PROXY_IP, traffic::Response};
 
 /// Timeout of a connection attempt and of an answer. The machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(10);
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Age at which a kept connection is replaced, so that later instances and proxies get some too.
 pub(super) const KEPT_FOR: Duration = Duration::from_secs(20);
 /// The same for a sticky session, which outlasts connections.
@@ -210,8 +210,8 @@ impl Socket {
 }
 
 fn connect(to: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&to, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let stream = TcpStream::connect_timeout(&to, IO_TIMEOUT)?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
     Ok(stream)
 }
 
@@ -222,7 +222,7 @@ fn bind(to: SocketAddr) -> io::Result<UdpSocket> {
     let number = OPENED.fetch_add(1, Ordering::Relaxed);
     let port = u16::try_from(FIRST_PORT + number % PORTS).expect("the range has only ports");
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(IO_TIMEOUT))?;
     if number.is_multiple_of(2) {
         socket.connect(to)?;
     }

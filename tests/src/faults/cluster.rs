@@ -16,7 +16,7 @@ use std::{
 };
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     docker::{Container, IMAGE, PROGRAM, State},
     journal::{Journal, clock},
     judge::{Condition, Running, judge_routes},
@@ -24,15 +24,15 @@ use super::{
     managed::ManagedDatabase,
     node::Node,
     now,
-    site::Site,
+    site::IngressProject,
     store::Store,
 };
-use crate::{API_PORT, Engine, Image, Lab, Process, eventually, sidecar};
+use crate::{API_PORT, DockerDaemon, Image, Lab, Process, eventually, sidecar};
 
 #[derive(Debug)]
 pub(super) struct Cluster<'lab> {
     pub(super) lab: &'lab Lab,
-    pub(super) site: Mutex<Site<'lab>>,
+    pub(super) site: Mutex<IngressProject<'lab>>,
     pub(super) store: Mutex<Store<'lab>>,
     pub(super) managed: Mutex<ManagedDatabase>,
     pub(super) glitch: Mutex<()>,
@@ -46,7 +46,7 @@ pub(super) struct Cluster<'lab> {
     pub(super) freezer: Mutex<()>,
     /// Locks of the packet filter of each host.
     pub(super) filters: Vec<Mutex<()>>,
-    pub(super) engines: Vec<Mutex<Engine>>,
+    pub(super) daemons: Vec<Mutex<DockerDaemon>>,
     pub(super) nodes: Vec<Mutex<Node<'lab>>>,
     pub(super) journal: Mutex<Journal>,
     log: File,
@@ -65,29 +65,29 @@ impl<'lab> Cluster<'lab> {
     /// Starts daemons, containers and agents. `pause_ms` is the mean pause between the requests of
     /// a flow.
     pub(super) fn start(lab: &'lab Lab, program: &Path, planes: &[Plane], pause_ms: usize) -> Self {
-        let engines = Vec::from_iter(
+        let daemons = Vec::from_iter(
             lab.hosts()[..HOSTS.len()]
                 .iter()
-                .map(|host| Engine::launch(lab, host, &[])),
+                .map(|host| DockerDaemon::launch(lab, host, &[])),
         );
-        let image = Image::of_files(lab, &[(program, PROGRAM)]);
-        for engine in &engines {
-            engine.wait_within(PATIENCE);
+        let image = Image::from_files(lab, &[(program, PROGRAM)]);
+        for daemon in &daemons {
+            daemon.wait_within(STEP_TIMEOUT);
         }
         // Separate imports would have different IDs, which `status` reports as different versions
         // of the site.
         let archive = lab.dir().join("faults-image.tar").display().to_string();
-        engines[0].import(&image, IMAGE, &[]);
-        engines[0].docker(&["save", "--output", &archive, IMAGE]);
-        for engine in &engines[1..] {
-            engine.docker(&["load", "--input", &archive]);
+        daemons[0].import(&image, IMAGE, &[]);
+        daemons[0].docker(&["save", "--output", &archive, IMAGE]);
+        for daemon in &daemons[1..] {
+            daemon.docker(&["load", "--input", &archive]);
         }
         let line = command(lab, 0, "join-token").expect("the first host creates a key");
         let token = line.trim().trim_start_matches("SIDECAR_JOIN=");
         let node = |(host, &plane)| Mutex::new(Node::new(lab, host, plane, token));
         let cluster = Self {
             lab,
-            site: Mutex::new(Site::new(lab, &engines)),
+            site: Mutex::new(IngressProject::new(lab, &daemons)),
             store: Mutex::new(Store::start(lab)),
             managed: Mutex::new(ManagedDatabase::start(lab)),
             glitch: Mutex::default(),
@@ -97,7 +97,7 @@ impl<'lab> Cluster<'lab> {
             partition: Mutex::default(),
             freezer: Mutex::default(),
             filters: HOSTS.map(|_| Mutex::default()).into(),
-            engines: engines.into_iter().map(Mutex::new).collect(),
+            daemons: daemons.into_iter().map(Mutex::new).collect(),
             nodes: planes.iter().enumerate().map(node).collect(),
             journal: Mutex::default(),
             log: File::create(lab.dir().join("steps.log"))
@@ -171,7 +171,7 @@ impl<'lab> Cluster<'lab> {
     /// Repeats a command of `sidecar` on a host until it succeeds.
     pub(super) fn retry(&self, host: usize, arguments: &str) {
         let what = format!("`sidecar {arguments}` succeeds on {}", HOSTS[host]);
-        eventually(&what, PATIENCE, || command(self.lab, host, arguments));
+        eventually(&what, STEP_TIMEOUT, || command(self.lab, host, arguments));
         self.step(format!("  {what}"));
     }
 
@@ -179,7 +179,7 @@ impl<'lab> Cluster<'lab> {
     /// daemon that was stopped at the wrong moment does not.
     pub(super) fn retry_for(&self, container: &Container<'_>, verb: &str, options: &str) {
         let what = format!("`sidecar {verb} {} {options}` succeeds", container.name);
-        eventually(&what, PATIENCE, || {
+        eventually(&what, STEP_TIMEOUT, || {
             container.bring(State::Running);
             let arguments = format!("{verb} {} {options}", container.id()?);
             command(self.lab, container.host, &arguments)
@@ -213,7 +213,7 @@ impl<'lab> Cluster<'lab> {
             [&self.program, &self.requests_file()].map(|path| path.display().to_string());
         let (number, address) = (host.to_string(), self.ingress(host).to_string());
         let command = [&program, "visit", &number, &address, &file];
-        self.lab.program(LAPTOP, "clients", &command)
+        self.lab.spawn(LAPTOP, "clients", &command)
     }
 
     pub(super) fn container_client(&self, host: usize) -> Container<'lab> {
@@ -247,7 +247,7 @@ impl<'lab> Cluster<'lab> {
             let body = response.map_err(|error| error.to_string())?.body;
             judge_routes(&serde_json::from_str(&body).unwrap_or_default(), &running)
         };
-        eventually("the cluster settles", PATIENCE, || {
+        eventually("the cluster settles", STEP_TIMEOUT, || {
             on_all(&has_routes)?;
             on_all(&|host| command(self.lab, host, "doctor").map(drop))?;
             for service in SERVICES {
@@ -266,9 +266,9 @@ pub(super) fn command(lab: &Lab, host: usize, arguments: &str) -> Result<String,
     let state = lab.dir().join(format!("state-{}", host.name));
     let state = format!("SIDECAR_STATE_DIR={}", state.display());
     let ip = format!("SIDECAR_ADVERTISE_IP={}", host.ip);
-    let engine = format!(
+    let daemon = format!(
         "DOCKER_URL=unix://{}",
-        Engine::socket_on(lab, host).display()
+        DockerDaemon::socket_on(lab, host).display()
     );
     let program = sidecar().display().to_string();
     // Without the address, a command would choose among the agents of all labs.
@@ -276,7 +276,7 @@ pub(super) fn command(lab: &Lab, host: usize, arguments: &str) -> Result<String,
         "env",
         &state,
         &ip,
-        &engine,
+        &daemon,
         "SIDECAR_ADDR=127.0.0.1",
         &program,
     ];

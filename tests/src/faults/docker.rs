@@ -6,13 +6,13 @@ use std::{net::Ipv4Addr, path::Path};
 use serde_json::{Value, json};
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     layout::{
         DATAGRAM_PORT, Ports, Protocol, SERVICES, STICKY, STORE, STORE_PORT, STREAM_PORT,
         WITH_BACKUPS, instance_name, is_backup,
     },
 };
-use crate::{Engine, Lab, engine, eventually};
+use crate::{DockerDaemon, Lab, daemon, eventually};
 
 pub(super) const IMAGE: &str = "lab/faults:1";
 /// Path of `lab-faults` in the image.
@@ -135,7 +135,7 @@ impl<'lab> Container<'lab> {
             "Entrypoint": [format!("/{PROGRAM}")],
             "Cmd": arguments,
             // The agent routes to a container again that outlasts this time after a stop signal.
-            "StopTimeout": PATIENCE.as_secs(),
+            "StopTimeout": STEP_TIMEOUT.as_secs(),
             "HostConfig": {
                 "RestartPolicy": { "Name": "unless-stopped" },
                 "CgroupParent": format!("/{}/{}", lab.tag(), lab.host(host).name),
@@ -152,7 +152,7 @@ impl<'lab> Container<'lab> {
     /// Brings it into a state, from any other.
     pub(super) fn bring(&self, wanted: State) {
         let name = &self.name;
-        eventually(&format!("{name} is {wanted:?}"), PATIENCE, || {
+        eventually(&format!("{name} is {wanted:?}"), STEP_TIMEOUT, || {
             let state = self.state()?;
             match (state, wanted) {
                 _ if state == wanted => return Ok(()),
@@ -219,7 +219,7 @@ impl<'lab> Container<'lab> {
 
     /// Does not need the [`DockerDaemon`], which another event may have locked.
     fn request(&self, line: &str, body: &str) -> Result<String, String> {
-        let socket = Engine::socket_on(self.lab, self.lab.host(self.host));
-        engine::request(&socket, line, body)
+        let socket = DockerDaemon::socket_on(self.lab, self.lab.host(self.host));
+        daemon::request(&socket, line, body)
     }
 }

@@ -5,7 +5,7 @@ use std::{thread::sleep, time::Duration};
 use rustix::process::Signal;
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     client::KEPT_FOR,
     cluster::{Cluster, command, lock},
     docker::{Container, State},
@@ -17,7 +17,7 @@ use super::{
     now,
     schedule::{Change, Event, Fault, Kind},
 };
-use crate::{Engine, eventually, sidecar};
+use crate::{DockerDaemon, eventually, sidecar};
 
 /// Time that an agent has for its restart: "the suspicion timeout" in `docs/guides/production.md`.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ impl Cluster<'_> {
             Kind::Change(change) => self.change(change, event),
             Kind::Glitch(glitch) => self.glitch(glitch, event),
             Kind::Fault(fault) => self.fault(fault, event),
-            Kind::Sick(sickness) => self.sicken(sickness, event),
+            Kind::Sick(failure_mode) => self.inject_failure(failure_mode, event),
             Kind::DnsFailover => self.fail_over_by_dns(event),
             Kind::Shutdown => self.shut_down_and_boot(event),
         }
@@ -119,7 +119,7 @@ impl Cluster<'_> {
         } = event;
         match fault {
             Fault::KillContainer => self.with_container(event, |container| {
-                eventually("a container is killed", PATIENCE, || {
+                eventually("a container is killed", STEP_TIMEOUT, || {
                     container.signal("KILL")
                 });
                 sleep(hold);
@@ -156,14 +156,14 @@ impl Cluster<'_> {
                 sleep(hold);
                 node.start_stand_in();
             }),
-            Fault::RestartEngine => self.with_engine(event, |engine| {
-                engine.end(Signal::TERM, PATIENCE);
-                engine.start_again_within(PATIENCE);
+            Fault::RestartEngine => self.with_daemon(event, |daemon| {
+                daemon.end(Signal::TERM, STEP_TIMEOUT);
+                daemon.start_again_within(STEP_TIMEOUT);
             }),
-            Fault::KillEngine => self.with_engine(event, |engine| {
-                engine.crash(self.lab.host(other_host));
+            Fault::KillEngine => self.with_daemon(event, |daemon| {
+                daemon.crash(self.lab.host(other_host));
                 sleep(hold);
-                engine.start_again_within(PATIENCE);
+                daemon.start_again_within(STEP_TIMEOUT);
             }),
             Fault::Partition => {
                 let _partition = lock(&self.partition);
@@ -175,9 +175,9 @@ impl Cluster<'_> {
             Fault::LosePackets => {
                 let _filter = lock(&self.filters[other_host]);
                 self.announce(event, HOSTS[other_host]);
-                self.lab.lose(other_host, LOSS_PERCENT);
+                self.lab.start_packet_loss(other_host, LOSS_PERCENT);
                 sleep(hold);
-                self.lab.lose_no_more(other_host);
+                self.lab.stop_packet_loss(other_host);
             }
             Fault::PauseHost => self.pause_host(event),
             Fault::CutOneWay => self.cut_one_way(event),
@@ -243,16 +243,16 @@ impl<'lab> Cluster<'lab> {
     }
 
     /// Uses the event's other host, which may be the steady one.
-    fn with_engine(&self, event: &Event, act: impl FnOnce(&Engine)) {
-        let engine = lock(&self.engines[event.other_host]);
+    fn with_daemon(&self, event: &Event, act: impl FnOnce(&DockerDaemon)) {
+        let daemon = lock(&self.daemons[event.other_host]);
         self.announce(event, HOSTS[event.other_host]);
-        act(&engine);
+        act(&daemon);
     }
 
     /// An attempt may take effect and lose its answer in a restart of the agent. The next one then says `done_already`.
     fn change_keys(&self, host: usize, option: &str, done_already: &str) {
         let what = format!("`sidecar join-token {option}` succeeds on {}", HOSTS[host]);
-        eventually(&what, PATIENCE, || {
+        eventually(&what, STEP_TIMEOUT, || {
             match command(self.lab, host, &format!("join-token {option}")) {
                 Err(error) if !error.contains(done_already) => Err(error),
                 _ => Ok(()),
@@ -266,7 +266,7 @@ impl<'lab> Cluster<'lab> {
         self.with_node(event, |node| {
             self.retry(STEADY_HOST, &format!("expel {}", HOSTS[event.host]));
             sleep(event.hold);
-            let line = eventually("an invitation", PATIENCE, || {
+            let line = eventually("an invitation", STEP_TIMEOUT, || {
                 command(self.lab, STEADY_HOST, "invite")
             });
             let line = line.trim().replace("SIDECAR_JOIN=", "");
@@ -299,7 +299,7 @@ impl<'lab> Cluster<'lab> {
             "invite --guest --name {name} --only {} --via {via}",
             service.name
         );
-        let line = eventually("an invitation", PATIENCE, || {
+        let line = eventually("an invitation", STEP_TIMEOUT, || {
             command(self.lab, STEADY_HOST, &invite)
         });
         let call = format!(
@@ -314,7 +314,7 @@ impl<'lab> Cluster<'lab> {
                 .run(&Vec::from_iter(call.split_whitespace()))
         };
         let await_exit = |what, code| {
-            eventually(what, PATIENCE, || match call() {
+            eventually(what, STEP_TIMEOUT, || match call() {
                 output if output.status.code() == Some(code) => Ok(output.stdout),
                 output => Err(format!("{output:?}")),
             })
@@ -336,7 +336,7 @@ impl<'lab> Cluster<'lab> {
     /// The server ignores SIGQUIT, which is a stop signal for the agent. So it serves long enough on a busy machine too.
     fn stop_without_drain(&self, container: &Container<'_>) {
         let what = format!("{} leaves the routes", container.name);
-        eventually(&what, PATIENCE, || {
+        eventually(&what, STEP_TIMEOUT, || {
             // A restarting agent misses the signal, so each attempt sends one.
             container.signal("QUIT")?;
             let wait = format!("wait {} --gone --timeout 5s", container.id()?);
@@ -441,18 +441,18 @@ impl<'lab> Cluster<'lab> {
         let (lab, host) = (self.lab, event.host);
         let _freezer = lock(&self.freezer);
         let _filter = lock(&self.filters[host]);
-        let mut engine = lock(&self.engines[host]);
+        let mut daemon = lock(&self.daemons[host]);
         self.with_node(event, |node| {
             lab.cut_power(host);
             node.forget_programs();
             let outcome = meanwhile();
             sleep(event.hold);
-            lab.cable(host, true);
+            lab.set_link_up(host, true);
             self.step(format!("  {} has power", HOSTS[host]));
-            engine.reboot(lab, lab.host(host));
+            daemon.reboot(lab, lab.host(host));
             self.start_host_client(host, node);
             node.launch();
-            engine.wait_within(PATIENCE);
+            daemon.wait_within(STEP_TIMEOUT);
             node.await_ready();
             outcome
         })

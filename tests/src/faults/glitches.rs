@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     client::local_address,
     cluster::{Cluster, lock},
     judge::{Condition, Connection, Flow, Outcome, Place, Request},
@@ -79,7 +79,7 @@ impl Cluster<'_> {
                 lose_packets(&|| self.lab.interrupt(event.host, OUTAGE));
             }
             Glitch::StallServer => self.with_container(event, |container| {
-                let send = |signal| eventually(signal, PATIENCE, || container.signal(signal));
+                let send = |signal| eventually(signal, STEP_TIMEOUT, || container.signal(signal));
                 await_reports();
                 send("STOP");
                 sleep(STALL);
@@ -90,18 +90,17 @@ impl Cluster<'_> {
 
     fn ask_for_report(&self, flow: Flow, sent: Duration) -> Request {
         let path = format!("{REPORT_PATH}{}", sent.as_nanos());
-        let outcome =
-            match self
-                .lab
-                .host(flow.host)
-                .get_patiently(local_address(flow), &path, PATIENCE)
-            {
-                Ok(response) if response.status == 200 => {
-                    Outcome::Answered(response.body.trim_end().to_owned())
-                }
-                Ok(response) => Outcome::Failed(format!("{}: {}", response.status, response.body)),
-                Err(error) => Outcome::Failed(error.to_string()),
-            };
+        let outcome = match self.lab.host(flow.host).get_with_timeout(
+            local_address(flow),
+            &path,
+            STEP_TIMEOUT,
+        ) {
+            Ok(response) if response.status == 200 => {
+                Outcome::Answered(response.body.trim_end().to_owned())
+            }
+            Ok(response) => Outcome::Failed(format!("{}: {}", response.status, response.body)),
+            Err(error) => Outcome::Failed(error.to_string()),
+        };
         Request {
             flow,
             earlier: None,
@@ -118,7 +117,7 @@ impl Cluster<'_> {
         for service in IN_HTTP {
             for container in lock(&self.services[service]).iter() {
                 let what = format!("{} lists its reports", container.name);
-                numbers.extend(eventually(&what, PATIENCE, || {
+                numbers.extend(eventually(&what, STEP_TIMEOUT, || {
                     let at = (container.address().ok_or("it has no address")?, STREAM_PORT);
                     let response = self
                         .lab

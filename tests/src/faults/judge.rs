@@ -12,7 +12,7 @@ use super::layout::{
     HOSTS, Protocol, SERVICES, SITE, SITE_HOSTS, SITE_NUMBER, STORE, Service, WITH_BACKUPS,
     is_backup, service_of, stood_in_on,
 };
-use crate::Sickness;
+use crate::FailureMode;
 
 /// A sequence of requests of one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -154,27 +154,29 @@ pub(super) enum Condition {
     /// This instance passes its check and misbehaves. By its own account, it has affected the calls with these numbers.
     Sick {
         instance: String,
-        sickness: Sickness,
+        sickness: FailureMode,
         affected: BTreeSet<u128>,
     },
 }
 
 impl Condition {
     /// Whether a sick instance has received this request, and has failed it in the way that its client saw.
-    fn is_sickness_that_failed(&self, request: &Request) -> bool {
+    fn is_injected_failure(&self, request: &Request) -> bool {
         let Self::Sick {
             instance,
-            sickness,
+            sickness: failure_mode,
             affected,
         } = self
         else {
             return false;
         };
-        let is_symptom = match (sickness, &request.outcome) {
-            (Sickness::Fails | Sickness::FailsHalf, Outcome::Failed(error)) => {
+        let is_symptom = match (failure_mode, &request.outcome) {
+            (FailureMode::Fails | FailureMode::FailsHalf, Outcome::Failed(error)) => {
                 error.trim_end() == format!("500: {instance}")
             }
-            (Sickness::Hangs, Outcome::TimedOut) | (Sickness::Closes, Outcome::Closed(_)) => true,
+            (FailureMode::Hangs, Outcome::TimedOut) | (FailureMode::Closes, Outcome::Closed(_)) => {
+                true
+            }
             _ => false,
         };
         is_symptom && affected.contains(&request.sent.as_nanos())
@@ -285,7 +287,7 @@ pub(super) fn judge(request: &Request, spans: &[Span]) -> Verdict {
         && flow.protocol == Protocol::Udp
         && meets(Condition::PacketLoss);
     let mut conditions = spans.iter().map(|span| &span.condition);
-    if conditions.any(|condition| condition.is_sickness_that_failed(request)) {
+    if conditions.any(|condition| condition.is_injected_failure(request)) {
         Verdict::FailedBySickInstance
     } else if meets(Condition::Faults) {
         Verdict::FailedDuringFaults
@@ -484,34 +486,34 @@ mod tests {
     fn sick_instance_excuses_only_its_own_failures() {
         let error = |text: &str| request(Http, Outcome::Failed(text.to_owned()));
         let timeout = || request(Http, Outcome::TimedOut);
-        for (sickness, second, request, expected) in [
+        for (failure_mode, second, request, expected) in [
             (
-                Sickness::Fails,
+                FailureMode::Fails,
                 10,
                 error("500: web-1\n"),
                 FailedBySickInstance,
             ),
             (
-                Sickness::Fails,
+                FailureMode::Fails,
                 10,
                 error("500: web-2\n"),
                 FailedWithoutFault,
             ),
             (
-                Sickness::Fails,
+                FailureMode::Fails,
                 10,
                 error("503: sidecar"),
                 FailedWithoutFault,
             ),
-            (Sickness::Hangs, 10, timeout(), FailedBySickInstance),
-            (Sickness::Hangs, 9, timeout(), FailedWithoutFault),
-            (Sickness::Slow, 10, timeout(), FailedWithoutFault),
-            (Sickness::Closes, 10, closed(Tcp), FailedBySickInstance),
-            (Sickness::Closes, 9, closed(Tcp), FailedWithoutFault),
+            (FailureMode::Hangs, 10, timeout(), FailedBySickInstance),
+            (FailureMode::Hangs, 9, timeout(), FailedWithoutFault),
+            (FailureMode::Slow, 10, timeout(), FailedWithoutFault),
+            (FailureMode::Closes, 10, closed(Tcp), FailedBySickInstance),
+            (FailureMode::Closes, 9, closed(Tcp), FailedWithoutFault),
         ] {
             let sick = Sick {
                 instance: "web-1".to_owned(),
-                sickness,
+                sickness: failure_mode,
                 affected: [Duration::from_secs(second).as_nanos()].into(),
             };
             assert_eq!(verdict(&request, sick, 0, 20), expected, "{request:?}");

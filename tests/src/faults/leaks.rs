@@ -81,7 +81,7 @@ impl Usage {
     }
 
     /// Checks that a host without clients has nothing of earlier proxies and data planes.
-    pub(super) fn judge_idle(&self, plane: Plane) -> Result<(), String> {
+    pub(super) fn check_idle(&self, plane: Plane) -> Result<(), String> {
         let haproxies = match plane {
             // The master and its worker.
             Plane::Runtime => 2,
@@ -100,7 +100,7 @@ impl Usage {
     }
 
     /// Checks that agent and proxy are the processes of the beginning, and have not grown.
-    pub(super) fn judge_growth(&self, beginning: &Self) -> Result<(), String> {
+    pub(super) fn check_growth(&self, beginning: &Self) -> Result<(), String> {
         let own = beginning.programs.iter();
         for old in own.filter(|program| program.role != Role::Haproxy) {
             let new = self.programs.iter().find(|new| new.pid == old.pid);
@@ -115,7 +115,7 @@ impl Usage {
     }
 
     /// Checks that nothing remains after the agent has left. HAProxy stays in classic mode, as with Go Sidecar.
-    pub(super) fn judge_remains(&self, plane: Plane) -> Result<(), String> {
+    pub(super) fn check_leftovers(&self, plane: Plane) -> Result<(), String> {
         let may_stay = plane == Plane::Classic && self.roles() == [Role::Haproxy];
         let has_programs = !self.programs.is_empty() && !may_stay;
         if has_programs || !self.tables.is_empty() || !self.pins.is_empty() {
@@ -151,17 +151,17 @@ mod tests {
     #[test]
     fn processes_and_pins_of_predecessors_are_leaks() {
         let (plain, classic) = (usage(&[Agent, Proxy]), usage(&[Agent, Proxy, Haproxy]));
-        assert_eq!(plain.judge_idle(Plane::Envoy), Ok(()));
-        assert_eq!(classic.judge_idle(Plane::Classic), Ok(()));
-        assert!(classic.judge_idle(Plane::Builtin).is_err());
+        assert_eq!(plain.check_idle(Plane::Envoy), Ok(()));
+        assert_eq!(classic.check_idle(Plane::Classic), Ok(()));
+        assert!(classic.check_idle(Plane::Builtin).is_err());
         assert!(
             usage(&[Agent, Proxy, Proxy])
-                .judge_idle(Plane::Builtin)
+                .check_idle(Plane::Builtin)
                 .is_err()
         );
         let pinned = with_pin(plain);
-        assert_eq!(pinned.judge_idle(Plane::Kernel), Ok(()));
-        assert!(pinned.judge_idle(Plane::Builtin).is_err());
+        assert_eq!(pinned.check_idle(Plane::Kernel), Ok(()));
+        assert!(pinned.check_idle(Plane::Builtin).is_err());
     }
 
     #[test]
@@ -171,26 +171,26 @@ mod tests {
             let mut end = beginning.clone();
             end.programs[1].descriptors = descriptors;
             end.programs[1].memory_kb = memory_kb;
-            end.judge_growth(&beginning)
+            end.check_growth(&beginning)
         };
         assert_eq!(grown(70, 20_000), Ok(()));
         assert!(grown(71, 10_000).is_err());
         assert!(grown(30, 20_001).is_err());
-        assert!(usage(&[Agent]).judge_growth(&beginning).is_err());
+        assert!(usage(&[Agent]).check_growth(&beginning).is_err());
     }
 
     #[test]
     fn only_classic_haproxy_may_remain_after_the_agent() {
-        assert_eq!(usage(&[]).judge_remains(Plane::Kernel), Ok(()));
-        assert_eq!(usage(&[Haproxy]).judge_remains(Plane::Classic), Ok(()));
-        assert!(usage(&[Haproxy]).judge_remains(Plane::Runtime).is_err());
-        assert!(usage(&[Proxy]).judge_remains(Plane::Classic).is_err());
-        assert!(with_pin(usage(&[])).judge_remains(Plane::Kernel).is_err());
+        assert_eq!(usage(&[]).check_leftovers(Plane::Kernel), Ok(()));
+        assert_eq!(usage(&[Haproxy]).check_leftovers(Plane::Classic), Ok(()));
+        assert!(usage(&[Haproxy]).check_leftovers(Plane::Runtime).is_err());
+        assert!(usage(&[Proxy]).check_leftovers(Plane::Classic).is_err());
+        assert!(with_pin(usage(&[])).check_leftovers(Plane::Kernel).is_err());
         let tables = vec!["table inet sidecar_7946_ports".to_owned()];
         let with_table = Usage {
             tables,
             ..Usage::default()
         };
-        assert!(with_table.judge_remains(Plane::Builtin).is_err());
+        assert!(with_table.check_leftovers(Plane::Builtin).is_err());
     }
 }

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     cluster::{Cluster, lock},
     layout::{HOSTS, LAPTOP, STEADY_HOST},
     schedule::Event,
@@ -80,7 +80,7 @@ impl Cluster<'_> {
             if must_close {
                 for (name, connection) in HOSTS.iter().zip(&former) {
                     let what = format!("{name} closes its connection to the former address");
-                    eventually(&what, PATIENCE, || {
+                    eventually(&what, STEP_TIMEOUT, || {
                         exchange(connection, "?").map_or(Ok(()), |()| Err("it is open".to_owned()))
                     });
                 }
@@ -109,7 +109,7 @@ impl Cluster<'_> {
     fn await_pool(&self, server: Server) -> [TcpStream; HOSTS.len()] {
         let pool = std::array::from_fn(|host| {
             let what = format!("{} connects to the {}", HOSTS[host], server.greeting);
-            eventually(&what, PATIENCE, || {
+            eventually(&what, STEP_TIMEOUT, || {
                 let connection = self.lab.host(host).connect((PROXY_IP, SERVICE_PORT).into());
                 let connection = connection.map_err(|error| error.to_string())?;
                 exchange(&connection, server.greeting).map(|()| connection)

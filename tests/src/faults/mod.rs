@@ -68,7 +68,7 @@ pub const HOSTS: &[&str] = &{
 /// Default seed, and that of the full suite.
 const SEED: u64 = 1;
 /// Timeout of each step. A flapping instance stays out of the routes for up to 90 s, and the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(150);
+const STEP_TIMEOUT: Duration = Duration::from_secs(150);
 /// Mean pause between the requests of a visitor. The site has few flows, and each step of a deploy should meet requests.
 const VISITOR_PAUSE_MS: usize = 200;
 

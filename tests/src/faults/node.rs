@@ -10,7 +10,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     layout::{
         DATAGRAM_PORT, LAPTOP, Plane, SERVICE_PORTS, SERVICES, STEADY_HOST, STREAM_PORT,
         stood_in_on,
@@ -18,8 +18,8 @@ use super::{
     leaks::{Program, Role},
 };
 use crate::{
-    Agent, AgentBuilder, Bootstrap, Engine, Envoy, Haproxy, Lab, NameServer, Process, eventually,
-    host::ENTER_GROUP,
+    Agent, AgentBuilder, Bootstrap, DockerDaemon, Envoy, Haproxy, Lab, NameServer, Process,
+    eventually, host::ENTER_GROUP,
 };
 
 /// Time for which `sidecar-shutdown.service` waits for the agent.
@@ -53,7 +53,7 @@ pub(super) struct Node<'lab> {
 impl<'lab> Node<'lab> {
     pub(super) fn new(lab: &'lab Lab, host: usize, plane: Plane, token: &str) -> Self {
         let name = &lab.host(host).name;
-        let group = Engine::control_group(lab).join(name);
+        let group = DockerDaemon::control_group(lab).join(name);
         fs::create_dir_all(group.join("client"))
             .unwrap_or_else(|error| panic!("{}: {error}", group.display()));
         let run_dir = lab.dir().join(format!("run-{name}"));
@@ -102,10 +102,10 @@ impl<'lab> Node<'lab> {
     }
 
     fn builder(&self) -> AgentBuilder<'lab> {
-        let socket = Engine::socket_on(self.lab, self.lab.host(self.host));
+        let socket = DockerDaemon::socket_on(self.lab, self.lab.host(self.host));
         let mut agent = AgentBuilder::new(self.lab, self.host)
-            .without("SIDECAR_SEEDS")
-            .without("SIDECAR_CLUSTER_NAME")
+            .env_remove("SIDECAR_SEEDS")
+            .env_remove("SIDECAR_CLUSTER_NAME")
             .env("SIDECAR_JOIN", &self.token)
             .env("RUNTIME_DIRECTORY", &self.run_dir.display().to_string())
             .env("SIDECAR_DISCOVERY", "docker")
@@ -132,7 +132,7 @@ impl<'lab> Node<'lab> {
 
     pub(super) fn provide_envoy(&mut self) {
         if self.plane == Plane::Envoy && self.envoy.is_none() {
-            self.envoy = Some(Envoy::start(self.lab, self.host, &Bootstrap::ours()));
+            self.envoy = Some(Envoy::start(self.lab, self.host, &Bootstrap::delta()));
         }
     }
 
@@ -172,8 +172,8 @@ impl<'lab> Node<'lab> {
     fn await_agent(&mut self, what: &str, check: impl Fn(&Agent) -> Result<(), String>) {
         let agent = self.agent();
         let name = agent.host.name.clone();
-        eventually(&format!("the agent of {name} {what}"), PATIENCE, || {
-            assert_eq!(agent.exit(), None, "the agent of {name} has ended");
+        eventually(&format!("the agent of {name} {what}"), STEP_TIMEOUT, || {
+            assert_eq!(agent.exit_status(), None, "the agent of {name} has ended");
             check(agent)
         });
     }
@@ -185,7 +185,7 @@ impl<'lab> Node<'lab> {
     /// Sends a signal to the agent and waits for its end.
     pub(super) fn stop(&mut self, signal: Signal) {
         self.agent().signal(signal);
-        self.agent().ends(PATIENCE);
+        self.agent().wait_for_exit(STEP_TIMEOUT);
     }
 
     /// Announces a shutdown and waits for the agent, as `sidecar-shutdown.service` does.
@@ -228,13 +228,13 @@ impl<'lab> Node<'lab> {
             arguments,
         ]
         .concat();
-        self.client = Some(self.lab.program(self.host, "clients", &command));
+        self.client = Some(self.lab.spawn(self.host, "clients", &command));
     }
 
     pub(super) fn kill_stand_in(&mut self) {
         let mut stand_in = self.stand_in.take().expect("the stand-in was started");
         stand_in.signal(Signal::KILL);
-        stand_in.ends(PATIENCE);
+        stand_in.wait_for_exit(STEP_TIMEOUT);
     }
 
     pub(super) fn start_stand_in(&mut self) {
@@ -249,9 +249,9 @@ impl<'lab> Node<'lab> {
         );
         self.stand_in = Some(
             self.lab
-                .program(self.host, "stand-ins", &["sh", "-c", &script]),
+                .spawn(self.host, "stand-ins", &["sh", "-c", &script]),
         );
-        eventually("the stand-in has its ports", PATIENCE, || {
+        eventually("the stand-in has its ports", STEP_TIMEOUT, || {
             host.connect((host.ip, STREAM_PORT).into())
                 .map_err(|error| error.to_string())
         });

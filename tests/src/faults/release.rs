@@ -1,7 +1,7 @@
 //! The event in which `sidecar deploy` adds an instance to a service, replaces it, and removes it.
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     cluster::{Cluster, lock},
     docker::{IMAGE, PROGRAM},
     judge::Condition,
@@ -18,18 +18,18 @@ impl Cluster<'_> {
         self.announce(event, &format!("{} on {}", service.name, HOSTS[host]));
         let [old, new] =
             [(); 2].map(|()| instance_name(RELEASED, host, self.next_number(RELEASED)));
-        let directory = ProjectDirectory::new(self.lab, host, &lock(&self.engines[host]), &old);
+        let directory = ProjectDirectory::new(self.lab, host, &lock(&self.daemons[host]), &old);
         directory.write("compose.yaml", &compose_file());
         let deploy = |name: &str, replicas: usize| {
             format!("env NAME={name} REPLICAS={replicas} sidecar deploy app --watch 1s")
         };
         let retry = |script: &str| {
-            eventually(script, PATIENCE, || directory.attempts(script));
+            eventually(script, STEP_TIMEOUT, || directory.try_run(script));
             self.step(format!("  `{script}` succeeds"));
         };
         let containers = || {
             let list = "docker ps --all --no-trunc --filter label=com.docker.compose.service=app --format {{.Command}}";
-            eventually(list, PATIENCE, || directory.attempts(list))
+            eventually(list, STEP_TIMEOUT, || directory.try_run(list))
         };
         // An attempt that meets a fault may stop either container.
         self.begin(Condition::Ending(old.clone()));
@@ -40,7 +40,7 @@ impl Cluster<'_> {
             1.0 + event.hold.as_secs_f64(),
             deploy(&new, 1)
         );
-        let outcome = directory.attempts(&killed);
+        let outcome = directory.try_run(&killed);
         self.step(format!("  `{killed}`: {outcome:?}"));
         retry(&deploy(&new, 1));
         assert_eq!(containers(), format!("\"/{PROGRAM} serve {new}\""));

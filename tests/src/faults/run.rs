@@ -14,7 +14,7 @@ use std::{
 use rustix::process::Signal;
 
 use super::{
-    Faults, PATIENCE,
+    Faults, STEP_TIMEOUT,
     cluster::{Cluster, command, lock},
     docker::State,
     failures::Failures,
@@ -182,10 +182,10 @@ impl<'run, 'lab> Run<'run, 'lab> {
         });
         let settling = last_event.elapsed();
         guard(cluster, || {
-            self.await_status("has no ✗ about reachability", StatusReport::judge_served);
+            self.await_status("has no ✗ about reachability", StatusReport::check_served);
         });
         self.hear_all_flows();
-        cluster.judge_writes();
+        cluster.check_writes();
         self.progress(&format!("{theme:?}, settled in {settling:.0?}"));
     }
 
@@ -204,7 +204,7 @@ impl<'run, 'lab> Run<'run, 'lab> {
             cluster.bring(container, state);
         }
         let mut failures = Failures::default();
-        eventually("its calls have failed for 15 s", PATIENCE, || {
+        eventually("its calls have failed for 15 s", STEP_TIMEOUT, || {
             while let Some(request) = self.next_request() {
                 lock(&cluster.journal).request(&request);
                 if request.flow.service == service {
@@ -218,12 +218,12 @@ impl<'run, 'lab> Run<'run, 'lab> {
         });
         for (host, host_name) in HOSTS.iter().enumerate() {
             let what = format!("`status` on {host_name} names {name}");
-            eventually(&what, PATIENCE, || {
+            eventually(&what, STEP_TIMEOUT, || {
                 let status = self.status(host)?;
-                if status.names_outage_of(name) {
+                if status.reports_outage_of(name) {
                     return Ok(());
                 }
-                assert!(status.admits_gap(), "not true: {what}: {status:?}");
+                assert!(status.is_incomplete(), "not true: {what}: {status:?}");
                 Err(format!("{status:?}"))
             });
         }
@@ -235,12 +235,12 @@ impl<'run, 'lab> Run<'run, 'lab> {
 
     /// Failed calls and restarts are problems for a minute or more after their end.
     fn await_quiet_status(&self) {
-        self.await_status("names nothing", StatusReport::judge_quiet);
+        self.await_status("names nothing", StatusReport::check_quiet);
     }
 
     fn await_status(&self, what: &str, judge: fn(&StatusReport) -> Result<(), String>) {
         for (host, name) in HOSTS.iter().enumerate() {
-            eventually(&format!("`status` on {name} {what}"), PATIENCE, || {
+            eventually(&format!("`status` on {name} {what}"), STEP_TIMEOUT, || {
                 judge(&self.status(host)?)
             });
         }
@@ -260,7 +260,7 @@ impl<'run, 'lab> Run<'run, 'lab> {
     /// Judges requests until each flow has completed one that began after this call.
     fn hear_all_flows(&mut self) {
         let (since, mut silent) = (now(), BTreeSet::from_iter(Flow::all()));
-        eventually("all clients send requests", PATIENCE, || {
+        eventually("all clients send requests", STEP_TIMEOUT, || {
             while let Some(request) = self.next_request() {
                 lock(&self.cluster.journal).request(&request);
                 if request.sent > since {
@@ -300,19 +300,19 @@ impl<'run, 'lab> Run<'run, 'lab> {
                 format!("{} has no leak", HOSTS[host]),
                 lock(&cluster.nodes[host]).plane,
             );
-            eventually(&what, PATIENCE, || {
+            eventually(&what, STEP_TIMEOUT, || {
                 judge(&Usage::of(cluster.lab.host(host)), plane)
             });
         };
-        (0..HOSTS.len()).for_each(|host| await_usage(host, &Usage::judge_idle));
-        await_usage(STEADY_HOST, &|usage, _| usage.judge_growth(beginning));
+        (0..HOSTS.len()).for_each(|host| await_usage(host, &Usage::check_idle));
+        await_usage(STEADY_HOST, &|usage, _| usage.check_growth(beginning));
         self.await_quiet_status();
         cluster
             .nodes
             .iter()
             .for_each(|node| lock(node).stop(Signal::TERM));
         cluster.step("the agents have left".to_owned());
-        (0..HOSTS.len()).for_each(|host| await_usage(host, &Usage::judge_remains));
+        (0..HOSTS.len()).for_each(|host| await_usage(host, &Usage::check_leftovers));
     }
 
     #[expect(clippy::print_stdout, reason = "a long run shows its progress")]

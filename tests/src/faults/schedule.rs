@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::layout::{
     BALANCED_IN_TCP, HOSTS, IN_HTTP, PRIMARY_HOST, Plane, REPLICAS, SERVICES, STEADY_HOST,
 };
-use crate::Sickness;
+use crate::FailureMode;
 
 /// Longest pause between the beginnings of two events. Most events last longer, so they overlap.
 const PAUSE_MS_MAX: usize = 2_000;
@@ -22,11 +22,11 @@ const OUTAGE_SPREAD_MS: usize = 2_000;
 /// Planned changes among the events of a round of faults.
 const CHANGES_AMONG_FAULTS: usize = 3;
 /// The failure modes of services in mode `http`. That of mode `tcp` is [`FailureMode::Closes`].
-const HTTP_SICKNESSES: [Sickness; 4] = [
-    Sickness::Fails,
-    Sickness::FailsHalf,
-    Sickness::Hangs,
-    Sickness::Slow,
+const HTTP_FAILURE_MODES: [FailureMode; 4] = [
+    FailureMode::Fails,
+    FailureMode::FailsHalf,
+    FailureMode::Hangs,
+    FailureMode::Slow,
 ];
 
 /// Declares an enum, and the list of its variants from which the rounds are made.
@@ -127,7 +127,7 @@ pub(super) enum Kind {
     Glitch(Glitch),
     Fault(Fault),
     /// An instance passes its check and misbehaves, and then recovers.
-    Sick(Sickness),
+    Sick(FailureMode),
     /// An orderly shutdown of a host, and its next boot.
     Shutdown,
     /// The name of a managed database moves to its standby, and back.
@@ -164,7 +164,7 @@ impl Kind {
             Self::Change(change) => format!("{change:?}"),
             Self::Glitch(glitch) => format!("{glitch:?}"),
             Self::Fault(fault) => format!("{fault:?}"),
-            Self::Sick(sickness) => format!("{sickness:?}"),
+            Self::Sick(failure_mode) => format!("{failure_mode:?}"),
             Self::Shutdown | Self::DnsFailover => format!("{self:?}"),
         }
     }
@@ -265,20 +265,20 @@ impl Schedule {
     /// keeps the round short.
     fn sick_instances(&mut self) -> Round {
         let random = &mut self.sick_random;
-        let mut in_http = HTTP_SICKNESSES;
+        let mut in_http = HTTP_FAILURE_MODES;
         random.shuffle(&mut in_http);
         let in_tcp = (
-            Sickness::Closes,
+            FailureMode::Closes,
             BALANCED_IN_TCP[random.below(BALANCED_IN_TCP.len())],
         );
         let all = in_http
             .into_iter()
             .zip(IN_HTTP.into_iter().cycle())
             .chain([in_tcp]);
-        let events = all.map(|(sickness, service)| Event {
+        let events = all.map(|(failure_mode, service)| Event {
             pause: Duration::ZERO,
             service,
-            ..Self::event(random, Kind::Sick(sickness))
+            ..Self::event(random, Kind::Sick(failure_mode))
         });
         Round {
             theme: Theme::SickInstances,
@@ -422,8 +422,11 @@ mod tests {
             assert_eq!(planned.events.len(), Change::ALL.len());
             let has = |round: &Round, kind| round.events.iter().any(|event| event.kind == kind);
             assert!(has(&shutdown, Kind::Shutdown), "{seed}");
-            for sickness in HTTP_SICKNESSES.into_iter().chain([Sickness::Closes]) {
-                assert!(has(&sick, Kind::Sick(sickness)), "{seed}: {sickness:?}");
+            for failure_mode in HTTP_FAILURE_MODES.into_iter().chain([FailureMode::Closes]) {
+                assert!(
+                    has(&sick, Kind::Sick(failure_mode)),
+                    "{seed}: {failure_mode:?}"
+                );
             }
             assert!(has(&failover, Kind::DnsFailover), "{seed}");
             for &glitch in Glitch::ALL {

@@ -19,7 +19,7 @@ use super::{
     cluster::lock,
     layout::{DATAGRAM_PORT, STREAM_PORT},
 };
-use crate::sickness::{CONTROL_PATH, Health, Reaction};
+use crate::failure_mode::{CONTROL_PATH, Health, Reaction};
 
 /// Precedes the number of a call: at the beginning of a request in TCP and UDP, and as the query in HTTP.
 pub(super) const QUESTION: &str = "?";
@@ -95,8 +95,8 @@ fn answer(mut stream: &TcpStream, name: &str, health: &Health, timers: &Handle) 
                 target.clone_into(&mut path);
             }
             continue;
-        } else if let Some(sickness) = path.strip_prefix(CONTROL_PATH) {
-            response(200, &health.control(sickness))
+        } else if let Some(failure_mode) = path.strip_prefix(CONTROL_PATH) {
+            response(200, &health.control(failure_mode))
         } else if let Some(number) = path.strip_prefix(REPORT_PATH) {
             lock(&BEGUN_REPORTS).extend(number.parse::<u128>());
             thread::sleep(REPORT_TAKES);

@@ -9,7 +9,7 @@ use std::thread::sleep;
 use rustix::process::Signal;
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     cluster::{Cluster, lock},
     events::CLOSED_WITHIN,
     judge::Condition,
@@ -37,7 +37,7 @@ impl Cluster<'_> {
             self.begin(condition.clone());
         }
         // "The last instance of a service serves until it ends", and the store may be on this host.
-        self.judge_writes();
+        self.check_writes();
         self.begin(Condition::IngressDown(host));
         self.power_off(host);
         sleep(event.hold);
@@ -69,24 +69,28 @@ impl Cluster<'_> {
     }
 
     fn power_off(&self, host: usize) {
-        lock(&self.engines[host]).end(Signal::TERM, PATIENCE);
+        lock(&self.daemons[host]).end(Signal::TERM, STEP_TIMEOUT);
         self.step(format!("  the engine of {} has stopped", HOSTS[host]));
         let mut node = lock(&self.nodes[host]);
         node.client = None;
         node.stop(Signal::TERM);
-        assert_eq!(node.agent().exit(), Some(Exit::Code(0)), "after SIGTERM");
+        assert_eq!(
+            node.agent().exit_status(),
+            Some(Exit::Code(0)),
+            "after SIGTERM"
+        );
         self.lab.cut_power(host);
         node.forget_programs();
         self.step(format!("  {} is off", HOSTS[host]));
     }
 
     fn boot(&self, host: usize) {
-        let (mut engine, mut node) = (lock(&self.engines[host]), lock(&self.nodes[host]));
-        self.lab.cable(host, true);
+        let (mut daemon, mut node) = (lock(&self.daemons[host]), lock(&self.nodes[host]));
+        self.lab.set_link_up(host, true);
         node.boot();
         self.step(format!("  {} routes; its engine starts", HOSTS[host]));
-        engine.reboot(self.lab, self.lab.host(host));
+        daemon.reboot(self.lab, self.lab.host(host));
         self.start_host_client(host, &mut node);
-        engine.wait_within(PATIENCE);
+        daemon.wait_within(STEP_TIMEOUT);
     }
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     client::ask_once,
     cluster::{Cluster, lock},
     docker::{Container, State},
@@ -20,7 +20,7 @@ use super::{
     now,
     schedule::Event,
 };
-use crate::{Sickness, eventually};
+use crate::{FailureMode, eventually};
 
 /// Hosts whose proxy one event checks. Each adds load.
 const CHECKED_HOSTS_MAX: usize = 2;
@@ -36,7 +36,7 @@ const CALLS_MAX: usize = 40 * BATCH;
 const RECOVERED_CALLS_MIN: usize = BATCH / REPLICAS / 2;
 
 impl Cluster<'_> {
-    pub(super) fn sicken(&self, sickness: Sickness, event: &Event) {
+    pub(super) fn inject_failure(&self, failure_mode: FailureMode, event: &Event) {
         self.with_container(event, |container| {
             let begun = now();
             // Among other faults, the rest of the instances may be no better.
@@ -47,7 +47,7 @@ impl Cluster<'_> {
                 Vec::new()
             };
             let calls = Mutex::new(Vec::new());
-            self.set_sickness(container, Some(sickness));
+            self.set_failure_mode(container, Some(failure_mode));
             let (avoided, affected) = thread::scope(|scope| {
                 let call = |flow| {
                     let (calls, sent) = (&calls, now());
@@ -57,10 +57,10 @@ impl Cluster<'_> {
                     });
                     sent.as_nanos()
                 };
-                let avoided = self.await_avoidance(container, sickness, &flows, call);
+                let avoided = self.await_avoidance(container, failure_mode, &flows, call);
                 sleep((begun + event.hold).saturating_sub(now()));
                 // The recovery also ends the calls that hang.
-                (avoided, self.set_sickness(container, None))
+                (avoided, self.set_failure_mode(container, None))
             });
             let instance = container.name.clone();
             self.step(format!(
@@ -70,7 +70,7 @@ impl Cluster<'_> {
             let mut journal = lock(&self.journal);
             let condition = Condition::Sick {
                 instance,
-                sickness,
+                sickness: failure_mode,
                 affected,
             };
             journal.span(begun, now(), condition);
@@ -86,17 +86,17 @@ impl Cluster<'_> {
     }
 
     /// Returns the numbers of the affected calls. Other events may restart the container, which heals it.
-    fn set_sickness(
+    fn set_failure_mode(
         &self,
         container: &Container<'_>,
-        sickness: Option<Sickness>,
+        failure_mode: Option<FailureMode>,
     ) -> BTreeSet<u128> {
-        let what = format!("{} has the sickness {sickness:?}", container.name);
-        eventually(&what, PATIENCE, || {
+        let what = format!("{} has the sickness {failure_mode:?}", container.name);
+        eventually(&what, STEP_TIMEOUT, || {
             container.bring(State::Running);
             let ip = container.address().ok_or("it has no address")?;
             let host = self.lab.host(container.host);
-            host.set_sickness((ip, STREAM_PORT).into(), sickness)
+            host.set_failure_mode((ip, STREAM_PORT).into(), failure_mode)
         })
     }
 
@@ -122,7 +122,7 @@ impl Cluster<'_> {
     fn await_avoidance(
         &self,
         container: &Container<'_>,
-        sickness: Sickness,
+        failure_mode: FailureMode,
         flows: &[Flow],
         call: impl Fn(Flow) -> u128,
     ) -> Result<(), String> {
@@ -135,11 +135,12 @@ impl Cluster<'_> {
                 }
                 sleep(CALL_PAUSE);
             }
-            let all_affected = self.set_sickness(container, Some(sickness));
+            let all_affected = self.set_failure_mode(container, Some(failure_mode));
             pending.retain(|(flow, numbers)| {
                 let affected = numbers.intersection(&all_affected).count();
-                let text = format!("{flow}: {sickness:?} has affected {affected} of {calls} calls");
-                if is_avoided(sickness, affected, calls) {
+                let text =
+                    format!("{flow}: {failure_mode:?} has affected {affected} of {calls} calls");
+                if is_avoided(failure_mode, affected, calls) {
                     self.step(format!("  {text}"));
                     return false;
                 }
@@ -156,7 +157,7 @@ impl Cluster<'_> {
     /// Sends batches of calls until the instance gets its part of one.
     fn await_share(&self, flow: Flow, instance: &str) {
         let what = format!("{flow}: {instance} gets its share again");
-        eventually(&what, PATIENCE, || {
+        eventually(&what, STEP_TIMEOUT, || {
             let mut answered = 0;
             for _ in 0..BATCH {
                 let request = self.call(flow, now());
@@ -176,9 +177,9 @@ impl Cluster<'_> {
 
 /// Whether so few of all calls since the beginning of a failure mode show that the proxy has met
 /// the instance, and avoids it.
-fn is_avoided(sickness: Sickness, affected: usize, calls: usize) -> bool {
-    let with_round_robin = match sickness {
-        Sickness::FailsHalf => calls / REPLICAS / 2,
+fn is_avoided(failure_mode: FailureMode, affected: usize, calls: usize) -> bool {
+    let with_round_robin = match failure_mode {
+        FailureMode::FailsHalf => calls / REPLICAS / 2,
         _ => calls / REPLICAS,
     };
     calls >= CALLS_MIN && (1..=with_round_robin / 2).contains(&affected)
@@ -190,16 +191,16 @@ mod tests {
 
     #[test]
     fn avoidance_halves_the_failures_of_round_robin() {
-        for (sickness, affected, calls, expected) in [
-            (Sickness::Fails, 20, 120, true),
-            (Sickness::Fails, 21, 120, false),
-            (Sickness::FailsHalf, 10, 120, true),
-            (Sickness::FailsHalf, 11, 120, false),
-            (Sickness::Hangs, 1, 30, false),
-            (Sickness::Hangs, 0, 120, false),
+        for (failure_mode, affected, calls, expected) in [
+            (FailureMode::Fails, 20, 120, true),
+            (FailureMode::Fails, 21, 120, false),
+            (FailureMode::FailsHalf, 10, 120, true),
+            (FailureMode::FailsHalf, 11, 120, false),
+            (FailureMode::Hangs, 1, 30, false),
+            (FailureMode::Hangs, 0, 120, false),
         ] {
-            let actual = is_avoided(sickness, affected, calls);
-            assert_eq!(actual, expected, "{sickness:?}: {affected} of {calls}");
+            let actual = is_avoided(failure_mode, affected, calls);
+            assert_eq!(actual, expected, "{failure_mode:?}: {affected} of {calls}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     cluster::{Cluster, command, lock},
     docker::{IMAGE, PROGRAM},
     judge::Condition,
@@ -11,24 +11,24 @@ use super::{
     now,
     schedule::Event,
 };
-use crate::{Engine, Lab, Laptop, ProjectDirectory, eventually};
+use crate::{DockerDaemon, Lab, Laptop, ProjectDirectory, eventually};
 
 /// Exit code of `up` when "a container or a job has failed" (`docs/reference/commands.md`).
 const CONTAINER_FAILED: u8 = 6;
 const SSH_PORT: u16 = 22;
 
 #[derive(Debug)]
-pub(super) struct Site<'lab> {
+pub(super) struct IngressProject<'lab> {
     laptop: Laptop<'lab>,
     directories: [ProjectDirectory<'lab>; SITE_HOSTS.len()],
     /// Number of the latest healthy version.
     number: usize,
 }
 
-impl<'lab> Site<'lab> {
+impl<'lab> IngressProject<'lab> {
     /// Sets up the laptop and the SSH servers, but deploys nothing.
-    pub(super) fn new(lab: &'lab Lab, engines: &[Engine]) -> Self {
-        let directory = |host| ProjectDirectory::new(lab, host, &engines[host], SITE.stem());
+    pub(super) fn new(lab: &'lab Lab, daemons: &[DockerDaemon]) -> Self {
+        let directory = |host| ProjectDirectory::new(lab, host, &daemons[host], SITE.stem());
         let mut site = Self {
             laptop: Laptop::new(lab, SITE.stem()),
             directories: SITE_HOSTS.map(directory),
@@ -48,7 +48,7 @@ impl<'lab> Site<'lab> {
         for directory in &self.directories {
             let host = directory.host;
             if host.connect((host.ip, SSH_PORT).into()).is_err() {
-                self.laptop.gets_login(directory);
+                self.laptop.start_ssh_server(directory);
             }
         }
     }
@@ -79,7 +79,7 @@ impl<'lab> Site<'lab> {
         let list = format!(
             "docker ps --all --no-trunc --filter label=com.docker.compose.service=front --format '{{{{.State}}}} {{{{.{field}}}}}'"
         );
-        self.directories.each_ref().map(|host| host.types(&list))
+        self.directories.each_ref().map(|host| host.run(&list))
     }
 }
 
@@ -113,7 +113,7 @@ impl Cluster<'_> {
     }
 
     /// Deploys the latest healthy version, and checks that each host has exactly that.
-    pub(super) fn deploy_site(&self, site: &Site<'_>) {
+    pub(super) fn deploy_site(&self, site: &IngressProject<'_>) {
         let version = site.version();
         site.check_out("serve", &version);
         self.up(site, "--watch 1s", 0);
@@ -122,12 +122,12 @@ impl Cluster<'_> {
     }
 
     /// Runs `sidecar up`, and checks its exit code. Only a run that fails while an agent restarts gets another attempt.
-    fn up(&self, site: &Site<'_>, options: &str, exit_code: u8) {
+    fn up(&self, site: &IngressProject<'_>, options: &str, exit_code: u8) {
         let what = format!("`sidecar up {options}` exits with {exit_code}");
         let script = format!("sidecar up {options} && echo 0 || echo $?");
-        eventually(&what, PATIENCE, || {
+        eventually(&what, STEP_TIMEOUT, || {
             let begun = now();
-            let output = site.laptop.project.types(&script);
+            let output = site.laptop.project.run(&script);
             let actual = output.lines().last().and_then(|line| line.parse().ok());
             if actual == Some(exit_code) {
                 return Ok(());
@@ -152,7 +152,7 @@ impl Cluster<'_> {
             SITE.stem()
         );
         for directory in &site.directories {
-            eventually(&start, PATIENCE, || directory.attempts(&start));
+            eventually(&start, STEP_TIMEOUT, || directory.try_run(&start));
         }
         self.await_site();
     }
@@ -164,7 +164,7 @@ impl Cluster<'_> {
             SITE.name,
             SITE_HOSTS.len()
         );
-        eventually("the site serves", PATIENCE, || {
+        eventually("the site serves", STEP_TIMEOUT, || {
             command(self.lab, STEADY_HOST, &wait)?;
             SITE_HOSTS.into_iter().try_for_each(|host| {
                 match self.lab.host(LAPTOP).get(self.ingress(host), "/") {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{
-    PATIENCE,
+    STEP_TIMEOUT,
     cluster::{Cluster, command, lock},
     docker::{Container, State},
     layout::{HOSTS, STEADY_HOST, STORE},
@@ -119,7 +119,7 @@ impl<'lab> Cluster<'lab> {
         let surplus = act(store, host);
         self.await_home(store);
         self.bring(&surplus, State::Running);
-        eventually("doctor reports the second copy", PATIENCE, || {
+        eventually("doctor reports the second copy", STEP_TIMEOUT, || {
             store.copy.bring(State::Running);
             surplus.bring(State::Running);
             match command(self.lab, surplus.host, "doctor") {
@@ -134,7 +134,7 @@ impl<'lab> Cluster<'lab> {
     /// Makes a host the home, and starts a copy there. Returns the former one.
     fn start_copy(&self, store: &mut Store<'lab>, host: usize) -> Container<'lab> {
         let arguments = format!("home --force {STORE} {}", HOSTS[host]);
-        eventually("the home moves", PATIENCE, || {
+        eventually("the home moves", STEP_TIMEOUT, || {
             match command(self.lab, host, &arguments) {
                 // Members that are away learn it later.
                 Err(output) if !output.contains("Not confirmed by") => Err(output),
@@ -149,7 +149,7 @@ impl<'lab> Cluster<'lab> {
 
     fn await_home(&self, store: &Store<'_>) {
         for (host, name) in HOSTS.iter().enumerate() {
-            eventually(&format!("{name} knows the home"), PATIENCE, || {
+            eventually(&format!("{name} knows the home"), STEP_TIMEOUT, || {
                 let document = command(self.lab, host, "home --json")?;
                 let is_known = writes::generation(&document) == Some(store.generation);
                 is_known.then_some(()).ok_or(document)
@@ -165,7 +165,7 @@ impl<'lab> Cluster<'lab> {
     }
 
     /// Judges writes until each host has reached the current copy after this call.
-    pub(super) fn judge_writes(&self) {
+    pub(super) fn check_writes(&self) {
         let store = &mut *lock(&self.store);
         let mut judge_all = || {
             let mut hosts = BTreeSet::new();
@@ -181,7 +181,7 @@ impl<'lab> Cluster<'lab> {
         };
         judge_all();
         let mut silent = BTreeSet::from_iter(0..HOSTS.len());
-        eventually("all hosts write to the home", PATIENCE, || {
+        eventually("all hosts write to the home", STEP_TIMEOUT, || {
             silent = &silent - &judge_all();
             let first = silent.first();
             first.map_or(Ok(()), |host| Err(format!("not {}", HOSTS[*host])))

@@ -23,7 +23,7 @@ use crate::{API_PORT, PROXY_IP};
 
 const PAUSE: Duration = Duration::from_millis(250);
 /// Timeout of a connection attempt and of an answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const IO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of successive answers of a ready agent after which its proxy has to know a generation, too.
 const ANSWERS_TO_KNOW: usize = 8;
 
@@ -110,8 +110,8 @@ pub(super) fn write(host: usize, memory: &Path) -> io::Result<()> {
 }
 
 fn connect(to: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&to, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let stream = TcpStream::connect_timeout(&to, IO_TIMEOUT)?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
     Ok(stream)
 }
 

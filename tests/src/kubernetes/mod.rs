@@ -197,7 +197,7 @@ impl KubeApi {
     /// # Panics
     /// When the address is in use, or `openssl` is missing.
     pub fn start_with_tls(host: &Arc<Host>, port: u16, directory: &Path) -> Self {
-        let identity = Identity::make(directory, &host.ip.to_string());
+        let identity = Identity::generate(directory, &host.ip.to_string());
         Self::serve(host, port, Some(identity))
     }
 

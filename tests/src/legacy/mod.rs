@@ -205,7 +205,7 @@ impl LegacyPeer {
         for record in self.offered.values() {
             membership.catalog.offer(record.clone());
         }
-        let udp = self.host.datagrams(address.into());
+        let udp = self.host.bind_udp(address.into());
         let tcp = self.host.listen(address.into());
         let shared = Arc::new(Shared {
             host: Arc::clone(&self.host),

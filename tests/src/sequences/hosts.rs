@@ -18,7 +18,9 @@ use super::{
     state::{Instance, Instances, Version},
     writes::{Writes, name_if_whole},
 };
-use crate::{Agent, Engine, Image, Lab, Laptop, ProjectDirectory, SETTLED, eventually, tools};
+use crate::{
+    Agent, DockerDaemon, Image, Lab, Laptop, ProjectDirectory, WAIT_TIMEOUT, eventually, tools,
+};
 
 /// The names that the lab needs.
 pub(super) const NAMES: [&str; 3] = ["one", "two", "laptop"];
@@ -51,7 +53,7 @@ pub(super) fn instances(containers: &[Container], service: Service) -> Instances
 }
 
 struct Server<'lab> {
-    engine: Engine,
+    daemon: DockerDaemon,
     /// Stands for a shell on the host.
     shell: ProjectDirectory<'lab>,
     agent: Option<Agent>,
@@ -71,30 +73,30 @@ impl<'lab> Hosts<'lab> {
     pub(super) fn start(lab: &'lab Lab) -> Self {
         let mut laptop = Laptop::new(lab, "shop");
         let image = image(lab);
-        let engines = [0, 1].map(|number| Engine::launch(lab, lab.host(number), &[]));
-        engines.iter().for_each(Engine::wait);
-        let [one, two] = engines;
+        let daemons = [0, 1].map(|number| DockerDaemon::launch(lab, lab.host(number), &[]));
+        daemons.iter().for_each(DockerDaemon::wait);
+        let [one, two] = daemons;
         one.import(&image, BASE_IMAGE, &[&run_instruction()]);
         // A second import would make another image, of which a move warns.
         let archive = lab.dir().join("base.tar").display().to_string();
         one.docker(&["save", "--output", &archive, BASE_IMAGE]);
         two.docker(&["load", "--input", &archive]);
-        let servers = [(0, one), (1, two)].map(|(number, engine)| {
-            engine.import(
-                &Image::of_files(lab, &[(&tools::require("busybox"), "bin/cp")]),
+        let servers = [(0, one), (1, two)].map(|(number, daemon)| {
+            daemon.import(
+                &Image::from_files(lab, &[(&tools::require("busybox"), "bin/cp")]),
                 "busybox",
                 &[],
             );
-            engine.cli(&format!("network create {SHARED_NETWORK}"));
-            engine.cli(&format!(
+            daemon.cli(&format!("network create {SHARED_NETWORK}"));
+            daemon.cli(&format!(
                 "run -d --name {CALLER} --network {SHARED_NETWORK} --restart always \
                  -e ROLE={CALLER} {BASE_IMAGE}"
             ));
-            let mut shell = ProjectDirectory::new(lab, number, &engine, "shell");
+            let mut shell = ProjectDirectory::new(lab, number, &daemon, "shell");
             shell.variables.extend(SHORT_GO_PROGRAMS.map(str::to_owned));
-            laptop.gets_login(&shell);
+            laptop.start_ssh_server(&shell);
             Server {
-                engine,
+                daemon,
                 shell,
                 agent: None,
             }
@@ -114,10 +116,10 @@ impl<'lab> Hosts<'lab> {
         for (number, server) in self.servers.iter_mut().enumerate() {
             if let Some(mut agent) = server.agent.take() {
                 agent.signal(Signal::TERM);
-                agent.ends(SETTLED);
+                agent.wait_for_exit(WAIT_TIMEOUT);
             }
             let state = self.lab.dir().join(format!("state-{}", NAMES[number]));
-            server.shell.types(&format!(
+            server.shell.run(&format!(
                 "docker ps -aqf label=com.docker.compose.project | xargs -r docker rm -f
                 docker network prune -f
                 docker volume ls -q | xargs -r docker volume rm
@@ -125,20 +127,20 @@ impl<'lab> Hosts<'lab> {
                 state.display()
             ));
             server.shell.install(program);
-            let agent = server.engine.agent(self.lab, number);
-            server.agent = Some(agent.without("SIDECAR_SEEDS").program(program).start());
+            let agent = server.daemon.agent(self.lab, number);
+            server.agent = Some(agent.env_remove("SIDECAR_SEEDS").program(program).start());
         }
         self.await_agents();
         self.laptop.project.install(program);
         self.laptop
             .project
-            .types("rm -rf ../second; find . -mindepth 1 -delete");
+            .run("rm -rf ../second; find . -mindepth 1 -delete");
         *self.queue.writes() = Writes::default();
     }
 
     fn await_agents(&self) {
         for agent in self.servers.iter().flat_map(|server| &server.agent) {
-            eventually("the agent is ready", SETTLED, || agent.expect_ready());
+            eventually("the agent is ready", WAIT_TIMEOUT, || agent.expect_ready());
         }
     }
 
@@ -166,7 +168,7 @@ impl<'lab> Hosts<'lab> {
         for server in &self.servers {
             let instructions = [&*run_instruction(), &variables];
             server
-                .engine
+                .daemon
                 .import(&self.image, &format!("shop:{tag}"), &instructions);
         }
     }
@@ -174,16 +176,16 @@ impl<'lab> Hosts<'lab> {
     /// Creates the external volume wherever it is missing.
     pub(super) fn create_archive(&self) {
         for server in &self.servers {
-            server.engine.docker(&["volume", "create", ARCHIVE_VOLUME]);
+            server.daemon.docker(&["volume", "create", ARCHIVE_VOLUME]);
         }
     }
 
     pub(super) fn restart_docker(&self) {
         thread::scope(|scope| {
-            for engine in self.servers.iter().map(|server| &server.engine) {
+            for daemon in self.servers.iter().map(|server| &server.daemon) {
                 scope.spawn(|| {
-                    engine.stop();
-                    engine.start_again();
+                    daemon.stop();
+                    daemon.start_again();
                 });
             }
         });
@@ -226,10 +228,10 @@ impl<'lab> Hosts<'lab> {
 
     fn inspect_containers(&self, includes_stopped: bool) -> impl Iterator<Item = (Place, Value)> {
         Place::ALL.into_iter().flat_map(move |place| {
-            let engine = &self.server(place).engine;
-            let ids = engine.containers(includes_stopped).into_iter();
+            let daemon = &self.server(place).daemon;
+            let ids = daemon.containers(includes_stopped).into_iter();
             // A container may have been removed since it was listed.
-            ids.filter_map(move |id| Some((place, engine.try_inspect(&id).ok()?)))
+            ids.filter_map(move |id| Some((place, daemon.try_inspect(&id).ok()?)))
         })
     }
 
@@ -241,7 +243,7 @@ impl<'lab> Hosts<'lab> {
 
     /// Runs the program of a container with these arguments. Returns its output, or Docker's error.
     pub(super) fn exec(&self, place: Place, container: &str, arguments: &str) -> String {
-        let outcome = self.shell(place).attempts(&format!(
+        let outcome = self.shell(place).try_run(&format!(
             "set -f; docker exec {container} {PROGRAM} {arguments}"
         ));
         outcome.unwrap_or_else(|error| error)
@@ -251,7 +253,7 @@ impl<'lab> Hosts<'lab> {
     pub(super) fn stored_writes(&self) -> BTreeSet<String> {
         let mut directories = Vec::<PathBuf>::new();
         for server in &self.servers {
-            directories.push(server.engine.socket().with_file_name("data/volumes"));
+            directories.push(server.daemon.socket().with_file_name("data/volumes"));
             directories.push(server.shell.path().with_file_name(""));
         }
         let mut names = BTreeSet::new();
@@ -293,5 +295,5 @@ fn image(lab: &Lab) -> Image {
         (&program, &PROGRAM[1..]),
         (&handler, "www/cgi-bin/data"),
     ];
-    Image::of_files(lab, &files)
+    Image::from_files(lab, &files)
 }

@@ -15,7 +15,7 @@ use super::{
     project::Service,
     writes::{Promise, Store, Writes},
 };
-use crate::{Host, PATIENCE};
+use crate::{CONNECT_TIMEOUT, Host};
 
 const PORT: u16 = 8400;
 /// The delay before each write to a service that moves. It is short enough for writes to meet the stop and the copy.
@@ -120,7 +120,7 @@ impl Drop for Queue {
 
 impl Shared {
     fn respond(&self, mut client: &TcpStream) -> io::Result<()> {
-        client.set_read_timeout(Some(PATIENCE))?;
+        client.set_read_timeout(Some(CONNECT_TIMEOUT))?;
         let lines = BufReader::new(client).lines().map_while(Result::ok);
         let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
         let path = head.first().and_then(|line| line.split(' ').nth(1));

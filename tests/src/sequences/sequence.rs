@@ -241,7 +241,7 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
         let output = self
             .hosts
             .shell(place)
-            .attempts(script)
+            .try_run(script)
             .unwrap_or_else(|output| output);
         self.note(&format!("{}$ {script}\n{output}", place.name()));
         self.check_secrecy(&output);
@@ -330,7 +330,7 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
 fn status(hosts: &Hosts<'_>, place: Place, flags: &str) -> Status {
     let outcome = hosts
         .shell(place)
-        .attempts(&format!("sidecar status {flags}"));
+        .try_run(&format!("sidecar status {flags}"));
     Status {
         place,
         is_success: outcome.is_ok(),

@@ -25,10 +25,10 @@ use std::{
 
 use self::{
     project::{Change, POOL, PROGRAM, Project},
-    site::{Programs, Site},
+    site::{ComposeHost, Programs},
     versions::{Plugins, Store},
 };
-use crate::{Lab, SETTLED, binary::stripped, eventually, faults::variable, image::Image};
+use crate::{Lab, WAIT_TIMEOUT, binary::stripped, eventually, faults::variable, image::Image};
 
 const HOSTS: [&str; 3] = ["plain", "left", "right"];
 
@@ -65,12 +65,12 @@ pub fn compare(new_lab: fn(&[&str]) -> Lab, program: &Path, count: u64) {
 /// Returns the seeds that have failed.
 fn run_seeds(lab: &Lab, program: &Path, store: Store, seeds: &[u64]) -> Vec<u64> {
     let program = stripped(lab, program);
-    let image = Image::of_files(lab, &[(program.as_ref(), &PROGRAM[1..])]);
-    let sites = [0, 1, 2].map(|host| Site::start(lab, host, &image, store));
-    let key = sites[0].directory.types("sidecar keygen");
+    let image = Image::from_files(lab, &[(program.as_ref(), &PROGRAM[1..])]);
+    let compose_hosts = [0, 1, 2].map(|host| ComposeHost::start(lab, host, &image, store));
+    let key = compose_hosts[0].directory.run("sidecar keygen");
     let agents = [1, 2].map(|host| {
-        let agent = sites[host]
-            .engine
+        let agent = compose_hosts[host]
+            .daemon
             .agent(lab, host)
             .env("SIDECAR_GOSSIP_KEY", &key);
         agent
@@ -78,28 +78,32 @@ fn run_seeds(lab: &Lab, program: &Path, store: Store, seeds: &[u64]) -> Vec<u64>
             .start()
     });
     for agent in &agents {
-        eventually("the agent is ready", SETTLED, || agent.expect_ready());
+        eventually("the agent is ready", WAIT_TIMEOUT, || agent.expect_ready());
     }
     let mut failed = Vec::new();
     for &seed in seeds {
         let plugins = Plugins::of(seed);
         let version = plugins.compose_version();
-        for site in &sites {
-            site.directory
+        for compose_host in &compose_hosts {
+            compose_host
+                .directory
                 .use_plugins(&[&plugins.compose, &plugins.buildx]);
         }
         let (start, mut project) = (Instant::now(), Project::new(seed));
-        let verdict = match run(&sites, &mut project) {
+        let verdict = match run(&compose_hosts, &mut project) {
             Ok(summary) => summary,
             Err(difference) => {
                 failed.push(seed);
-                for site in &sites[1..] {
-                    lab.write(&format!("seed{seed}-{}.log", site.name), &site.describe());
+                for compose_host in &compose_hosts[1..] {
+                    lab.write(
+                        &format!("seed{seed}-{}.log", compose_host.name),
+                        &compose_host.describe(),
+                    );
                 }
                 format!("{difference}\n{}", project.describe())
             }
         };
-        on_all(&sites, Site::clear).expect("the engines work");
+        on_all(&compose_hosts, ComposeHost::clear).expect("the engines work");
         writeln!(
             io::stderr(),
             "seed {seed}, Compose {version}, {store:?} store, {:.0?}: {verdict}",
@@ -118,7 +122,7 @@ struct Deployment {
 }
 
 /// Returns a summary of what was compared.
-fn run(sites: &[Site<'_>], project: &mut Project) -> Result<String, String> {
+fn run(compose_hosts: &[ComposeHost<'_>], project: &mut Project) -> Result<String, String> {
     let mut changes = project.changes().to_vec();
     let only_releases = variable("SPREAD_ONLY_RELEASES") == Some(1);
     if only_releases {
@@ -127,18 +131,18 @@ fn run(sites: &[Site<'_>], project: &mut Project) -> Result<String, String> {
             project.apply(change);
         }
     }
-    let mut deployments = vec![up(sites, project)?];
+    let mut deployments = vec![up(compose_hosts, project)?];
     for (step, change) in changes.into_iter().enumerate() {
         project.apply(change);
         let explained = |difference| format!("after {change:?}: {difference}");
-        let after = up(sites, project).map_err(explained)?;
-        for host in 1..sites.len() {
+        let after = up(compose_hosts, project).map_err(explained)?;
+        for host in 1..compose_hosts.len() {
             check_change(project, change, host, &deployments[step], &after).map_err(explained)?;
         }
         deployments.push(after);
     }
     if project.has_tool() && !only_releases {
-        check_tool(sites)?;
+        check_tool(compose_hosts)?;
     }
     let spread = deployments
         .iter()
@@ -148,19 +152,19 @@ fn run(sites: &[Site<'_>], project: &mut Project) -> Result<String, String> {
         .map(|program| program.answers.len())
         .sum();
     // Its health checks would only cost processor time from here on.
-    sites[0].clear()?;
+    compose_hosts[0].clear()?;
     let last = deployments.last().expect("there is a first one");
-    let broken = releases::run(&sites[1..], project, &last.programs[1..])?;
+    let broken = releases::run(&compose_hosts[1..], project, &last.programs[1..])?;
     Ok(format!("{answers} equal answers, {broken} refused"))
 }
 
-fn up(sites: &[Site<'_>], project: &Project) -> Result<Deployment, String> {
-    let outputs = on_all(sites, |site| site.prepare(project))?;
-    on_all(sites, Site::up)?;
+fn up(compose_hosts: &[ComposeHost<'_>], project: &Project) -> Result<Deployment, String> {
+    let outputs = on_all(compose_hosts, |compose_host| compose_host.prepare(project))?;
+    on_all(compose_hosts, ComposeHost::up)?;
     // Otherwise all hosts could agree on the answers of a project that is still starting.
-    sites[0].await_servers();
+    compose_hosts[0].await_servers();
     let programs = settle(
-        || on_all(sites, |site| site.programs(project)),
+        || on_all(compose_hosts, |compose_host| compose_host.programs(project)),
         |programs| check_programs(project, programs),
     )?;
     Ok(Deployment { outputs, programs })
@@ -168,15 +172,15 @@ fn up(sites: &[Site<'_>], project: &Project) -> Result<Deployment, String> {
 
 /// Polls the hosts until they pass the check. A failure of `poll` is final.
 fn settle(
-    look: impl Fn() -> Result<Vec<Programs>, String>,
+    poll: impl Fn() -> Result<Vec<Programs>, String>,
     check: impl Fn(&[Programs]) -> Result<(), String>,
 ) -> Result<Vec<Programs>, String> {
     let start = Instant::now();
     loop {
-        let programs = look()?;
+        let programs = poll()?;
         match check(&programs) {
             Ok(()) => return Ok(programs),
-            Err(difference) if start.elapsed() > SETTLED => return Err(difference),
+            Err(difference) if start.elapsed() > WAIT_TIMEOUT => return Err(difference),
             // A look starts a process in every server, so the pauses grow.
             Err(_) => thread::sleep(start.elapsed() / 4),
         }
@@ -253,8 +257,8 @@ fn check_change(
     Ok(())
 }
 
-fn check_tool(sites: &[Site<'_>]) -> Result<(), String> {
-    let outcomes = on_all(sites, |site| Ok(site.run_tool()))?;
+fn check_tool(compose_hosts: &[ComposeHost<'_>]) -> Result<(), String> {
+    let outcomes = on_all(compose_hosts, |compose_host| Ok(compose_host.run_tool()))?;
     let expected = outcomes[0].clone()?;
     for (host, other) in [(1, 2), (2, 1)] {
         match &outcomes[host] {

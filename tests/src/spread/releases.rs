@@ -14,7 +14,7 @@ use super::{
     on_all,
     project::{Fault, Project, Releases},
     same, settle,
-    site::{Program, Programs, Site, server_in},
+    site::{ComposeHost, Program, Programs, server_in},
 };
 
 /// The default timeout costs a good release nothing.
@@ -28,12 +28,13 @@ const EXIT_UNHEALTHY: u8 = 6;
 /// `before` has the programs of `compose_hosts`, which have agreed with plain Compose. Returns a
 /// description of the broken release.
 pub(super) fn run(
-    sites: &[Site<'_>],
+    compose_hosts: &[ComposeHost<'_>],
     project: &mut Project,
     before: &[Programs],
 ) -> Result<String, String> {
     project.release_well();
-    release(sites, project, before, None).map_err(|fault| format!("good release: {fault}"))?;
+    release(compose_hosts, project, before, None)
+        .map_err(|fault| format!("good release: {fault}"))?;
 
     let good = project.clone();
     let (server, fault) = project.release_badly(&called_servers(before));
@@ -43,12 +44,13 @@ pub(super) fn run(
         fault,
         old: good.releases(),
     };
-    release(sites, project, before, Some(&broken)).map_err(|fault| format!("{title}: {fault}"))?;
+    release(compose_hosts, project, before, Some(&broken))
+        .map_err(|fault| format!("{title}: {fault}"))?;
 
     project.repair(&server, good);
-    release(sites, project, before, None)
+    release(compose_hosts, project, before, None)
         .map_err(|fault| format!("repair after {title}: {fault}"))?;
-    on_all(sites, repeat)?;
+    on_all(compose_hosts, repeat)?;
     Ok(title)
 }
 
@@ -59,21 +61,21 @@ struct Broken<'a> {
 }
 
 fn release(
-    sites: &[Site<'_>],
+    compose_hosts: &[ComposeHost<'_>],
     project: &Project,
     before: &[Programs],
     broken: Option<&Broken<'_>>,
 ) -> Result<(), String> {
-    let outputs = on_all(sites, |site| {
+    let outputs = on_all(compose_hosts, |compose_host| {
         let (flags, exit) = match broken {
             None => (GOOD_FLAGS, 0),
             // A pipeline stops at the first failure.
-            Some(broken) if !site.runs(project, broken.server) => return Ok(String::new()),
+            Some(broken) if !compose_host.runs(project, broken.server) => return Ok(String::new()),
             Some(broken) if broken.fault == Fault::Crash => (CRASH_FLAGS, EXIT_UNHEALTHY),
             Some(_) => (CLOSED_PORT_FLAGS, EXIT_UNHEALTHY),
         };
-        site.receive(project);
-        site.deploy(flags, exit)
+        compose_host.receive(project);
+        compose_host.deploy(flags, exit)
     })?;
     let server = broken.map(|broken| broken.server);
     let expectation = Expectation {
@@ -83,27 +85,27 @@ fn release(
     };
     // A wrong release fails at once. A missing answer gets time, since a call may time out on a busy machine.
     let look = || {
-        let programs = on_all(sites, |site| site.programs(project))?;
-        for (site, programs) in sites.iter().zip(&programs) {
-            expectation.check_releases(site.name, programs)?;
+        let programs = on_all(compose_hosts, |compose_host| compose_host.programs(project))?;
+        for (compose_host, programs) in compose_hosts.iter().zip(&programs) {
+            expectation.check_releases(compose_host.name, programs)?;
         }
         Ok(programs)
     };
     let settled = settle(look, |after| {
-        let mut hosts = sites.iter().zip(before).zip(after);
-        hosts.try_for_each(|((site, before), after)| {
-            expectation.check_programs(site.name, before, after)
+        let mut hosts = compose_hosts.iter().zip(before).zip(after);
+        hosts.try_for_each(|((compose_host, before), after)| {
+            expectation.check_programs(compose_host.name, before, after)
         })
     });
     settled.map_err(|fault| format!("{fault}\n{}", outputs.join("\n")))?;
     Ok(())
 }
 
-fn repeat(site: &Site<'_>) -> Result<(), String> {
-    let before = site.starts();
-    let output = site.deploy(GOOD_FLAGS, 0);
+fn repeat(compose_host: &ComposeHost<'_>) -> Result<(), String> {
+    let before = compose_host.starts();
+    let output = compose_host.deploy(GOOD_FLAGS, 0);
     let output = output.map_err(|fault| format!("repetition: {fault}"))?;
-    same("containers", before.iter(), site.starts().iter())
+    same("containers", before.iter(), compose_host.starts().iter())
         .map_err(|fault| format!("repetition: {fault}\n{output}"))
 }
 

@@ -13,8 +13,8 @@ use super::{
     versions::Store,
 };
 use crate::{
-    Engine, Host, Lab, ProjectDirectory, SETTLED,
-    engine::{CONTAINERD_STORE, request},
+    DockerDaemon, Host, Lab, ProjectDirectory, WAIT_TIMEOUT,
+    daemon::{CONTAINERD_STORE, request},
     eventually,
     image::Image,
 };
@@ -39,9 +39,9 @@ pub(super) struct Program {
     pub(super) volumes: BTreeSet<String>,
 }
 
-pub(super) struct Site<'lab> {
+pub(super) struct ComposeHost<'lab> {
     pub(super) name: &'lab str,
-    pub(super) engine: Engine,
+    pub(super) daemon: DockerDaemon,
     pub(super) directory: ProjectDirectory<'lab>,
     /// Its side of the split; `None` for plain Compose.
     side: Option<usize>,
@@ -52,22 +52,24 @@ pub(super) struct Site<'lab> {
     imported: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
-impl<'lab> Site<'lab> {
+impl<'lab> ComposeHost<'lab> {
     /// With the classic store, the second side has the system's daemon. All other daemons are the
     /// newest.
     pub(super) fn start(lab: &'lab Lab, number: usize, image: &'lab Image, store: Store) -> Self {
         let (host, side) = (lab.host(number), number.checked_sub(1));
-        let engine = match (side, store) {
-            (Some(_), Store::Containerd) => Engine::launch_newest(lab, host, &[CONTAINERD_STORE]),
-            (Some(1), Store::Classic) => Engine::launch(lab, host, &[]),
-            _ => Engine::launch_newest(lab, host, &[]),
+        let daemon = match (side, store) {
+            (Some(_), Store::Containerd) => {
+                DockerDaemon::launch_newest(lab, host, &[CONTAINERD_STORE])
+            }
+            (Some(1), Store::Classic) => DockerDaemon::launch(lab, host, &[]),
+            _ => DockerDaemon::launch_newest(lab, host, &[]),
         };
-        engine.wait();
-        engine.import(image, IMAGE, &[]);
-        let directory = ProjectDirectory::new(lab, number, &engine, "project");
+        daemon.wait();
+        daemon.import(image, IMAGE, &[]);
+        let directory = ProjectDirectory::new(lab, number, &daemon, "project");
         Self {
             name: &host.name,
-            engine,
+            daemon,
             directory,
             side,
             host,
@@ -90,7 +92,7 @@ impl<'lab> Site<'lab> {
         for (tag, instructions) in servers.filter_map(|name| project.imported_image(name)) {
             if imported.get(tag) != Some(&instructions) {
                 let changes: Vec<_> = instructions.iter().map(String::as_str).collect();
-                self.engine.import(self.image, tag, &changes);
+                self.daemon.import(self.image, tag, &changes);
                 imported.insert(tag.to_owned(), instructions);
             }
         }
@@ -100,13 +102,13 @@ impl<'lab> Site<'lab> {
     pub(super) fn prepare(&self, project: &Project) -> Result<String, String> {
         self.receive(project);
         match self.side {
-            Some(side) => self.attempts(&format!("sidecar compose {}", project.choice(side))),
+            Some(side) => self.try_run(&format!("sidecar compose {}", project.choice(side))),
             None => Ok(String::new()),
         }
     }
 
     pub(super) fn up(&self) -> Result<String, String> {
-        self.attempts("timeout 120 docker compose up -d --remove-orphans")
+        self.try_run("timeout 120 docker compose up -d --remove-orphans")
     }
 
     /// Waits until the running servers have opened their ports.
@@ -119,8 +121,8 @@ impl<'lab> Site<'lab> {
                 "GET /containers/{}/logs?stdout=true",
                 text(&container["Id"])
             );
-            eventually("the server has opened its ports", SETTLED, || {
-                let log = request(self.engine.socket(), &line, "")?;
+            eventually("the server has opened its ports", WAIT_TIMEOUT, || {
+                let log = request(self.daemon.socket(), &line, "")?;
                 log.ends_with("ready\n").then_some(()).ok_or(log)
             });
         }
@@ -129,7 +131,7 @@ impl<'lab> Site<'lab> {
     /// Runs `sidecar deploy`, which has to exit with this code, and returns its output.
     pub(super) fn deploy(&self, flags: &str, exit: u8) -> Result<String, String> {
         let command = format!("sidecar deploy {flags}");
-        let output = self.attempts(&format!("set +e; {command}; echo exit code $?"))?;
+        let output = self.try_run(&format!("set +e; {command}; echo exit code $?"))?;
         let output = format!("{}: `{command}` says:\n{output}", self.name);
         if output.ends_with(&format!("exit code {exit}")) {
             Ok(output)
@@ -151,7 +153,7 @@ impl<'lab> Site<'lab> {
     }
 
     pub(super) fn run_tool(&self) -> Result<Answers, String> {
-        let output = self.attempts(&format!(
+        let output = self.try_run(&format!(
             "timeout 60 docker compose run --rm -T {TOOL} </dev/null"
         ))?;
         Ok(answers_in(&output))
@@ -195,8 +197,8 @@ impl<'lab> Site<'lab> {
 
     /// Sorted by name, so that each look asks from the same replica.
     fn containers(&self) -> Vec<Value> {
-        let ids = self.engine.containers(true);
-        let mut containers: Vec<_> = ids.iter().map(|id| self.engine.inspect(id)).collect();
+        let ids = self.daemon.containers(true);
+        let mut containers: Vec<_> = ids.iter().map(|id| self.daemon.inspect(id)).collect();
         containers.sort_by(|one, other| text(&one["Name"]).cmp(text(&other["Name"])));
         containers
     }
@@ -204,7 +206,7 @@ impl<'lab> Site<'lab> {
     /// Calls all targets from a container, and its service's published port from the host.
     fn ask(&self, project: &Project, name: &str, id: &str) -> Result<String, String> {
         let targets = project.targets();
-        let output = self.attempts(&format!("docker exec {id} {PROGRAM} ask {name} {targets}"))?;
+        let output = self.try_run(&format!("docker exec {id} {PROGRAM} ask {name} {targets}"))?;
         let Some(port) = project.published_port(name) else {
             return Ok(output);
         };
@@ -215,18 +217,18 @@ impl<'lab> Site<'lab> {
 
     /// Its containers and its override file, for the report of a failure.
     pub(super) fn describe(&self) -> String {
-        self.attempts("docker ps -a; cat compose.override.yaml")
+        self.try_run("docker ps -a; cat compose.override.yaml")
             .unwrap_or_else(|output| output)
     }
 
     pub(super) fn clear(&self) -> Result<String, String> {
-        self.attempts(
+        self.try_run(
             "docker ps -aq | xargs -r docker rm -f; docker network prune -f; rm -f compose.*",
         )
     }
 
-    fn attempts(&self, script: &str) -> Result<String, String> {
-        let outcome = self.directory.attempts(script);
+    fn try_run(&self, script: &str) -> Result<String, String> {
+        let outcome = self.directory.try_run(script);
         outcome.map_err(|output| format!("{}: `{script}` fails:\n{output}", self.name))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{env, path::PathBuf};
 
-use crate::{compose, engine::newest_programs, tools};
+use crate::{compose, daemon::newest_programs, tools};
 
 /// The image store of the two hosts over which a project is spread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Plugins {
         let directory = match (seed % 3, env::var_os("SPREAD_COMPOSE")) {
             (1, _) => compose::stable_plugins(),
             (0, Some(directory)) => directory.into(),
-            _ => compose::plugins(),
+            _ => compose::plugin_directory(),
         };
         Self {
             compose: directory.join("docker-compose"),

@@ -10,7 +10,7 @@ use blackbox::{
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    check::{SETTLED, serves},
+    check::{WAIT_TIMEOUT, serves},
     source::await_lines,
 };
 
@@ -59,18 +59,18 @@ fn lasting_errors_are_logged_rarely_and_spare_other_services() {
     ];
     await_lines(&agent, &errors);
     let is_reached = || good_is_reached(&[&agent]);
-    eventually("the valid service is reached", SETTLED, is_reached);
-    let before = errors.map(|error| agent.mentions(error));
+    eventually("the valid service is reached", WAIT_TIMEOUT, is_reached);
+    let before = errors.map(|error| agent.count_log_lines(error));
     throughout("the valid service is reached", WATCHED, is_reached);
     for (error, before) in iter::zip(errors, before) {
-        let is_rare = before <= 2 * FEW && agent.mentions(error) <= before + FEW;
+        let is_rare = before <= 2 * FEW && agent.count_log_lines(error) <= before + FEW;
         assert!(is_rare, "{error}: {}", agent.log());
     }
 
     drop(taken);
     agent.wait_for_api();
     // Go Sidecar treats any unknown check type as an HTTP check, and users rely on it.
-    eventually("both invalid checks have a result", SETTLED, || {
+    eventually("both invalid checks have a result", WAIT_TIMEOUT, || {
         agent.expect_instances("kind", &[("solo", Status::Alive)])?;
         agent.expect_instances("template", &[("solo", Status::Unhealthy)])
     });
@@ -82,9 +82,11 @@ fn joins_a_seed_that_starts_later() {
     let lab = Lab::new(&["early", "late"]);
     let early = AgentBuilder::new(&lab, 0).start();
     await_lines(&early, &["10.88.0.2"]);
-    let late = AgentBuilder::new(&lab, 1).without("SIDECAR_SEEDS").start();
+    let late = AgentBuilder::new(&lab, 1)
+        .env_remove("SIDECAR_SEEDS")
+        .start();
     for agent in [&early, &late] {
-        eventually("both are members", 2 * SETTLED, || {
+        eventually("both are members", 2 * WAIT_TIMEOUT, || {
             agent.expect_members(&["early", "late"])
         });
     }
@@ -95,7 +97,7 @@ fn older_service_keeps_a_contested_service_port() {
     let lab = Lab::new(&["solo", "other"]);
     let _services = Responder::on_each(&lab, 8400);
     let solo = AgentBuilder::new(&lab, 0).services(&[good()]).start();
-    eventually("the service is reached", SETTLED, || {
+    eventually("the service is reached", WAIT_TIMEOUT, || {
         good_is_reached(&[&solo])
     });
     let claim = target("squatter", 9700, "HttpGet", HEALTH);
@@ -103,7 +105,7 @@ fn older_service_keeps_a_contested_service_port() {
     let agents = [&solo, &other];
     for agent in agents {
         await_lines(agent, &["good … squatter … 9700"]);
-        eventually("the older service has the port", SETTLED, || {
+        eventually("the older service has the port", WAIT_TIMEOUT, || {
             agent.expect_instances("squatter", &[("other", Status::Alive)])?;
             good_is_reached(&[agent])
         });
@@ -146,13 +148,13 @@ fn garbage_at_the_gossip_port_is_dropped_quietly() {
         .env("SIDECAR_SEEDS", "10.88.0.1")
         .start();
     let agents = [&solo, &peer];
-    eventually("the service is reached", SETTLED, || {
+    eventually("the service is reached", WAIT_TIMEOUT, || {
         good_is_reached(&agents)
     });
     let before = solo.log().lines().count();
 
     let (stranger, target) = (lab.host(2), (solo.host.ip, GOSSIP_PORT).into());
-    let socket = stranger.datagrams((stranger.ip, 0).into());
+    let socket = stranger.bind_udp((stranger.ip, 0).into());
     let connect = || stranger.connect(target).expect("the port is open");
     let mut noise = Noise(0x5eed);
     for round in 0..64 {
@@ -184,7 +186,9 @@ fn instance_with_an_endless_keep_alive_is_served() {
     for secs in [u64::MAX / 2, u64::MAX] {
         let head = format!("HTTP/1.1 200 OK\r\nKeep-Alive: timeout={secs}\r\nContent-Length: 3");
         instance.set_raw("/", &format!("{head}\r\n\r\nweb"));
-        eventually("it is served", SETTLED, || serves(&agent.host, 9700, "web"));
+        eventually("it is served", WAIT_TIMEOUT, || {
+            serves(&agent.host, 9700, "web")
+        });
     }
     for counter in ["sidecar_panics_total", "sidecar_proxy_panics_total"] {
         assert_eq!(agent.metrics(counter).unwrap()[counter], 0.0);

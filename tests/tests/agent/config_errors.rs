@@ -3,7 +3,7 @@
 
 use std::{fs, net::Ipv4Addr};
 
-use blackbox::{API_PORT, AgentBuilder, Exit, GOSSIP_PORT, Lab, SETTLED};
+use blackbox::{API_PORT, AgentBuilder, Exit, GOSSIP_PORT, Lab, WAIT_TIMEOUT};
 
 use crate::fixtures::source::{has_lines, with_variables};
 
@@ -14,7 +14,10 @@ pub(crate) fn run(lab: &Lab, arguments: &str, variables: &[(&str, &str)]) -> (Ex
     let log = lab.dir().join("sidecar-solo.log");
     let before = fs::read_to_string(&log).unwrap_or_default().len();
     let mut process = with_variables(builder, variables).launch();
-    (process.ends(SETTLED).0, process.log().split_off(before))
+    (
+        process.wait_for_exit(WAIT_TIMEOUT).0,
+        process.log().split_off(before),
+    )
 }
 
 #[test]

@@ -82,9 +82,9 @@ fn more_clients_than_descriptors_take_turns_without_errors() {
     for outcome in outcomes.expect("all clients are served") {
         outcome.unwrap();
     }
-    let warnings = agent.mentions("connections of the proxy are in use");
+    let warnings = agent.count_log_lines("connections of the proxy are in use");
     assert!((1..5).contains(&warnings), "{warnings} warnings");
-    assert_eq!(agent.mentions("only 1024 files may be open"), 1);
+    assert_eq!(agent.count_log_lines("only 1024 files may be open"), 1);
 }
 
 #[test]

@@ -3,12 +3,12 @@
 use std::time::Instant;
 
 use blackbox::{
-    AgentBuilder, Engine, Haproxy, Lab, Responder, eventually, haproxy_target, sidecar,
+    AgentBuilder, DockerDaemon, Haproxy, Lab, Responder, eventually, haproxy_target, sidecar,
 };
 
 use crate::fixtures::{
     agent::output_of,
-    check::{SETTLED, serves},
+    check::{WAIT_TIMEOUT, serves},
     source::{await_lines, has_lines},
 };
 
@@ -18,14 +18,14 @@ const LINES_MAX: usize = 12;
 #[test]
 fn startup_log_is_short_and_its_join_command_works() {
     let lab = Lab::new(&["first", "second"]);
-    let engine = Engine::start(&lab, lab.host(0), "page");
+    let daemon = DockerDaemon::start(&lab, lab.host(0), "page");
     for (name, options) in [
         ("web-1", "-P -l ServicePort_80=9500"),
         ("web-2", "-P -l ServicePort_80=9500"),
         ("shy", "--network none -l SidecarDiscover=false"),
         ("inner", "-l ServiceName=inner"),
     ] {
-        engine.run(name, &format!("{options} -l HealthCheck=AlwaysSuccessful"));
+        daemon.run(name, &format!("{options} -l HealthCheck=AlwaysSuccessful"));
     }
     let program = sidecar();
     let key = output_of(lab.host(0), &["keygen"]);
@@ -33,9 +33,9 @@ fn startup_log_is_short_and_its_join_command_works() {
     let services = [("db", 5432), ("mail", 2525)];
     let first = AgentBuilder::new(&lab, 0)
         .services(&services.map(|(name, port)| haproxy_target(name, "http", port, port)))
-        .without("SIDECAR_DISCOVERY")
-        .without("SIDECAR_SEEDS")
-        .env("DOCKER_URL", &engine.url())
+        .env_remove("SIDECAR_DISCOVERY")
+        .env_remove("SIDECAR_SEEDS")
+        .env("DOCKER_URL", &daemon.url())
         .env("SIDECAR_GOSSIP_KEY_FILE", &keys)
         .start();
     let ready = "msg=\"ready\"";
@@ -47,7 +47,7 @@ fn startup_log_is_short_and_its_join_command_works() {
     let (startup, _) = log.split_once(ready).expect("the line is there");
     assert!(startup.lines().count() <= LINES_MAX, "{log}");
     let version = output_of(lab.host(0), &["--version"]);
-    let docker = engine.cli("version -f {{.Server.Version}}");
+    let docker = daemon.cli("version -f {{.Server.Version}}");
     let containers = format!(
         "Docker {docker} runs 4 containers, 2 with a reachable ServicePort … shy: its label SidecarDiscover=false hides it … \
          inner: it has no label ServicePort_80 … docker.sock"
@@ -73,8 +73,8 @@ fn startup_log_is_short_and_its_join_command_works() {
         "export PATH={}:$PATH SIDECAR_STATE_DIR= SIDECAR_DISCOVERY=\n{settings} sidecar",
         program.parent().expect("it lies in a directory").display()
     );
-    let _second = lab.program(1, "second", &["sh", "-c", &script]);
-    eventually("the next host joins", SETTLED, || {
+    let _second = lab.spawn(1, "second", &["sh", "-c", &script]);
+    eventually("the next host joins", WAIT_TIMEOUT, || {
         first.expect_members(&["first", "second"])
     });
 }
@@ -92,7 +92,7 @@ fn ready_host_routes_its_services_at_once() {
             .env("SIDECAR_PROXY", plane)
             .start();
         // Poll without a pause, so that the proxy cannot catch up with a premature report.
-        let deadline = Instant::now() + SETTLED;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while let Err(missing) = agent.expect_ready() {
             assert!(Instant::now() < deadline, "{plane}: {missing}");
         }

@@ -20,7 +20,7 @@ use crate::{
     agent::config_errors::run,
     fixtures::{
         agent::output_of,
-        check::SETTLED,
+        check::WAIT_TIMEOUT,
         plane::{NO_BPF, without_capabilities},
         source::{await_lines, has_lines, with_variables},
     },
@@ -103,7 +103,7 @@ fn taken_ports_and_typos_are_logged_with_their_remedy() {
 fn missing_privileges_are_logged_with_their_remedy() {
     let lab = Lab::new(&["solo"]);
     let socket = lab.dir().join("docker.sock");
-    let _engine = UnixListener::bind(&socket).expect("the lab's directory is writable");
+    let _daemon = UnixListener::bind(&socket).expect("the lab's directory is writable");
     chown(&socket, Some(65534), None).expect("the test runs as root");
     fs::set_permissions(&socket, fs::Permissions::from_mode(0o600)).expect("the test runs as root");
     let script = format!(
@@ -113,7 +113,7 @@ fn missing_privileges_are_logged_with_their_remedy() {
     let agent = AgentBuilder::new(&lab, 0)
         .program(&lab.script("unprivileged", &script))
         .services(&[haproxy_target("web", "tcp", 8400, 80)])
-        .without("SIDECAR_DISCOVERY")
+        .env_remove("SIDECAR_DISCOVERY")
         .env("DOCKER_URL", &format!("unix://{}", socket.display()))
         .env("SIDECAR_PROXY", "kernel")
         .launch();
@@ -183,12 +183,12 @@ fn second_agent_on_a_host_logs_its_conflicts() {
     let script = "SIDECAR_CLUSTER_NAME=lab DOCKER_URL=unix:///no/docker.sock SIDECAR_STATE_DIR= SIDECAR_BIND_PORT=7950 \
                   SIDECAR_HTTP_BIND=0.0.0.0:7778 SIDECAR_SEEDS=10.88.0.1:7946 exec \"$0\"";
     let program = sidecar().display().to_string();
-    let second = lab.program(0, "second", &["sh", "-c", script, &program]);
+    let second = lab.spawn(0, "second", &["sh", "-c", script, &program]);
     let lines = [
         "have the same name … set a different SIDECAR_NODE_NAME",
         "unreachable at unix:///no/docker.sock and there is no static file … correct DOCKER_URL",
     ];
-    eventually("the log has the lines", SETTLED, || {
+    eventually("the log has the lines", WAIT_TIMEOUT, || {
         has_lines(&second.log(), &lines)
     });
 }

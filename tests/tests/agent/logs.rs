@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     fixtures::{
-        check::{SETTLED, ensure, serves},
+        check::{WAIT_TIMEOUT, ensure, serves},
         source::{assert_parts, await_lines, has_lines, has_parts},
     },
     haproxy::classic::Mount,
@@ -30,7 +30,7 @@ fn service(number: usize) -> Value {
 
 /// Waits until the agent lists this many alive instances.
 fn await_alive(agent: &Agent, count: usize) {
-    eventually("all are alive", SETTLED, || {
+    eventually("all are alive", WAIT_TIMEOUT, || {
         let series = "sidecar_catalog_instances{status=\"Alive\"}";
         let alive = agent.metrics(series)?.remove(series).unwrap_or_default();
         ensure(alive == count as f64, alive)
@@ -113,11 +113,11 @@ fn many_changes_at_once_are_few_lines() {
     }
     // A single change is logged individually, once the rate limit of one second has passed.
     let mut newest = MANY;
-    eventually("a single change is logged", SETTLED, || {
+    eventually("a single change is logged", WAIT_TIMEOUT, || {
         newest += 1;
         lab.write("static-node-a.json", &json!([service(newest)]).to_string());
         owner.signal(Signal::HUP);
-        eventually("the service is alive", SETTLED, || {
+        eventually("the service is alive", WAIT_TIMEOUT, || {
             peer.expect_instances(&format!("svc-{newest}"), &[("node-a", Status::Alive)])
         });
         let log = peer.log();
@@ -139,11 +139,13 @@ fn access_log_has_whole_lines_after_a_full_disk() {
         .env("SIDECAR_PROXY_ACCESS_LOG", &file.display().to_string())
         .services(&[haproxy_target("web", "http", 8303, 9803)])
         .start();
-    eventually("web is routed", SETTLED, || serves(host, 9803, "node-a"));
+    eventually("web is routed", WAIT_TIMEOUT, || {
+        serves(host, 9803, "node-a")
+    });
     let request = |path: &str| host.get((PROXY_IP, 9803).into(), path).expect("a response");
     // The disk holds 128 KiB.
     let path = format!("/{}", "x".repeat(997));
-    eventually("the disk is full", SETTLED, || {
+    eventually("the disk is full", WAIT_TIMEOUT, || {
         for _ in 0..50 {
             request(&path);
         }
@@ -151,7 +153,7 @@ fn access_log_has_whole_lines_after_a_full_disk() {
     });
     disk.remount("size=4m");
     request("/last");
-    let log = eventually("the log continues", SETTLED, || {
+    let log = eventually("the log continues", WAIT_TIMEOUT, || {
         let log = fs::read_to_string(&file).map_err(|error| error.to_string())?;
         ensure(
             log.contains("\"/last\"") && log.ends_with('\n'),

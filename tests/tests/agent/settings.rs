@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use blackbox::{AgentBuilder, Lab};
 
 use crate::fixtures::{
-    agent::document,
+    agent::get_json,
     check::{equals, wait},
     plane::{any, describe, proxied, target},
 };
@@ -23,11 +23,11 @@ fn excluded_address_is_not_advertised() {
             false => (SECOND, first.as_str()),
         };
         let agent = AgentBuilder::new(&lab, 0)
-            .without("SIDECAR_ADVERTISE_IP")
+            .env_remove("SIDECAR_ADVERTISE_IP")
             .env("SIDECAR_EXCLUDE_IPS", excluded)
             .start();
         wait("the other address is advertised", || {
-            let hosts = document(&agent, "/api/v2/hosts")?;
+            let hosts = get_json(&agent, "/api/v2/hosts")?;
             equals(&hosts["hosts"][0]["address"], &format!("{advertised}:7946"))
         });
     }
@@ -51,7 +51,7 @@ fn files_of_the_ui_directory_replace_those_of_the_page() {
 fn silent_instance_gets_504_after_the_response_timeout() {
     const PORT: u16 = 10_000;
     /// Shorter than the default of the timeout, 60 s.
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
     let lab = Lab::new(&["solo"]);
     let host = lab.host(0);
     // The kernel completes the handshakes, and nothing reads the requests.
@@ -61,7 +61,7 @@ fn silent_instance_gets_504_after_the_response_timeout() {
         .env("SIDECAR_PROXY_RESPONSE_TIMEOUT", "1s")
         .start();
     wait("the proxy stops waiting", || {
-        let response = host.get_patiently(proxied(PORT), "/", PATIENCE);
+        let response = host.get_with_timeout(proxied(PORT), "/", REQUEST_TIMEOUT);
         equals(response.map_err(describe)?.status, 504)
     });
 }

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 use crate::{
     fixtures::{
-        check::{SETTLED, ensure},
+        check::{WAIT_TIMEOUT, ensure},
         cluster::Run,
         plane::{respond, wait_ready, wait_served},
         source::{await_lines, eventually_by_command},
@@ -60,8 +60,8 @@ impl<'lab> Machine<'lab> {
     fn agent_on(&self, host: usize) -> AgentBuilder<'lab> {
         AgentBuilder::new(self.lab, host)
             .program(&self.lab.dir().join("as-user"))
-            .without("SIDECAR_STATE_DIR")
-            .without("SIDECAR_SEEDS")
+            .env_remove("SIDECAR_STATE_DIR")
+            .env_remove("SIDECAR_SEEDS")
             .env("HOME", &self.home.display().to_string())
     }
 
@@ -70,7 +70,7 @@ impl<'lab> Machine<'lab> {
     }
 
     /// Runs `[NAME=value …] as-user|as-root argument …`, with the user's home directory.
-    fn types(&self, line: &str) -> Run {
+    fn run(&self, line: &str) -> Run {
         let dir = self.lab.dir().display();
         let line = format!("env -i -C {dir} PATH={dir}:/usr/bin:/usr/sbin HOME={dir}/home {line}");
         Run::of(
@@ -83,8 +83,8 @@ impl<'lab> Machine<'lab> {
     /// Returns the line of `sidecar config` about the state directory.
     fn state_setting(&self, command: &str) -> String {
         let printed = self
-            .types(&format!("{command} config"))
-            .prints(0, &[])
+            .run(&format!("{command} config"))
+            .assert_prints(0, &[])
             .stdout;
         let mut lines = printed.lines();
         let setting = lines.find_map(|line| line.strip_prefix("  * SIDECAR_STATE_DIR: "));
@@ -93,7 +93,7 @@ impl<'lab> Machine<'lab> {
 
     fn await_clean_doctor(&self) {
         eventually_by_command("doctor finds no failure", || {
-            let run = self.types("as-user doctor");
+            let run = self.run("as-user doctor");
             ensure(run.code == Some(0), &run)
         });
     }
@@ -106,7 +106,7 @@ fn owner_and_mode(path: &Path) -> (u32, u32) {
 
 fn restart(agent: &mut Agent) {
     agent.signal(Signal::USR1);
-    agent.ends(SETTLED);
+    agent.wait_for_exit(WAIT_TIMEOUT);
     agent.restart();
 }
 
@@ -119,7 +119,7 @@ fn invited_agent_serves_and_stays_a_member() {
         machine.prepare(&format!("chown {USER} runtime"));
         let _servers =
             [(0, "mine"), (1, "shop")].map(|(host, body)| respond(lab.host(host), 8000, body));
-        let server = AgentBuilder::new(&lab, 1).without("SIDECAR_SEEDS");
+        let server = AgentBuilder::new(&lab, 1).env_remove("SIDECAR_SEEDS");
         let server = server
             .services(&[haproxy_target("shop", "http", 8000, SHOP)])
             .start();
@@ -134,7 +134,7 @@ fn invited_agent_serves_and_stays_a_member() {
         let mut agents = [laptop.start(), server];
         let expect_service = |agents: &[Agent]| {
             await_members(agents, &["laptop", "server"]);
-            eventually("the laptop reaches the shop", SETTLED, || {
+            eventually("the laptop reaches the shop", WAIT_TIMEOUT, || {
                 let response = lab.host(0).get((Ipv4Addr::LOCALHOST, SHOP).into(), "/");
                 let body = response.map_err(|error| error.to_string())?.body;
                 ensure(body.trim() == "shop", body)
@@ -162,12 +162,14 @@ fn commands_use_the_directory_of_the_running_agent() {
     machine.prepare("mkdir -m 755 lib/sidecar");
     let state_home = machine.home.join("elsewhere").display().to_string();
     let laptop = machine.agent().env("XDG_STATE_HOME", &state_home).start();
-    let server = AgentBuilder::new(&lab, 1).without("SIDECAR_SEEDS").start();
+    let server = AgentBuilder::new(&lab, 1)
+        .env_remove("SIDECAR_SEEDS")
+        .start();
     let mut agents = [laptop, server];
     let line = invite(&lab, 1, "");
     machine
-        .types(&format!("as-user join {line}"))
-        .prints(0, &["server"]);
+        .run(&format!("as-user join {line}"))
+        .assert_prints(0, &["server"]);
 
     restart(&mut agents[0]);
     await_members(&agents, &["laptop", "server"]);
@@ -177,11 +179,11 @@ fn commands_use_the_directory_of_the_running_agent() {
         assert_eq!(machine.state_setting(login), expected);
         for command in ["invite", "join-token"] {
             machine
-                .types(&format!("{login} {command}"))
-                .prints(0, &["SIDECAR_JOIN="]);
+                .run(&format!("{login} {command}"))
+                .assert_prints(0, &["SIDECAR_JOIN="]);
         }
     }
-    machine.types("as-user expel server").prints(0, &[]);
+    machine.run("as-user expel server").assert_prints(0, &[]);
     await_members(&agents[..1], &["laptop"]);
     assert!(!machine.home.join(".local").exists());
 }
@@ -192,43 +194,43 @@ fn key_stored_under_sudo_belongs_to_the_user() {
     let machine = Machine::new(&lab);
     let _agent = machine.agent().start();
     let line = machine
-        .types("as-root join-token")
-        .prints(0, &["SIDECAR_JOIN="])
+        .run("as-root join-token")
+        .assert_prints(0, &["SIDECAR_JOIN="])
         .stdout;
-    machine.types("as-user join-token").prints(0, &[&line]);
+    machine.run("as-user join-token").assert_prints(0, &[&line]);
 }
 
 #[test]
 fn commands_create_no_keys_beside_the_directory_of_root() {
     let lab = Lab::new(&["laptop"]);
     let machine = Machine::new(&lab);
-    let join_token = || machine.types("SIDECAR_ADVERTISE_IP=10.88.0.1 as-user join-token");
+    let join_token = || machine.run("SIDECAR_ADVERTISE_IP=10.88.0.1 as-user join-token");
     let refusal = [
         "/var/lib/sidecar/gossip-keys.json",
         "run the command as root",
     ];
     machine.prepare("mkdir -m 755 lib/sidecar");
-    join_token().fails(1, &refusal);
+    join_token().assert_fails(1, &refusal);
 
     let mut of_root = machine.agent().program(&lab.dir().join("as-root")).start();
     machine
-        .types("as-root invite")
-        .prints(0, &["SIDECAR_JOIN="]);
-    join_token().fails(1, &refusal);
+        .run("as-root invite")
+        .assert_prints(0, &["SIDECAR_JOIN="]);
+    join_token().assert_fails(1, &refusal);
     assert_eq!(
         machine.state_setting("as-user"),
         "/var/lib/sidecar (default)"
     );
     of_root.signal(Signal::TERM);
-    of_root.ends(SETTLED);
-    join_token().fails(1, &refusal);
+    of_root.wait_for_exit(WAIT_TIMEOUT);
+    join_token().assert_fails(1, &refusal);
     assert!(!machine.home.join(".local").exists());
 
     machine.prepare("rm -r lib/sidecar");
-    let line = join_token().prints(0, &["SIDECAR_JOIN="]).stdout;
+    let line = join_token().assert_prints(0, &["SIDECAR_JOIN="]).stdout;
     assert_eq!(owner_and_mode(&machine.home.join(STATE)), (USER, 0o700));
     machine.prepare("mkdir -m 755 lib/sidecar");
-    join_token().prints(0, &[&line]);
+    join_token().assert_prints(0, &[&line]);
 }
 
 #[test]
@@ -266,8 +268,8 @@ fn agents_never_share_a_directory() {
     let machine = Machine::new(&lab);
     let _first = machine.agent().start();
     machine
-        .types("as-user invite")
-        .prints(0, &["SIDECAR_JOIN="]);
+        .run("as-user invite")
+        .assert_prints(0, &["SIDECAR_JOIN="]);
 
     let other_port = machine
         .agent()
@@ -295,10 +297,10 @@ fn agent_starts_without_a_private_directory() {
         wait_ready(&agent);
         await_lines(&agent, &[line]);
         agent.signal(Signal::TERM);
-        agent.ends(SETTLED);
+        agent.wait_for_exit(WAIT_TIMEOUT);
     };
     let no_state = "no directory for persistent state";
-    expect_start(machine.agent().without("HOME"), no_state);
+    expect_start(machine.agent().env_remove("HOME"), no_state);
     expect_start(machine.agent().env("HOME", "/"), no_state);
 
     machine.prepare(&format!("mkdir -p home/{STATE}; chmod -R 755 home"));

@@ -13,8 +13,8 @@ use serde_json::json;
 
 use crate::{
     fixtures::{
-        agent::v2_document,
-        check::{SETTLED, equals},
+        agent::get_v2_json,
+        check::{WAIT_TIMEOUT, equals},
         cluster::{assert_contains, contains, own_id, run, run_until, service},
     },
     keys::join_token::{join_token, private},
@@ -26,7 +26,7 @@ const OTHER_TOKEN: &str = "other-secret-9876543210";
 
 fn agent(lab: &Lab) -> AgentBuilder<'_> {
     AgentBuilder::new(lab, 0)
-        .without("SIDECAR_SEEDS")
+        .env_remove("SIDECAR_SEEDS")
         .env("SIDECAR_PROXY", "none")
         .services(&[service("web", 0)])
 }
@@ -68,12 +68,12 @@ fn remote_drain_needs_token_from_file() {
     assert_eq!(send_remote(&lab, "GET /api/state.json", "").status, 200);
 
     lab.write("tokens", OTHER_TOKEN);
-    eventually("the new token is accepted", SETTLED, || {
+    eventually("the new token is accepted", WAIT_TIMEOUT, || {
         equals(send_remote(&lab, &drain, OTHER_TOKEN).status, 202)
     });
     let rejected = send_remote(&lab, &drain, TOKEN);
     assert_eq!(rejected.status, 403);
-    eventually("the rejection is logged", SETTLED, || {
+    eventually("the rejection is logged", WAIT_TIMEOUT, || {
         contains(&agent.log(), &["wrong API token"])
     });
     assert!(!(rejected.body + &agent.log()).contains("secret-"));
@@ -102,7 +102,7 @@ fn expect_remote(client: &Host, port: u16) {
         let response = client.request((PROXY_IP, port).into(), &request);
         response.map(|response| response.status).ok()
     };
-    eventually("the port leads to the API", SETTLED, || {
+    eventually("the port leads to the API", WAIT_TIMEOUT, || {
         equals(status(&[("Authorization", &bearer)]), Some(200))
     });
     assert_eq!(status(&[]), Some(403), "{} at {port}", client.name);
@@ -115,7 +115,7 @@ fn client_of_a_data_plane_or_tunnel_is_never_local() {
     ];
     let lab = Lab::new(&PLANES);
     let (runtime, classic) = (Haproxy::new(&lab, "run"), Haproxy::new(&lab, "classic"));
-    let _envoy = Envoy::start(&lab, 4, &Bootstrap::ours());
+    let _envoy = Envoy::start(&lab, 4, &Bootstrap::delta());
     let line = join_token(&lab, lab.host(0), "").token();
     // Each host has its own services: in both modes, at its address and at 127.0.0.1.
     let ports = |host: usize| [0, 1, 2, 3].map(|kind| 10_000 + 4 * host as u16 + kind);
@@ -145,7 +145,7 @@ fn client_of_a_data_plane_or_tunnel_is_never_local() {
     };
     let _agents: Vec<Agent> = PLANES.into_iter().enumerate().map(start).collect();
     for (number, host) in lab.hosts().iter().enumerate() {
-        let container = lab.behind(number);
+        let container = lab.add_network_behind(number);
         for port in ports(number) {
             expect_remote(host, port);
             expect_remote(&container, port);
@@ -171,7 +171,7 @@ fn api_at_one_address_tells_the_proxy_from_local_programs() {
         .services(&[entry])
         .start();
     expect_remote(&agent.host, 10_000);
-    run(&agent.host, "drain api").prints(0, &[]);
+    run(&agent.host, "drain api").assert_prints(0, &[]);
 }
 
 #[test]
@@ -186,10 +186,14 @@ fn read_token_is_required_and_hidden_from_checks() {
         .start();
     let statuses = ["", TOKEN].map(|token| send_remote(&lab, "GET /api/state.json", token).status);
     assert_eq!(statuses, [403, 200]);
-    let local = eventually("the API has the environment of the check", SETTLED, || {
-        let local = v2_document(&agent, "local")?.to_string();
-        contains(&local, &["SIDECAR_CLUSTER_NAME=lab"]).map(|()| local)
-    });
+    let local = eventually(
+        "the API has the environment of the check",
+        WAIT_TIMEOUT,
+        || {
+            let local = get_v2_json(&agent, "local")?.to_string();
+            contains(&local, &["SIDECAR_CLUSTER_NAME=lab"]).map(|()| local)
+        },
+    );
     assert!(!(local + &agent.log()).contains("secret-"));
 }
 
@@ -207,7 +211,7 @@ fn config_validates_api_settings_and_hides_token() {
         ("SIDECAR_API_HOSTS=a:80", 1, "\"a:80\""),
         ("SIDECAR_STATE_DIR=here", 1, "absolute path"),
     ] {
-        let config = run(lab.host(0), &format!("{variables} config")).prints(code, &[]);
+        let config = run(lab.host(0), &format!("{variables} config")).assert_prints(code, &[]);
         let output = config.stdout + &config.stderr;
         assert_contains(&output, &[part]);
         assert!(!output.contains("secret-"), "{output}");
@@ -260,7 +264,7 @@ fn api_serves_tls_and_reloads_certificate() {
         .env("SIDECAR_API_TLS_CERT", &certificate)
         .env("SIDECAR_API_TLS_KEY", &key)
         .launch();
-    eventually("the missing file is logged", SETTLED, || {
+    eventually("the missing file is logged", WAIT_TIMEOUT, || {
         contains(&agent.log(), &["TLS for the API", "api.pem"])
     });
     let url = format!("https://{}:{API_PORT}", alpha.ip);
@@ -274,17 +278,17 @@ fn api_serves_tls_and_reloads_certificate() {
     for goal in ["the certificate is loaded", "its renewal is loaded"] {
         alpha.output(&Vec::from_iter(issue.split(' ')));
         fs::copy(&certificate, &trusted).unwrap();
-        eventually(goal, SETTLED, fetch);
+        eventually(goal, WAIT_TIMEOUT, fetch);
     }
 
     // On its own host, the client pins the certificate: it is not valid for 127.0.0.1.
     let pinned = format!("SIDECAR_API_TLS_CERT={certificate} members");
     run_until(alpha, &pinned, 0, &["alpha"]);
-    run(beta, &format!("members --addr {url} --ca {trusted}")).prints(0, &["alpha"]);
-    run(alpha, "members").fails(1, &["this port requires TLS"]);
+    run(beta, &format!("members --addr {url} --ca {trusted}")).assert_prints(0, &["alpha"]);
+    run(alpha, "members").assert_fails(1, &["this port requires TLS"]);
 
     lab.write("api.pem", "no certificate");
-    eventually("the invalid file is logged", SETTLED, || {
+    eventually("the invalid file is logged", WAIT_TIMEOUT, || {
         contains(&agent.log(), &["no certificate in it"])
     });
     fetch().expect("the previous certificate stays in use");

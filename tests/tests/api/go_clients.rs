@@ -4,7 +4,7 @@ use blackbox::{AgentBuilder, Browser, Hook, Lab, LegacyReceiver, Responder, Stat
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    check::{SETTLED, equals},
+    check::{WAIT_TIMEOUT, equals},
     cluster::{PORT, checked_service, service},
 };
 
@@ -33,12 +33,12 @@ fn webhook_and_watch_clients_reach_latest_state() {
     let mut watch = alpha.host.stream(alpha.api_address(), "/watch").unwrap();
     let mut await_hosts = |hosts: &[&str]| {
         // For the other clients, a document of the watch triggers a request for the state.
-        eventually("the watcher has the instances", SETTLED, || {
-            watch.next(SETTLED);
+        eventually("the watcher has the instances", WAIT_TIMEOUT, || {
+            watch.next(WAIT_TIMEOUT);
             equals(fetch("/api/state.json").hosts("web"), hosts)
         });
-        eventually("the receiver has the instances", SETTLED, || {
-            for event in &hook.taken()[received..] {
+        eventually("the receiver has the instances", WAIT_TIMEOUT, || {
+            for event in &hook.requests()[received..] {
                 assert_eq!(event.path, "/update");
                 receiver.update(&event.body).expect("Go can decode it");
                 received += 1;
@@ -84,7 +84,7 @@ fn go_sidecar_ui_reads_api_from_another_origin() {
     let browser = Browser::start(&lab, 0);
     let services = [service("web", 9300), unhealthy("ill", 9400)];
     let alpha = AgentBuilder::new(&lab, 0).services(&services).start();
-    eventually("both are checked", SETTLED, || {
+    eventually("both are checked", WAIT_TIMEOUT, || {
         alpha.expect_instances("web", &[("alpha", Status::Alive)])?;
         alpha.expect_instances("ill", &[("alpha", Status::Unhealthy)])
     });

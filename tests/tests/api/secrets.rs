@@ -6,10 +6,10 @@ use blackbox::{API_PORT, Agent, AgentBuilder, Host, Lab, Request, Responder, Sta
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::{v2_document, write_services},
-    check::SETTLED,
+    agent::{get_v2_json, write_services},
+    check::WAIT_TIMEOUT,
     cluster::{PORT, contains, items, on_all, service},
-    dock::Dock,
+    docker::DockerFixture,
 };
 
 const TOKEN: &str = "token-of-this-test-0123456789";
@@ -18,7 +18,7 @@ const PLANTED: &str = "planted";
 
 /// Returns the body of a path, or the first parts of a stream.
 fn read(client: &Host, agent: &Agent, path: &str, headers: &[(&str, &str)]) -> String {
-    eventually(path, SETTLED, || {
+    eventually(path, WAIT_TIMEOUT, || {
         try_read(client, agent, path, headers).map_err(|error| error.to_string())
     })
 }
@@ -31,13 +31,13 @@ fn try_read(
 ) -> io::Result<String> {
     let address = (agent.host.ip, API_PORT).into();
     match path {
-        "/api/watch" | "/watch" => Ok(client.stream(address, path)?.next(SETTLED)),
+        "/api/watch" | "/watch" => Ok(client.stream(address, path)?.next(WAIT_TIMEOUT)),
         "/api/v2/events" => {
             let path = format!("{path}?topics=changes,hosts,agent");
             let mut stream = client.events(address, &path, headers)?;
             let mut text = String::new();
             while !text.contains("awaited") {
-                text += &stream.next(SETTLED).json().to_string();
+                text += &stream.next(WAIT_TIMEOUT).json().to_string();
             }
             Ok(text)
         }
@@ -52,7 +52,7 @@ fn try_read(
 /// Reads all paths of the agent's description from another host, those with parameters for each instance.
 fn assert_concealed(client: &Host, agent: &Agent) {
     let [description, instances] = ["openapi.json", "instances"]
-        .map(|path| eventually(path, SETTLED, || v2_document(agent, path)));
+        .map(|path| eventually(path, WAIT_TIMEOUT, || get_v2_json(agent, path)));
     let mut paths = BTreeSet::new();
     for (template, operations) in description["paths"].as_object().unwrap() {
         for instance in items(&instances["instances"]).filter(|_| operations["get"].is_object()) {
@@ -83,7 +83,7 @@ fn assert_concealed(client: &Host, agent: &Agent) {
 /// Waits until local clients and those with the token see these texts at a path below `/api/v2/`.
 fn await_visible(client: &Host, agent: &Agent, path: &str, parts: &[&str]) {
     let (path, bearer) = (format!("/api/v2/{path}"), format!("Bearer {TOKEN}"));
-    eventually(&format!("operators see {parts:?}"), SETTLED, || {
+    eventually(&format!("operators see {parts:?}"), WAIT_TIMEOUT, || {
         contains(&read(&agent.host, agent, &path, &[]), parts)?;
         contains(
             &read(client, agent, &path, &[("Authorization", &bearer)]),
@@ -150,18 +150,18 @@ fn checks_are_concealed_on_their_own_host_and_on_others() {
 
 #[test]
 fn remedies_that_repeat_the_check_of_a_container_are_concealed() {
-    let dock = Dock::start(&["consumer"], &[], &[("SIDECAR_API_TOKEN", TOKEN)]);
+    let docker = DockerFixture::start(&["consumer"], &[], &[("SIDECAR_API_TOKEN", TOKEN)]);
     let check = "-l HealthCheck=External -l 'HealthCheckArgs=env PGPASSWORD=planted-label true'";
     let wrong_port = format!("-l ServiceName=shop -l ServicePort_80=wrong {check}");
-    dock.engine.run("shop", &wrong_port);
+    docker.daemon.run("shop", &wrong_port);
     let variables = "-e ServicePort_80=9500 -e 'HealthCheckArgs=echo planted-variable'";
-    dock.engine.run("cart", variables);
-    let client = dock.lab.host(1);
+    docker.daemon.run("cart", variables);
+    let client = docker.lab.host(1);
     let remedies = [
         "-l 'HealthCheckArgs=env PGPASSWORD=planted-label",
         "planted-variable",
     ];
-    await_visible(client, dock.agent(), "local", &remedies);
-    dock.await_listed("shop", &[Status::Alive]);
-    assert_concealed(client, dock.agent());
+    await_visible(client, docker.agent(), "local", &remedies);
+    docker.await_listed("shop", &[Status::Alive]);
+    assert_concealed(client, docker.agent());
 }

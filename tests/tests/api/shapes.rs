@@ -3,19 +3,21 @@
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
-use blackbox::{Agent, AgentBuilder, Answer, Json, Lab, Request, Responder, Response, project};
+use blackbox::{
+    Agent, AgentBuilder, Json, Lab, MockResponse, Request, Responder, Response, project_root,
+};
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::v2_document,
-    check::{SETTLED, equals},
+    agent::get_v2_json,
+    check::{WAIT_TIMEOUT, equals},
     cluster::{items, on_all},
 };
 
 const NAMES: [&str; 3] = ["web-01", "web-02", "web-03"];
 
 fn recording(name: &str) -> String {
-    fs::read_to_string(project().join("tests/vectors/http").join(name)).expect(name)
+    fs::read_to_string(project_root().join("tests/vectors/http").join(name)).expect(name)
 }
 
 fn recorded_json(name: &str) -> Value {
@@ -25,7 +27,7 @@ fn recorded_json(name: &str) -> Value {
 /// Starts the hosts of the recordings, with the same services and states. The first agent gave the responses.
 fn recorded_cluster(lab: &Lab) -> (Vec<Responder>, [Agent; 3]) {
     let checks = Responder::on_each(lab, 9000);
-    checks[1].set("/h/7", Answer::status(500));
+    checks[1].set("/h/7", MockResponse::status(500));
     let inputs = recorded_json("inputs-static.json");
     let services = NAMES.map(|name| inputs[name].as_array().expect("an array"));
     let agents = [0, 1, 2].map(|host| {
@@ -35,7 +37,7 @@ fn recorded_cluster(lab: &Lab) -> (Vec<Responder>, [Agent; 3]) {
     let total: usize = services.iter().map(|services| services.len()).sum();
     on_all("the cluster is in the recorded state", &agents, |agent| {
         agent.expect_members(&NAMES)?;
-        let counts = &v2_document(agent, "overview")?["instances"];
+        let counts = &get_v2_json(agent, "overview")?["instances"];
         let counts = json!([counts["alive"], counts["unhealthy"]]);
         equals(counts, json!([total - 1, 1]))
     });
@@ -142,9 +144,9 @@ fn watch_sends_state_at_once_and_after_change() {
         stream
     });
     // The only unhealthy instance, on another host, recovers.
-    checks[1].set("/h/7", Answer::ok("better"));
+    checks[1].set("/h/7", MockResponse::ok("better"));
     for mut stream in streams {
-        let next = stream.next(SETTLED);
+        let next = stream.next(WAIT_TIMEOUT);
         assert!(next.contains(r#""Name":"sick""#), "{next}");
         assert!(!next.contains(r#""Status":2"#), "{next}");
     }

@@ -6,7 +6,7 @@ use blackbox::{Agent, AgentBuilder, EventStream, Lab, Status};
 use serde_json::json;
 
 use crate::fixtures::{
-    agent::v2_document,
+    agent::get_v2_json,
     cluster::{items, on_all, own_id, post, service},
 };
 
@@ -59,7 +59,7 @@ fn documents_have_gossip_checks_and_routes_of_every_host() {
     let agents = cluster(&lab);
     let instance_of_b = format!("instances/b/{}", own_id(&agents[1], "web"));
     for (agent, check) in agents.iter().zip([None, Some("AlwaysSuccessful")]) {
-        let get = |path: &str| v2_document(agent, path).unwrap();
+        let get = |path: &str| get_v2_json(agent, path).unwrap();
         let hosts = get("hosts");
         let hosts = items(&hosts["hosts"]);
         let hosts =
@@ -91,7 +91,7 @@ fn remote_change_is_streamed_with_its_latency() {
     let latency_ms = change["latency_ms"].as_f64().expect("a latency");
     assert!((0.0..2_000.0).contains(&latency_ms), "{change}");
     // The documents include the change already.
-    let draining = v2_document(&agents[0], "instances?status=Draining").unwrap();
+    let draining = get_v2_json(&agents[0], "instances?status=Draining").unwrap();
     assert_eq!(draining["instances"][0]["id"], id);
 }
 
@@ -116,7 +116,12 @@ fn stalled_clients_delay_no_other_client() {
     let agent = &agents[0];
     // More streams than the limit of ordinary connections. None of the clients reads.
     let paths = ["/api/v2/events", "/watch", "/watch?by_service=false"];
-    let stall = |path| agent.host.stalled(agent.api_address(), path).unwrap();
+    let stall = |path| {
+        agent
+            .host
+            .send_without_reading(agent.api_address(), path)
+            .unwrap()
+    };
     let _stalled = Vec::from_iter(paths.into_iter().cycle().take(1200).map(stall));
     let mut stream = subscribe(agent);
     let mut times = [(); 300].map(|()| response_time(agent, "/api/v2/services"));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use blackbox::{Agent, Lab, Serf, Status, eventually};
 
 use crate::fixtures::{
-    check::{SETTLED, equals, metric},
+    check::{WAIT_TIMEOUT, equals, metric},
     cluster::{on_all, service},
 };
 
@@ -43,7 +43,9 @@ fn expect_introduction(agents: &[Agent]) {
 fn agents_seeded_by_serf_exchange_services_at_once() {
     let lab = Lab::new(&NAMES);
     let serf = Serf::start(&lab, SERF, 0..0);
-    eventually("Serf runs", SETTLED, || serf.expect(&["serf"], &["alive"]));
+    eventually("Serf runs", WAIT_TIMEOUT, || {
+        serf.expect(&["serf"], &["alive"])
+    });
     let mut agents = Vec::new();
     for host in 0..SERF {
         // The next agent must miss all gossip about the existing records.
@@ -55,7 +57,7 @@ fn agents_seeded_by_serf_exchange_services_at_once() {
     }
     // A returning agent receives the changes that it missed.
     agents[1].kill();
-    eventually("the death is detected", SETTLED, || {
+    eventually("the death is detected", WAIT_TIMEOUT, || {
         agents[0].expect_members(&["alpha", "gamma", "serf"])?;
         agents[2].expect_members(&["alpha", "gamma", "serf"])
     });

@@ -7,9 +7,11 @@ use rustix::process::Signal;
 
 use crate::{
     fixtures::{
-        agent::{stop, v2_document, write_services},
-        check::{Check, SETTLED, ensure, equals, metric, serves, wait},
-        cluster::{PORT, contains, expect_endpoints, go_sidecar, on_all, service, steadily},
+        agent::{get_v2_json, stop, write_services},
+        check::{Check, WAIT_TIMEOUT, ensure, equals, metric, serves, wait},
+        cluster::{
+            PORT, contains, expect_endpoints, go_sidecar, on_all, service, throughout_slowly,
+        },
     },
     keys::{
         invitations::operate,
@@ -50,12 +52,12 @@ fn set_address(lab: &Lab, host: usize, last: u8) {
 fn agent(lab: &Lab, host: usize) -> AgentBuilder<'_> {
     AgentBuilder::new(lab, host)
         .env("SIDECAR_SEEDS", &lab.host(0).ip.to_string())
-        .without("SIDECAR_ADVERTISE_IP")
+        .env_remove("SIDECAR_ADVERTISE_IP")
 }
 
 fn reports(agent: &Agent, text: &str) -> Check {
     contains(
-        &v2_document(agent, "local")?["problems"].to_string(),
+        &get_v2_json(agent, "local")?["problems"].to_string(),
         &[text],
     )
 }
@@ -95,7 +97,9 @@ fn laptop_stays_current_through_sleep_and_changes_of_its_network() {
     let server = agent(&lab, 0).services(&[service("kept", 9400)]).start();
     let mut laptop = agent(&lab, 1).start();
     await_detached(&laptop);
-    let doctor = operate(&lab, 1, "doctor").prints(0, &[DETACHED]).stdout;
+    let doctor = operate(&lab, 1, "doctor")
+        .assert_prints(0, &[DETACHED])
+        .stdout;
     assert!(
         !doctor.contains("other hosts reach this one at"),
         "{doctor}"
@@ -104,8 +108,8 @@ fn laptop_stays_current_through_sleep_and_changes_of_its_network() {
     wait("it is served", || serves(&laptop.host, 9500, "server"));
 
     let idle = Duration::from_secs(30);
-    let (log, bytes) = (server.mentions("laptop"), bytes_of(&laptop));
-    steadily("nothing flaps", idle, || {
+    let (log, bytes) = (server.count_log_lines("laptop"), bytes_of(&laptop));
+    throughout_slowly("nothing flaps", idle, || {
         laptop.expect_ready()?;
         server.expect_members(&["server"])
     });
@@ -123,7 +127,7 @@ fn laptop_stays_current_through_sleep_and_changes_of_its_network() {
     });
 
     set_address(&lab, 1, 99);
-    replace_service(&lab, &server, &laptop, 9501, SETTLED);
+    replace_service(&lab, &server, &laptop, 9501, WAIT_TIMEOUT);
 
     // The router passes no packet of a connection that it has forgotten.
     let forget = "table ip lost { chain passing { type filter hook forward priority 0; \
@@ -138,7 +142,7 @@ fn laptop_stays_current_through_sleep_and_changes_of_its_network() {
     });
     lab.partition(&[]);
     wait("it is ready again", || laptop.expect_ready());
-    assert_eq!(server.mentions("laptop"), log, "{}", server.log());
+    assert_eq!(server.count_log_lines("laptop"), log, "{}", server.log());
     stop(&mut laptop, Signal::TERM);
 }
 
@@ -156,7 +160,7 @@ fn two_laptops_behind_one_address_outlast_the_members_that_they_follow() {
     for (dying, other, port) in [(0, 1, 9500), (1, 0, 9501)] {
         servers[dying].kill();
         for laptop in &laptops {
-            replace_service(&lab, &servers[other], laptop, port, SETTLED);
+            replace_service(&lab, &servers[other], laptop, port, WAIT_TIMEOUT);
             let names = [servers[other].host.name.as_str(), &laptop.host.name];
             wait("it knows of the death", || laptop.expect_members(&names));
         }
@@ -191,10 +195,10 @@ fn detaches_with_a_service(udp_verdict: &str) {
     let _web = Responder::on_each(&lab, PORT);
     let server = agent(&lab, 0).services(&[]).start();
     let laptop = agent(&lab, 1).services(&[service("own", 9400)]).start();
-    replace_service(&lab, &server, &laptop, 9500, SETTLED);
+    replace_service(&lab, &server, &laptop, 9500, WAIT_TIMEOUT);
     await_detached(&laptop);
-    operate(&lab, 1, "doctor").prints(1, &[DETACHED]);
-    operate(&lab, 1, "explain own").prints(0, &[DETACHED]);
+    operate(&lab, 1, "doctor").assert_prints(1, &[DETACHED]);
+    operate(&lab, 1, "explain own").assert_prints(0, &[DETACHED]);
     for (command, code) in [
         ("wait web9500", 0),
         ("wait own --timeout 2s", 7),
@@ -210,7 +214,7 @@ fn detaches_with_a_service(udp_verdict: &str) {
     replace_service(&lab, &server, &laptop, 9501, PROMPTLY);
     // The leave message is a datagram. Without it, the next probe ends the membership.
     wait("it is no member", || server.expect_members(&["server"]));
-    steadily("nothing flaps", Duration::from_secs(15), || {
+    throughout_slowly("nothing flaps", Duration::from_secs(15), || {
         laptop.expect_ready()?;
         server.expect_members(&["server"])?;
         expect_endpoints(&server, "next", &[])
@@ -223,7 +227,7 @@ fn hosts_behind_one_address_stay_current_and_serve_each_other() {
     move_behind_nat(&lab, &[1, 2]);
     let server = agent(&lab, 0).services(&[]).start();
     let pair = [1, 2].map(|host| agent(&lab, host).services(&[service("own", 9400)]).start());
-    for (port, within) in [(9500, NOTICED), (9501, SETTLED), (9502, SETTLED)] {
+    for (port, within) in [(9500, NOTICED), (9501, WAIT_TIMEOUT), (9502, WAIT_TIMEOUT)] {
         for host in &pair {
             replace_service(&lab, &server, host, port, within);
         }
@@ -265,7 +269,7 @@ fn laptop_leaves_a_member_that_is_cut_off() {
             .host
             .output(&["ip", "route", "add", "blackhole", &route]);
     }
-    replace_service(&lab, &others[0], &laptop, 9500, SETTLED);
+    replace_service(&lab, &others[0], &laptop, 9500, WAIT_TIMEOUT);
 }
 
 #[test]
@@ -287,7 +291,7 @@ fn host_with_services_is_a_member_although_its_tcp_port_is_closed() {
         reports(&servers[0], "a cannot connect to walled")
     });
     wait("it is ready", || walled.expect_ready());
-    steadily(
+    throughout_slowly(
         "failed tests withdraw nothing",
         Duration::from_secs(20),
         || {
@@ -330,8 +334,8 @@ fn hosts_use_each_other_although_their_seed_cannot_connect_out() {
         reports(&client, path)?;
         expect_endpoints(&client, "db", &["server"])
     });
-    operate(&lab, 2, "doctor").prints(0, &[path]);
-    steadily("it keeps the service", Duration::from_secs(20), || {
+    operate(&lab, 2, "doctor").assert_prints(0, &[path]);
+    throughout_slowly("it keeps the service", Duration::from_secs(20), || {
         client.expect_ready()?;
         expect_endpoints(&client, "db", &["server"])
     });
@@ -355,7 +359,7 @@ fn detached_hosts_find_each_other_without_their_member() {
     for host in [1, 2] {
         lab.host(host).output(&["nft", "delete table inet wall"]);
     }
-    replace_service(&lab, &pair[0], &pair[1], 9500, SETTLED);
+    replace_service(&lab, &pair[0], &pair[1], 9500, WAIT_TIMEOUT);
     on_all("they are ready", &pair, Agent::expect_ready);
 }
 
@@ -374,8 +378,10 @@ fn partition_and_pause_detach_no_host() {
     on_all("it is dead", &agents[..2], without_c);
     agents[2].signal(Signal::CONT);
     on_all("it is back", &agents, all);
-    steadily("no host has detached", Duration::from_secs(15), || {
-        let mut logs = agents.iter().map(|agent| agent.mentions("leaving gossip"));
+    throughout_slowly("no host has detached", Duration::from_secs(15), || {
+        let mut logs = agents
+            .iter()
+            .map(|agent| agent.count_log_lines("leaving gossip"));
         logs.try_for_each(|count| equals(count, 0))
     });
 }
@@ -388,11 +394,11 @@ fn laptop_follows_changes_of_keys_until_it_is_expelled() {
     let token = join_token(&lab, lab.host(0), "--private").token();
     let servers = [0, 1].map(|host| private(&lab, host, &token).services(&[]).start());
     let mut laptop = private(&lab, 2, &token)
-        .without("SIDECAR_ADVERTISE_IP")
+        .env_remove("SIDECAR_ADVERTISE_IP")
         .start();
     await_detached(&laptop);
     let is_served = |laptop: &Agent, port| {
-        replace_service(&lab, &servers[0], laptop, port, SETTLED);
+        replace_service(&lab, &servers[0], laptop, port, WAIT_TIMEOUT);
         wait("it is served", || serves(&laptop.host, port, "a"));
     };
 
@@ -404,12 +410,12 @@ fn laptop_follows_changes_of_keys_until_it_is_expelled() {
     is_served(&laptop, 9500);
 
     laptop.signal(Signal::STOP);
-    operate(&lab, 0, "expel b").prints(0, &[]);
+    operate(&lab, 0, "expel b").assert_prints(0, &[]);
     laptop.signal(Signal::CONT);
     is_served(&laptop, 9501);
     assert_eq!(laptop.expect_members(&["a", "laptop"]), Ok(()));
 
-    operate(&lab, 0, "expel laptop").prints(0, &[]);
+    operate(&lab, 0, "expel laptop").assert_prints(0, &[]);
     write_services(&lab, lab.host(0), &[service("secret", 9502)]);
     wait("it knows why it is stale", || {
         reports(&laptop, "a expelled this host")?;
@@ -425,7 +431,7 @@ fn hosts_that_only_reach_each_other_do_not_hold_up_a_change_of_keys() {
     let token = join_token(&lab, lab.host(0), "--private").token();
     let _server = private(&lab, 0, &token).start();
     let pair = [1, 2].map(|host| {
-        let agent = private(&lab, host, &token).without("SIDECAR_ADVERTISE_IP");
+        let agent = private(&lab, host, &token).env_remove("SIDECAR_ADVERTISE_IP");
         agent.services(&[service("own", 9400)]).start()
     });
     on_all("they know the path", &pair, |host| {
@@ -443,7 +449,7 @@ fn hosts_that_only_reach_each_other_do_not_hold_up_a_change_of_keys() {
 fn laptop_follows_an_earlier_build() {
     let lab = Lab::new(&["server", "laptop", "router"]);
     move_behind_nat(&lab, &[1]);
-    let server = AgentBuilder::new(&lab, 0).without("SIDECAR_SEEDS");
+    let server = AgentBuilder::new(&lab, 0).env_remove("SIDECAR_SEEDS");
     let server = server.services(&[]).program(&before()).start();
     let laptop = agent(&lab, 1).start();
     await_detached(&laptop);

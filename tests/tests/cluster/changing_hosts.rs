@@ -10,9 +10,9 @@ use blackbox::{Agent, AgentBuilder, Lab, Responder, Route, Status, eventually, r
 use serde_json::Value;
 
 use crate::fixtures::{
-    agent::{stop_for_restart, v2_document},
-    check::{SETTLED, ensure, metric},
-    cluster::{PORT, assert_contains, expect_endpoints, on_all, run, service, steadily},
+    agent::{get_v2_json, stop_for_restart},
+    check::{WAIT_TIMEOUT, ensure, metric},
+    cluster::{PORT, assert_contains, expect_endpoints, on_all, run, service, throughout_slowly},
 };
 
 const SERVICE_PORT: u16 = 9500;
@@ -31,7 +31,7 @@ fn expect_cluster(agents: &[Agent]) -> Result<String, String> {
     for agent in agents {
         agent.expect_members(&names)?;
         expect_endpoints(agent, "web", &names)?;
-        identities.push(v2_document(agent, "local")?["cluster"]["identity"].take());
+        identities.push(get_v2_json(agent, "local")?["cluster"]["identity"].take());
     }
     identities.dedup();
     match &identities[..] {
@@ -41,7 +41,9 @@ fn expect_cluster(agents: &[Agent]) -> Result<String, String> {
 }
 
 fn await_cluster(agents: &[Agent]) -> String {
-    eventually("the cluster is whole", SETTLED, || expect_cluster(agents))
+    eventually("the cluster is whole", WAIT_TIMEOUT, || {
+        expect_cluster(agents)
+    })
 }
 
 #[test]
@@ -55,15 +57,17 @@ fn wrong_seed_moves_one_host_until_it_is_corrected() {
             expect_cluster(&agents[at..])?,
         ))
     };
-    let identities = eventually("two clusters form", SETTLED, || split(&agents, 2));
+    let identities = eventually("two clusters form", WAIT_TIMEOUT, || split(&agents, 2));
     assert_ne!(identities.0, identities.1);
     for (seed, at) in [(0, 3), (2, 2)] {
         stop_for_restart(&mut agents[2]);
-        agents[2].set("SIDECAR_SEEDS", &lab.host(seed).ip.to_string());
+        agents[2].set_env("SIDECAR_SEEDS", &lab.host(seed).ip.to_string());
         agents[2].restart();
-        let moved = eventually("the host follows its seed", SETTLED, || split(&agents, at));
+        let moved = eventually("the host follows its seed", WAIT_TIMEOUT, || {
+            split(&agents, at)
+        });
         assert_eq!(moved, identities);
-        steadily("the clusters stay apart", Duration::from_secs(3), || {
+        throughout_slowly("the clusters stay apart", Duration::from_secs(3), || {
             split(&agents, at).map(drop)
         });
     }
@@ -73,7 +77,7 @@ fn wrong_seed_moves_one_host_until_it_is_corrected() {
 fn only_seed_returns_to_its_cluster_without_its_state() {
     let lab = Lab::new(&["first", "second"]);
     let mut agents = [
-        agent(&lab, 0, 0).without("SIDECAR_SEEDS").start(),
+        agent(&lab, 0, 0).env_remove("SIDECAR_SEEDS").start(),
         agent(&lab, 1, 0).start(),
     ];
     let identity = await_cluster(&agents);
@@ -115,7 +119,7 @@ fn hosts_without_a_path_report_and_avoid_each_other() {
     left.output(&["ip", "route", "add", "blackhole", &right]);
     for (agent, other) in agents.iter().zip(["right", "left"]) {
         let own = &*agent.host.name;
-        eventually("the other host is avoided", SETTLED, || {
+        eventually("the other host is avoided", WAIT_TIMEOUT, || {
             expect_endpoints(agent, "web", &[own, "third"])
         });
         let problem = format!("{own} cannot connect to {other}");
@@ -145,7 +149,7 @@ fn agent_counts_dropped_lines_while_the_log_reader_hangs() {
         .program(&require("sh"))
         .args(&["-c", &format!("exec {:?} 2>{path:?}", sidecar())])
         .start();
-    eventually("the agent works and drops lines", 2 * SETTLED, || {
+    eventually("the agent works and drops lines", 2 * WAIT_TIMEOUT, || {
         agent.expect_ready()?;
         agent.expect_instances(&names[1199], &[("alone", Status::Alive)])?;
         let dropped = metric(&agent, "sidecar_log_lines_dropped_total")?;
@@ -153,7 +157,7 @@ fn agent_counts_dropped_lines_while_the_log_reader_hangs() {
     });
     let mut lines = BufReader::new(pipe).lines().map_while(Result::ok);
     let reader = std::thread::spawn(move || lines.any(|line| line.contains("dropped log lines")));
-    eventually("the log reports the loss", SETTLED, || {
+    eventually("the log reports the loss", WAIT_TIMEOUT, || {
         ensure(reader.is_finished(), "no such line")
     });
     assert!(reader.join().unwrap());

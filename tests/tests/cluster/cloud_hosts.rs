@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use blackbox::{Answer, GOSSIP_PORT, Host, Lab, Responder, echo, under_load_of};
+use blackbox::{GOSSIP_PORT, Host, Lab, MockResponse, Responder, echo, under_load_from};
 use rustix::process::Signal;
 
 use crate::{
     fixtures::{
-        agent::{stop, v2_document},
+        agent::{get_v2_json, stop},
         check::*,
         plane::*,
     },
@@ -67,11 +67,11 @@ fn every_data_plane_reaches_own_instances_whose_public_ports_are_closed() {
     for (number, plane) in Plane::ALL.into_iter().enumerate() {
         let (host, proxy) = (lab.host(number), plane.on(&lab, number));
         let web = Responder::start(host, (host.ip, 8000).into());
-        web.set("/", Answer::ok("web"));
+        web.set("/", MockResponse::ok("web"));
         let _status = respond(host, 8001, "well");
         echo(host, any(8002));
         respond_udp(host, 8002, |request, _| request.to_vec());
-        let agent = proxy.agent(&services).without("SIDECAR_SEEDS");
+        let agent = proxy.agent(&services).env_remove("SIDECAR_SEEDS");
         let agent = agent.env("SIDECAR_ADVERTISE_IP", PUBLIC).start();
         wait_served(host, WEB, "web");
         await_datagram(host);
@@ -100,14 +100,16 @@ fn tunnels_of_an_invited_host_and_a_guest_end_locally_through_a_restart() {
     let line = invite(&lab, 0, &format!("--via {}", lab.host(0).ip));
     let invited = private(&lab, 1, &line).start();
     wait("the host is admitted", || {
-        equals(invited.mentions("the invitation has admitted"), 1)
+        equals(invited.count_log_lines("the invitation has admitted"), 1)
     });
     forward(&lab, 2, &[(GOSSIP_PORT, 0)]);
     let _guest = guests::connect(&lab, &invite(&lab, 0, "--guest"), "");
-    wait("the guest is served", || guests::answers(&lab, WEB, "web"));
+    wait("the guest is served", || {
+        guests::check_response(&lab, WEB, "web")
+    });
     wait_served(lab.host(1), WEB, "web");
     await_datagram(lab.host(1));
-    under_load_of(&lab.hosts()[..1], &[WEB], || {
+    under_load_from(&lab.hosts()[..1], &[WEB], || {
         stop(&mut cloud, Signal::USR1);
         start_again(&mut cloud);
     });
@@ -125,9 +127,9 @@ fn closed_port_becomes_local_unless_it_has_led_to_another_machine() {
     let agent = Plane::Builtin
         .on(&lab, 0)
         .agent(&services)
-        .without("SIDECAR_SEEDS");
+        .env_remove("SIDECAR_SEEDS");
     let agent = agent.env("SIDECAR_ADVERTISE_IP", PUBLIC).start();
-    let routes_to = |address: String| contains(v2_document(&agent, "routes")?, &address);
+    let routes_to = |address: String| contains(get_v2_json(&agent, "routes")?, &address);
     wait_served(lab.host(0), WEB, "agent");
     wait_served(lab.host(0), ECHO, "other");
     assert_eq!(routes_to(format!("{PUBLIC}:8000")), Ok(()));

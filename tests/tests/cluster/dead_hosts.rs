@@ -7,14 +7,14 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::{stop_for_restart, v2_document, write_services},
+    agent::{get_v2_json, stop_for_restart, write_services},
     check::{Check, ensure, equals, wait},
     cluster::{go_sidecar, items, on_all, run, run_until, service},
 };
 
 /// The entry of a host in an agent's list; null if there is none.
 fn host(agent: &Agent, name: &str) -> Check<Value> {
-    let hosts = v2_document(agent, "hosts")?;
+    let hosts = get_v2_json(agent, "hosts")?;
     let host = items(&hosts["hosts"]).find(|host| host["name"] == name);
     Ok(host.cloned().unwrap_or_default())
 }
@@ -49,7 +49,7 @@ fn shows_the_loss(agent: &Agent) -> Check {
 }
 
 fn missing_traffic(agent: &Agent, name: &str) -> Check<Value> {
-    let traffic = v2_document(agent, "traffic?window=10m")?;
+    let traffic = get_v2_json(agent, "traffic?window=10m")?;
     let host = items(&traffic["hosts"]).find(|host| host["name"] == name);
     Ok(host.ok_or_else(|| format!("{traffic}"))?["missing"].clone())
 }
@@ -72,7 +72,7 @@ fn dead_host_stays_listed_with_its_services_until_it_is_forgotten() {
         has_state(&agents[0], "gamma", "alive")
     });
 
-    lab.cable(2, false);
+    lab.set_link_up(2, false);
     let cut = Instant::now();
     on_all("the loss is shown", &agents, shows_the_loss);
     let heard: u64 = row(&agents[0], "members", "gamma").unwrap()[4]
@@ -102,11 +102,11 @@ fn dead_host_stays_listed_with_its_services_until_it_is_forgotten() {
         shows_the_loss(agent)
     });
 
-    run(lab.host(0), "members --forget beta").fails(1, &["\"beta\" is still a member"]);
-    run(lab.host(0), "members --forget gama").fails(1, &["\"gama\" is not a dead host"]);
+    run(lab.host(0), "members --forget beta").assert_fails(1, &["\"beta\" is still a member"]);
+    run(lab.host(0), "members --forget gama").assert_fails(1, &["\"gama\" is not a dead host"]);
     stop_for_restart(&mut agents[1]);
     run(lab.host(0), "members --forget gamma")
-        .prints(0, &["gamma and its instances are forgotten"]);
+        .assert_prints(0, &["gamma and its instances are forgotten"]);
     agents[1].restart();
     on_all(
         "also the agent that was away forgets it",
@@ -114,7 +114,7 @@ fn dead_host_stays_listed_with_its_services_until_it_is_forgotten() {
         |agent| {
             agent.expect_members(&["alpha", "beta", "late"])?;
             equals(host(agent, "gamma")?, Value::Null)?;
-            equals(&v2_document(agent, "services")?["services"], &json!([]))
+            equals(&get_v2_json(agent, "services")?["services"], &json!([]))
         },
     );
 }
@@ -139,7 +139,7 @@ fn hosts_without_services_are_dead_unless_they_have_left_or_returned() {
         )
     });
     dies.kill();
-    lab.cable(3, false);
+    lab.set_link_up(3, false);
     wait("two are dead", || {
         let dead = alpha.metrics("sidecar_host_dead")?;
         let hosts = Vec::from_iter(dead.keys().filter_map(|series| series.split('"').nth(1)));
@@ -155,7 +155,7 @@ fn hosts_without_services_are_dead_unless_they_have_left_or_returned() {
     address[3] = 99;
     lab.change_address(1, address.into(), 24);
     let address = std::net::Ipv4Addr::from(address);
-    dies.set("SIDECAR_ADVERTISE_IP", &address.to_string());
+    dies.set_env("SIDECAR_ADVERTISE_IP", &address.to_string());
     dies.restart();
     wait("one has returned with another address", || {
         has_state(&alpha, "dies", "alive")?;

@@ -9,7 +9,7 @@ use blackbox::{
 
 use crate::fixtures::{
     agent::stop_for_restart,
-    check::SETTLED,
+    check::WAIT_TIMEOUT,
     cluster::{PORT, checked_service, go_sidecar, join, own_id},
 };
 
@@ -29,7 +29,7 @@ fn host_returns_to_go_sidecar_without_outage() {
     // Waits until both kinds of peers list these instances of `beta`.
     let await_listed = |service: &str, statuses: &[Status]| {
         let instances = Vec::from_iter(statuses.iter().map(|status| ("beta", *status)));
-        eventually("the peers list the instances", SETTLED, || {
+        eventually("the peers list the instances", WAIT_TIMEOUT, || {
             alpha.expect_instances(service, &instances)?;
             gamma.expect_instances(service, &instances)
         });
@@ -49,10 +49,10 @@ fn host_returns_to_go_sidecar_without_outage() {
     await_listed("extra", &[Alive]);
     await_listed("away", &[Tombstone]);
     await_listed("listed", &[Tombstone]);
-    eventually("the agent is ready", SETTLED, || agent.expect_ready());
+    eventually("the agent is ready", WAIT_TIMEOUT, || agent.expect_ready());
     let web = own_id(&agent, "web");
     let served = Route::Answer("beta".to_owned());
-    eventually("the other host routes", SETTLED, || {
+    eventually("the other host routes", WAIT_TIMEOUT, || {
         alpha.host.expect_route(SERVICE_PORT, &served)
     });
 
@@ -61,12 +61,12 @@ fn host_returns_to_go_sidecar_without_outage() {
         [haproxy.config(), haproxy.pid_file()].map(|path| path.display().to_string());
     under_load(&alpha.host, &[SERVICE_PORT], || {
         stop_for_restart(&mut agent);
-        agent.set("SIDECAR_PROXY", "haproxy");
-        agent.set("SIDECAR_HAPROXY_MODE", "classic");
-        agent.set("HAPROXY_CONFIG_FILE", &config);
-        agent.set("HAPROXY_PID_FILE", &pids);
+        agent.set_env("SIDECAR_PROXY", "haproxy");
+        agent.set_env("SIDECAR_HAPROXY_MODE", "classic");
+        agent.set_env("HAPROXY_CONFIG_FILE", &config);
+        agent.set_env("HAPROXY_PID_FILE", &pids);
         agent.restart();
-        eventually("HAProxy has the ports", SETTLED, || {
+        eventually("HAProxy has the ports", WAIT_TIMEOUT, || {
             agent.expect_ready()?;
             beta.expect_route(SERVICE_PORT, &served)
         });

@@ -3,14 +3,14 @@
 use std::{io::ErrorKind, net::Ipv4Addr, sync::mpsc, thread, time::Duration};
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Exit, Lab, PROXY_IP, Responder, Route, Status, eventually,
+    Agent, AgentBuilder, Exit, Lab, MockResponse, PROXY_IP, Responder, Route, Status, eventually,
     haproxy_target,
 };
 use rustix::process::Signal;
 
 use crate::fixtures::{
-    agent::v2_document,
-    check::{Check, SETTLED, ensure, metric},
+    agent::get_v2_json,
+    check::{Check, WAIT_TIMEOUT, ensure, metric},
     cluster::{PORT, checked_service, contains, service},
 };
 
@@ -36,7 +36,7 @@ fn cluster(lab: &Lab) -> (Vec<Responder>, [Agent; 3]) {
         services.extend((host == 1).then(|| checked_service("only-beta", ONLY_BETA)));
         AgentBuilder::new(lab, host).services(&services).start()
     });
-    await_whole(&agents, SETTLED);
+    await_whole(&agents, WAIT_TIMEOUT);
     (responders, agents)
 }
 
@@ -64,7 +64,7 @@ fn await_without_beta([alpha, _, gamma]: &[Agent; 3], within: Duration) {
 
 /// Checks that exactly these hosts serve the shared service for the agent's host.
 fn expect_balance(agent: &Agent, hosts: &[&str]) -> Check {
-    let counts = agent.host.answers(SHARED, 9)?;
+    let counts = agent.host.count_responses(SHARED, 9)?;
     ensure(counts.keys().eq(hosts), (&agent.host.name, counts))
 }
 
@@ -82,9 +82,9 @@ fn killed_agent_leaves_all_routes_until_restart() {
 fn silent_host_of_three_leaves_before_the_suspicion_timeout() {
     let lab = Lab::new(&NAMES);
     let (_responders, agents) = cluster(&lab);
-    lab.cable(1, false);
+    lab.set_link_up(1, false);
     eventually("beta is suspect", SUSPICION, || {
-        let hosts = v2_document(&agents[0], "hosts")?.to_string();
+        let hosts = get_v2_json(&agents[0], "hosts")?.to_string();
         contains(&hosts, &["suspect"]).or_else(|_| contains(&hosts, &["dead"]))
     });
     // 1.9 s on an idle machine. A stopped agent has 5 s.
@@ -100,12 +100,12 @@ fn silent_host_of_three_leaves_before_the_suspicion_timeout() {
 fn partitioned_host_serves_itself_and_rejoins() {
     let lab = Lab::new(&NAMES);
     let (_responders, agents) = cluster(&lab);
-    lab.cable(1, false);
+    lab.set_link_up(1, false);
     await_without_beta(&agents, SUSPICION + SILENCE_GRACE);
     eventually("the partitioned host serves itself", SUSPICION, || {
         expect_balance(&agents[1], &["beta"])
     });
-    lab.cable(1, true);
+    lab.set_link_up(1, true);
     await_whole(&agents, Duration::from_secs(45));
     for agent in &agents {
         assert_eq!(metric(agent, "sidecar_host_dead"), Ok(0.0));
@@ -119,7 +119,7 @@ fn requests_to_vanished_host_are_retried_on_another() {
     let lab = Lab::new(&["client", "stays", "vanishes"]);
     let _services = Responder::on_each(&lab, PORT);
     let fast = Responder::start(lab.host(1), (Ipv4Addr::UNSPECIFIED, 8301).into());
-    fast.set("/", Answer::ok("stays"));
+    fast.set("/", MockResponse::ok("stays"));
     // This service accepts requests and never responds. Its thread ends when the test drops the receiver.
     let slow = lab.host(2).listen((Ipv4Addr::UNSPECIFIED, 8301).into());
     let (accepted_tx, accepted_rx) = mpsc::channel();
@@ -133,20 +133,20 @@ fn requests_to_vanished_host_are_retried_on_another() {
     let _agents = [1, 2].map(|host| AgentBuilder::new(&lab, host).services(&services).start());
     let client = AgentBuilder::new(&lab, 0).start();
     let both = ["stays", "vanishes"];
-    eventually("the client reaches both", SETTLED, || {
+    eventually("the client reaches both", WAIT_TIMEOUT, || {
         client.expect_instances("slow", &both.map(|host| (host, Status::Alive)))?;
         expect_balance(&client, &both)
     });
 
     let get = |port| {
         lab.host(0)
-            .get_patiently((PROXY_IP, port).into(), "/", RETRIED)
+            .get_with_timeout((PROXY_IP, port).into(), "/", RETRIED)
     };
     thread::scope(|scope| {
         let open = [(); 4].map(|()| scope.spawn(|| get(SLOW)));
-        let accepted = accepted_rx.recv_timeout(SETTLED);
+        let accepted = accepted_rx.recv_timeout(WAIT_TIMEOUT);
         let _connection = accepted.expect("a request reaches the slow instance");
-        lab.cable(2, false);
+        lab.set_link_up(2, false);
         let late = [(); 4].map(|()| scope.spawn(|| get(SHARED)));
         for request in open.into_iter().chain(late) {
             let response = request.join().unwrap().expect("the request is retried");
@@ -161,7 +161,10 @@ fn terminated_agent_leaves_at_once() {
     let (_responders, mut agents) = cluster(&lab);
     agents[1].signal(Signal::TERM);
     await_without_beta(&agents, LEAVE);
-    assert_eq!(agents[1].ends(Duration::from_secs(5)).0, Exit::Code(0));
+    assert_eq!(
+        agents[1].wait_for_exit(Duration::from_secs(5)).0,
+        Exit::Code(0)
+    );
     let error = agents[1].api("/health").expect_err("the port is closed");
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
     agents[1].restart();
@@ -173,13 +176,13 @@ fn second_signal_ends_agent_at_once() {
     let lab = Lab::new(&NAMES);
     let (_responders, [_alpha, mut beta, _gamma]) = cluster(&lab);
     // Without peers, the graceful leave takes its full timeout.
-    lab.cable(1, false);
+    lab.set_link_up(1, false);
     beta.signal(Signal::TERM);
     // The kernel merges two pending signals into one, so wait until the first is handled.
     eventually("the leave is logged", LEAVE, || {
         contains(&beta.log(), &["second signal"])
     });
     beta.signal(Signal::TERM);
-    let (_, after) = beta.ends(Duration::from_secs(5));
+    let (_, after) = beta.wait_for_exit(Duration::from_secs(5));
     assert!(after < Duration::from_secs(1), "{after:?}");
 }

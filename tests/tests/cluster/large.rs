@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     fixtures::{
-        agent::{stop_for_restart, v2_document},
+        agent::{get_v2_json, stop_for_restart},
         check::*,
         plane::*,
     },
@@ -33,7 +33,7 @@ fn fillers() -> Vec<Value> {
 }
 
 fn has_instances(agent: &Agent, count: usize) -> Check {
-    let overview = v2_document(agent, "overview")?;
+    let overview = get_v2_json(agent, "overview")?;
     equals(overview["instances"]["alive"].clone(), count)
 }
 
@@ -62,7 +62,7 @@ fn restarted_agent_keeps_its_routes_until_a_large_catalog_has_arrived() {
         wait("the client is ready", || client.expect_ready());
         has_instances(&client, FILLERS + 1).unwrap();
     });
-    assert_eq!(client.mentions("cannot join"), 0);
+    assert_eq!(client.count_log_lines("cannot join"), 0);
 }
 
 #[test]

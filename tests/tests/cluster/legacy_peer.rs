@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Lab, LegacyPeer, Responder,
+    Agent, AgentBuilder, Lab, LegacyPeer, MockResponse, Responder,
     Status::{self, Alive, Draining, Tombstone, Unhealthy},
     Timing, eventually,
 };
@@ -14,7 +14,9 @@ use rustix::process::Signal;
 
 use crate::fixtures::{
     check::{Check, equals},
-    cluster::{PORT, assert_clean_gossip, checked_service, go_sidecar, join, own_id, steadily},
+    cluster::{
+        PORT, assert_clean_gossip, checked_service, go_sidecar, join, own_id, throughout_slowly,
+    },
 };
 
 const NAMES: [&str; 3] = ["alpha", "beta", "legacy"];
@@ -102,13 +104,13 @@ impl Cluster {
     fn settle_without(&self, absent: Option<&str>, within: Duration) {
         let goal = format!("the absent member is {absent:?}");
         eventually(&goal, within, || self.expect_without(absent));
-        steadily(&goal, AFTERWARDS, || self.expect_without(absent));
+        throughout_slowly(&goal, AFTERWARDS, || self.expect_without(absent));
     }
 
     fn assert_clean_gossip(&self, expected: &[&str]) {
         for agent in &self.agents {
             assert_clean_gossip(agent, expected);
-            assert_eq!(agent.mentions("cannot be read"), 0);
+            assert_eq!(agent.count_log_lines("cannot be read"), 0);
         }
     }
 }
@@ -127,7 +129,7 @@ fn changes_flow_both_ways() {
         });
     }
     for (http_status, status) in [(500, Unhealthy), (200, Alive)] {
-        cluster.services[0].set("/health", Answer::status(http_status));
+        cluster.services[0].set("/health", MockResponse::status(http_status));
         eventually("the peer has the agent's change", CHECKED, || {
             cluster.expect(None, [status, Alive, Alive])
         });
@@ -178,12 +180,12 @@ fn dead_or_leaving_agent_loses_services_until_restart() {
 fn partitioned_agent_refutes_tombstones() {
     let lab = Lab::new(&NAMES);
     let cluster = Cluster::start(&lab, Timing::FAST);
-    lab.cable(0, false);
+    lab.set_link_up(0, false);
     eventually("each side declares the other dead", 2 * SUSPICION, || {
         cluster.expect_without(Some("alpha"))?;
         cluster.agents[0].expect_members(&["alpha"])
     });
-    lab.cable(0, true);
+    lab.set_link_up(0, true);
     cluster.settle_without(None, RECONNECTED);
     // A state exchange may have been under way when the cable was cut.
     cluster.assert_clean_gossip(&["stream_timeout"]);
@@ -196,12 +198,12 @@ fn partition_heals_after_legacy_peer_reaps_agents() {
     let mut timing = Timing::FAST;
     timing.gossip_to_the_dead = Duration::from_secs(3);
     let cluster = Cluster::start(&lab, timing);
-    lab.cable(LEGACY, false);
+    lab.set_link_up(LEGACY, false);
     eventually("the peer has reaped the agents", 2 * SUSPICION, || {
         equals(cluster.legacy.members().len(), 1)?;
         cluster.expect_without(Some("legacy"))
     });
-    lab.cable(LEGACY, true);
+    lab.set_link_up(LEGACY, true);
     cluster.settle_without(None, REAPED);
     // A state exchange may have been under way when the cable was cut.
     cluster.assert_clean_gossip(&["stream_timeout"]);
@@ -212,12 +214,12 @@ fn partition_heals_after_legacy_peer_reaps_agents() {
 fn nothing_expires_among_quiet_members() {
     let lab = Lab::new(&NAMES);
     let cluster = Cluster::start(&lab, Timing::GO);
-    steadily("no record expires", Duration::from_secs(88), || {
+    throughout_slowly("no record expires", Duration::from_secs(88), || {
         cluster.expect_without(None)
     });
     // The logs also have changes between two polls.
     for agent in &cluster.agents {
-        assert_eq!(agent.mentions("to=Tombstone"), 0, "{}", agent.log());
+        assert_eq!(agent.count_log_lines("to=Tombstone"), 0, "{}", agent.log());
     }
     cluster.assert_clean_gossip(&[]);
 }

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 use crate::fixtures::{
     check::Check,
-    cluster::{go_sidecar, steadily},
+    cluster::{go_sidecar, throughout_slowly},
 };
 
 const NAMES: [&str; 6] = [
@@ -91,7 +91,7 @@ fn pause_agent_and_peer(
         });
         members[paused].signal(Signal::CONT);
         eventually("it is back", JOINED, || expect_without(&members, None));
-        steadily("all stay", AFTERWARDS, || expect_without(&members, None));
+        throughout_slowly("all stay", AFTERWARDS, || expect_without(&members, None));
     }
     for (member, name) in members.iter().zip(NAMES) {
         let mut expected = vec!["agent-3", "peer-3"];

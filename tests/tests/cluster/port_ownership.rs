@@ -7,10 +7,10 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::fixtures::{
-    agent::{document, stop, write_services},
+    agent::{get_json, stop, write_services},
     check::{ensure, serves, wait},
-    cluster::{PORT, checked_service, on_all, run_until, service, steadily},
-    dock::{Dock, HTTP_CHECK},
+    cluster::{PORT, checked_service, on_all, run_until, service, throughout_slowly},
+    docker::{DockerFixture, HTTP_CHECK},
     plane::{announce, drain, respond, wait_ready, with},
 };
 
@@ -49,7 +49,7 @@ fn owner_keeps_its_port_through_a_replacement_and_a_restart_of_all_agents() {
     // This host has never seen the owner.
     agents.push(AgentBuilder::new(&lab, 2).start());
     wait_ready(&agents[2]);
-    steadily("the port is closed", Duration::from_secs(2), || {
+    throughout_slowly("the port is closed", Duration::from_secs(2), || {
         let mut hosts = lab.hosts().iter();
         hosts.try_for_each(|host| host.expect_route(SERVICE_PORT, &Route::Closed))
     });
@@ -78,7 +78,7 @@ const AT_ONCE: Duration = Duration::from_secs(20);
 /// Waits until `service` has the port on the host of this agent.
 fn wait_owner(agent: &Agent, service: &str) {
     eventually(&format!("{service} has the port"), AT_ONCE, || {
-        let routes = document(agent, "/api/v2/routes")?;
+        let routes = get_json(agent, "/api/v2/routes")?;
         ensure(routes["routes"][0]["service"] == service, routes)
     });
 }
@@ -104,29 +104,30 @@ fn renamed_static_service_keeps_its_port_from_a_waiting_rival() {
 
 #[test]
 fn container_with_the_same_name_or_compose_service_takes_the_port_at_once() {
-    let dock = Dock::alone();
+    let docker = DockerFixture::alone();
     let run = |container: &str, service: &str, options: &str| {
         let labels = format!("-l ServiceName={service} -l ServicePort_80=9500 {HTTP_CHECK}");
-        dock.engine
+        docker
+            .daemon
             .run(container, &format!("-P {labels} {options}"));
     };
     let compose = "-l com.docker.compose.project=shop -l com.docker.compose.service=web \
                    -l com.docker.compose.container-number=1";
     run("web", "first", "");
-    wait_owner(dock.agent(), "first");
-    dock.engine.cli("rename web old");
+    wait_owner(docker.agent(), "first");
+    docker.daemon.cli("rename web old");
     run("web", "second", compose);
-    dock.engine.cli("rm --force old");
-    wait_owner(dock.agent(), "second");
+    docker.daemon.cli("rm --force old");
+    wait_owner(docker.agent(), "second");
 
-    dock.engine.cli("rm --force web");
+    docker.daemon.cli("rm --force web");
     run("shop-web-2", "third", compose);
-    wait_owner(dock.agent(), "third");
+    wait_owner(docker.agent(), "third");
 
-    dock.engine.cli("rm --force shop-web-2");
+    docker.daemon.cli("rm --force shop-web-2");
     run("same-image", "fourth", "");
     run_until(
-        &dock.agent().host,
+        &docker.agent().host,
         "explain fourth",
         1,
         &["kept for its previous owner"],
@@ -163,15 +164,17 @@ fn claim_that_was_never_healthy_is_reported_and_takes_nothing() {
 
 #[test]
 fn older_worker_that_listens_nowhere_leaves_the_port_to_the_service_that_answers() {
-    let dock = Dock::alone();
+    let docker = DockerFixture::alone();
     let labels = format!("-l ServicePort_80=9500 {HTTP_CHECK}");
     let worker = format!("-l ServiceName=worker {labels}");
-    dock.engine
+    docker
+        .daemon
         .run_script("worker", &worker, "busybox sleep 999");
     wait("the worker has failed its check", || {
-        dock.lists("worker", &[Status::Unhealthy])
+        docker.check_listed("worker", &[Status::Unhealthy])
     });
-    dock.engine
+    docker
+        .daemon
         .run("web", &format!("-P -l ServiceName=web {labels}"));
-    dock.await_served(9500);
+    docker.await_served(9500);
 }

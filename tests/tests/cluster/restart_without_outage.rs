@@ -73,20 +73,20 @@ fn all_routes() -> Routes {
 fn agent_restart_drops_no_healthy_service_from_other_hosts() {
     let lab = Lab::new(&NAMES);
     let (alpha, (_servers, mut agents)) = (lab.host(0), start(&lab));
-    let changes = agents[0].mentions("service changed");
+    let changes = agents[0].count_log_lines("service changed");
     for (host, signal) in [(1, Signal::USR1), (2, Signal::TERM), (1, Signal::KILL)] {
         let requests = under_load(alpha, &[OWN[host]], || {
             stop(&mut agents[host], signal);
             throughout("its services stay routed", AWAY, || {
                 serves(alpha, OWN[host], NAMES[host])?;
-                alpha.answers(SHARED, 1).map(drop)
+                alpha.count_responses(SHARED, 1).map(drop)
             });
             agents[host].restart();
             wait_complete(&agents);
         });
         assert!(requests > 25, "only {requests} requests");
     }
-    assert_eq!(agents[0].mentions("service changed"), changes);
+    assert_eq!(agents[0].count_log_lines("service changed"), changes);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn restart_of_all_agents_at_once_fails_no_request() {
             agent.signal(Signal::USR1);
         }
         for agent in &mut agents {
-            agent.ends(SETTLED);
+            agent.wait_for_exit(WAIT_TIMEOUT);
         }
         agents.iter_mut().for_each(Agent::restart);
         wait_complete(&agents);

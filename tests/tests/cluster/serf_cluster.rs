@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use crate::fixtures::{
     agent::write_services,
     check::{Check, metric},
-    cluster::{assert_clean_gossip, contains, service, steadily},
+    cluster::{assert_clean_gossip, contains, service, throughout_slowly},
 };
 
 /// The agents come first. Each has a service of its own name.
@@ -117,7 +117,7 @@ impl Cluster {
         let declared =
             |agent| metric(agent, "sidecar_gossip_deaths_declared_total").expect("metrics");
         let events = ["EventMemberFailed", "EventMemberLeave"];
-        let logged = |serf: &Serf| events.map(|event| serf.process.mentions(event));
+        let logged = |serf: &Serf| events.map(|event| serf.process.count_log_lines(event));
         let agents = self.agents.iter().map(declared).collect();
         (agents, self.serfs.iter().map(logged).collect())
     }
@@ -150,7 +150,7 @@ impl Cluster {
     fn announce_services_during_packet_loss(&self) {
         let before = self.losses();
         for host in 0..NAMES.len() {
-            self.lab.lose(host, LOSS_PERCENT);
+            self.lab.start_packet_loss(host, LOSS_PERCENT);
         }
         for host in AGENTS {
             let names = [NAMES[host], &format!("late-{}", NAMES[host])];
@@ -160,10 +160,13 @@ impl Cluster {
                 &names.map(|name| service(name, 0)),
             );
         }
-        steadily("no member is lost", LOSS, || self.expect_without(&[], &[]));
+        throughout_slowly("no member is lost", LOSS, || self.expect_without(&[], &[]));
         assert_eq!(self.expect_services("late-"), Ok(()));
         for host in 0..NAMES.len() {
-            assert!(self.lab.lose_no_more(host) > 0, "no loss on host {host}");
+            assert!(
+                self.lab.stop_packet_loss(host) > 0,
+                "no loss on host {host}"
+            );
         }
         // The counters also include deaths between two polls.
         assert_eq!(self.losses(), before);
@@ -187,7 +190,7 @@ impl Cluster {
         // and take the leave for a failure.
         let has_left = |serf: &Serf| serf.expect(&["serf-5"], &["left"]).is_ok();
         assert!(self.serfs[..4].iter().any(has_left));
-        self.serfs[4].process.ends(SPREAD);
+        self.serfs[4].process.wait_for_exit(SPREAD);
         self.serfs[4] = Serf::start(&self.lab, SERFS.start + 4, 0..1);
         for agent in &self.agents[..4] {
             eventually("it is back", JOINED, || {

@@ -11,7 +11,7 @@ use blackbox::{Agent, Host, Lab, Responder, echo};
 use rustix::process::Signal;
 
 use crate::fixtures::{
-    agent::{cli, succeeds},
+    agent::{cli, cli_ok},
     check::*,
     plane::*,
 };
@@ -69,7 +69,7 @@ fn start(lab: &Lab) -> (Vec<Agent>, Vec<Proxy<'_>>, [Responder; 2]) {
     }
     for port in SOLE..=BACKUP_AWAY {
         let count = if port < BY_COOKIE { 1 } else { 2 };
-        succeeds(
+        cli_ok(
             lab.host(0),
             &format!("wait s{port} --count {count} --timeout 60s"),
         );
@@ -90,7 +90,7 @@ fn send(host: &Host, port: u16, field: &str) -> TcpStream {
 
 fn response(mut stream: &TcpStream) -> String {
     let mut text = String::new();
-    stream.set_read_timeout(Some(SETTLED)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream
         .read_to_string(&mut text)
         .map_or_else(describe, |_| text)
@@ -158,7 +158,7 @@ fn survives(lab: &Lab, set_silent: impl Fn(bool)) {
         assert!(answer.ends_with(instance), "{request:?}: {answer}");
     }
     let broken = Vec::from_iter(connections.iter().filter_map(|(connection, origin)| {
-        connection.set_read_timeout(Some(SETTLED)).unwrap();
+        connection.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         Some(format!("{origin}: {}", ping(connection).err()?))
     }));
     assert!(broken.is_empty(), "{broken:#?}");
@@ -169,7 +169,7 @@ fn clients_wait_for_a_host_whose_link_is_away() {
     let lab = Lab::new(&HOSTS);
     let _cluster = start(&lab);
     survives(&lab, |is_silent| {
-        lab.cable(0, !is_silent);
+        lab.set_link_up(0, !is_silent);
         // Connections of this host then fail with EHOSTUNREACH, and those of the others time out.
         lab.host(1).output(&["ip", "neighbour", "flush", "all"]);
     });
@@ -200,7 +200,7 @@ fn host_that_stays_away_loses_its_waiting_clients() {
     let client = lab.host(1);
     let requests = requests_for_away(client);
     let connection = connect_echo(client, CLOSING).unwrap();
-    lab.cable(0, false);
+    lab.set_link_up(0, false);
     wait("explain tells of the wait", || {
         contains(cli(client, "explain s10000").1, "clients of 10000 wait for")
     });

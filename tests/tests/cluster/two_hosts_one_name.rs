@@ -5,8 +5,8 @@ use std::time::Duration;
 use blackbox::{AgentBuilder, Lab, Responder, Status, eventually};
 
 use crate::fixtures::{
-    check::{SETTLED, ensure, metric},
-    cluster::{PORT, checked_service, contains, on_all, steadily},
+    check::{WAIT_TIMEOUT, ensure, metric},
+    cluster::{PORT, checked_service, contains, on_all, throughout_slowly},
 };
 
 /// Name of the first two hosts.
@@ -24,14 +24,14 @@ fn name_conflict_is_reported_and_loses_no_service() {
     let ips = [0, 1, 2].map(|host| lab.host(host).ip.to_string());
     let agent =
         |host| AgentBuilder::new(&lab, host).env("SIDECAR_PUSH_PULL_INTERVAL", PUSH_PULL_INTERVAL);
-    let third = agent(2).without("SIDECAR_SEEDS").start();
+    let third = agent(2).env_remove("SIDECAR_SEEDS").start();
     let alive = [(TWIN, Status::Alive)];
     let twins = [(0, "only-first", 9600), (1, "only-second", 9601)];
     let [first, second] = twins.map(|(host, name, port)| {
         let twin = agent(host).env("SIDECAR_NODE_NAME", TWIN);
         let twin = twin.services(&[checked_service(name, port)]);
         let twin = twin.env("SIDECAR_SEEDS", &ips[2]).start();
-        eventually(name, SETTLED, || third.expect_instances(name, &alive));
+        eventually(name, WAIT_TIMEOUT, || third.expect_instances(name, &alive));
         twin
     });
     let agents = [first, second, third];
@@ -49,7 +49,7 @@ fn name_conflict_is_reported_and_loses_no_service() {
     let sent = |agent| metric(agent, "sidecar_records_broadcast_total").unwrap();
     let broadcasts = || agents.iter().map(sent).sum::<f64>();
     let before = broadcasts();
-    steadily("the services of both stay", AFTERWARDS, || {
+    throughout_slowly("the services of both stay", AFTERWARDS, || {
         agents[2].expect_members(&["third", TWIN])?;
         agents[2].expect_instances("only-first", &alive)?;
         agents[2].expect_instances("only-second", &alive)

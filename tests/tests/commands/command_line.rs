@@ -4,15 +4,15 @@
 use std::{cell::Cell, net::Ipv4Addr};
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Engine, Exit, GOSSIP_PORT, IMAGE, Lab, Process, Responder, Status,
-    eventually, sidecar,
+    Agent, AgentBuilder, DockerDaemon, Exit, GOSSIP_PORT, IMAGE, Lab, MockResponse, Process,
+    Responder, Status, eventually, sidecar,
 };
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::fixtures::{
     agent::write_services,
-    check::{SETTLED, equals},
+    check::{WAIT_TIMEOUT, equals},
     cluster::{
         PORT, Run, assert_contains, checked_service, command, contains, items, on_all, own_id, run,
         run_until, service,
@@ -26,7 +26,7 @@ const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 /// Starts a command that keeps running on the first host.
 fn spawn(lab: &Lab, title: &str, line: &str) -> Process {
     let command = command(line);
-    lab.program(
+    lab.spawn(
         0,
         title,
         &Vec::from_iter(command.iter().map(|word| &**word)),
@@ -37,7 +37,7 @@ fn spawn(lab: &Lab, title: &str, line: &str) -> Process {
 /// `beta` has `web` and `db`, and an API token.
 fn cluster(lab: &Lab) -> (Vec<Responder>, [Agent; 2]) {
     let responders = Responder::on_each(lab, PORT);
-    responders[0].set("/health", Answer::status(503));
+    responders[0].set("/health", MockResponse::status(503));
     let (web, lame) = (service("web", 10080), checked_service("lame", 10090));
     let alpha = AgentBuilder::new(lab, 0).services(&[web.clone(), service("shop", 10080), lame]);
     let beta = AgentBuilder::new(lab, 1).services(&[web, checked_service("db", 10432)]);
@@ -59,12 +59,12 @@ fn members_and_services_print_tables_and_json() {
     let lab = Lab::new(&NAMES);
     let (_responders, [_alpha, beta]) = cluster(&lab);
     let host = lab.host(0);
-    let members = run(host, "members").prints(0, &["\nbeta   alive  sidecar  10.88.0.2"]);
+    let members = run(host, "members").assert_prints(0, &["\nbeta   alive  sidecar  10.88.0.2"]);
     assert!(!members.stdout.contains('\u{1b}'), "{members:?}");
     let members = run(host, "members --json").json(0);
     assert_eq!(members["hosts"][1]["name"], "beta");
 
-    let services = run(host, "services").prints(0, &[]).stdout;
+    let services = run(host, "services").assert_prints(0, &[]).stdout;
     let services = Vec::from_iter(services.split_whitespace()).join(" ");
     let rows = [
         "web 2 0 0 0 0 2 10080 http",
@@ -76,8 +76,8 @@ fn members_and_services_print_tables_and_json() {
     let unhealthy = run(host, "services --status unhealthy --json").json(0);
     assert_eq!(unhealthy["instances"][0]["name"], "lame");
     run(host, "SIDECAR_ADDR=10.88.0.2 services web --host beta")
-        .prints(0, &[&own_id(&beta, "web"), "10080→10.88.0.2:8300/tcp"]);
-    run(host, "services db --host alpha").fails(1, &["no instances of \"db\" on \"alpha\""]);
+        .assert_prints(0, &[&own_id(&beta, "web"), "10080→10.88.0.2:8300/tcp"]);
+    run(host, "services db --host alpha").assert_fails(1, &["no instances of \"db\" on \"alpha\""]);
 }
 
 #[test]
@@ -92,13 +92,14 @@ fn explain_shows_routes_and_problems_of_agent() {
     ];
     run_until(host, "explain db", 0, &routed);
     // Age and name decide which of the two services owns the port. Here it only matters that one does.
-    let port = run(host, "explain 10080").prints(0, &["! excluded instance "]);
+    let port = run(host, "explain 10080").assert_prints(0, &["! excluded instance "]);
     let (owner, other) = match port.stdout.contains("10080 routes to web") {
         true => ("web", "shop"),
         false => ("shop", "web"),
     };
     let cause = format!("tcp port 10080: the ServicePort belongs to {owner}");
-    run(host, &format!("explain {other}")).prints(1, &[&cause, "→ give it another service port"]);
+    run(host, &format!("explain {other}"))
+        .assert_prints(1, &[&cause, "→ give it another service port"]);
     // Only the agent of its own host has the reason.
     let failing = [
         "not routed on alpha",
@@ -106,9 +107,9 @@ fn explain_shows_routes_and_problems_of_agent() {
         "503",
         "to see the response: curl -i http://127.0.0.1:8300/health",
     ];
-    run(host, "explain lame").prints(1, &failing);
+    run(host, "explain lame").assert_prints(1, &failing);
     let concealed = ["not routed on alpha", "status 503", "send the API token"];
-    run(lab.host(1), "explain lame --addr 10.88.0.1").prints(1, &concealed);
+    run(lab.host(1), "explain lame --addr 10.88.0.1").assert_prints(1, &concealed);
     assert_eq!(run(host, "explain lame --json").json(1)["routed"], false);
 }
 
@@ -121,7 +122,7 @@ fn drain_and_undrain_print_confirmations() {
         "on alpha is Draining until ",
         "\nconfirmed by alpha, beta\n",
     ];
-    run(host, "drain web --timeout 10m --wait").prints(0, &confirmed);
+    run(host, "drain web --timeout 10m --wait").assert_prints(0, &confirmed);
     let drained = [("alpha", Status::Draining), ("beta", Status::Alive)];
     assert_eq!(agents[1].expect_instances("web", &drained), Ok(()));
     let undrained = run(host, "undrain web --wait=10s --json").json(0);
@@ -131,9 +132,9 @@ fn drain_and_undrain_print_confirmations() {
     // The agent of another host requires its token.
     let file = lab.write("token", TOKEN);
     let remote = format!("drain db --addr 10.88.0.2 --token-file {}", file.display());
-    run(host, &remote).prints(0, &["of db on beta is Draining"]);
+    run(host, &remote).assert_prints(0, &["of db on beta is Draining"]);
     lab.write("token", "fedcba9876543210fedcba9876543210\n");
-    let rejected = run(host, &remote).fails(4, &["10.88.0.2:7777 rejects the request: "]);
+    let rejected = run(host, &remote).assert_fails(4, &["10.88.0.2:7777 rejects the request: "]);
     assert!(!rejected.stderr.contains("fedcba"), "{rejected:?}");
 }
 
@@ -151,22 +152,26 @@ fn watch_resumes_after_restart_and_ends_on_interrupt() {
         let line = if is_undrain { "undrain db" } else { "drain db" };
         run(lab.host(0), line);
     };
-    eventually("both print a change", SETTLED, || {
+    eventually("both print a change", WAIT_TIMEOUT, || {
         toggle();
         contains(&table.log(), &["Alive → Draining"])?;
         contains(&json.log(), &[r#""name":"db""#])
     });
     agent.restart();
-    eventually("changes after the restart are printed", SETTLED, || {
-        toggle();
-        let log = table.log();
-        contains(&log, &["lost the connection", "some changes are missing"])?;
-        let (_, later) = log.split_once("reconnected after").unwrap_or_default();
-        contains(later, &["Alive → Draining"])
-    });
+    eventually(
+        "changes after the restart are printed",
+        WAIT_TIMEOUT,
+        || {
+            toggle();
+            let log = table.log();
+            contains(&log, &["lost the connection", "some changes are missing"])?;
+            let (_, later) = log.split_once("reconnected after").unwrap_or_default();
+            contains(later, &["Alive → Draining"])
+        },
+    );
     for mut watch in [table, json] {
         watch.signal(Signal::INT);
-        assert_eq!(watch.ends(SETTLED).0, Exit::Code(0));
+        assert_eq!(watch.wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(0));
     }
 }
 
@@ -177,8 +182,8 @@ fn watch_ends_when_its_pipe_is_closed() {
     let program = sidecar().display().to_string();
     // No changes, therefore no writes to the closed pipe.
     let script = format!("{{ {program} watch; echo \"ended with $?\" >&2; }} | true");
-    let mut shell = lab.program(0, "closed", &["bash", "-c", &script]);
-    assert_eq!(shell.ends(SETTLED).0, Exit::Code(0));
+    let mut shell = lab.spawn(0, "closed", &["bash", "-c", &script]);
+    assert_eq!(shell.wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(0));
     assert_eq!(shell.log().trim(), "ended with 0");
 }
 
@@ -187,7 +192,7 @@ fn errors_have_exit_code_and_one_line() {
     let lab = Lab::new(&["solo"]);
     let host = lab.host(0);
     let other_version = Responder::start(host, (Ipv4Addr::LOCALHOST, 7070).into());
-    other_version.set("/api/v2/hosts", Answer::ok("[]"));
+    other_version.set("/api/v2/hosts", MockResponse::ok("[]"));
     let refused = "cannot reach the agent at 127.0.0.1:7777: connection refused; start the agent";
     for (line, code, message) in [
         ("members", 3, refused),
@@ -201,7 +206,7 @@ fn errors_have_exit_code_and_one_line() {
         ("members --addr 127.0.0.1:7070", 1, "with the same version"),
         ("members --addr https://127.0.0.1:7070", 3, "https://"),
     ] {
-        run(host, line).fails(code, &[message]);
+        run(host, line).assert_fails(code, &[message]);
     }
     for line in [
         "members --bogus",
@@ -210,10 +215,10 @@ fn errors_have_exit_code_and_one_line() {
         "services --status well",
         "completions tcsh",
     ] {
-        assert_eq!(run(host, line).prints(2, &[]).stdout, "", "{line}");
+        assert_eq!(run(host, line).assert_prints(2, &[]).stdout, "", "{line}");
     }
     // The agent itself still exits with 1 for an unknown option.
-    run(host, "--bogus").prints(1, &[]);
+    run(host, "--bogus").assert_prints(1, &[]);
 }
 
 #[test]
@@ -260,11 +265,14 @@ fn control_characters_from_api_are_escaped() {
         ("proxy", &proxy),
         (drain, &drained),
     ] {
-        agent.set(&format!("/api/v2/{path}"), Answer::ok(&body.to_string()));
+        agent.set(
+            &format!("/api/v2/{path}"),
+            MockResponse::ok(&body.to_string()),
+        );
     }
     let events = format!("event: change\nid: {hostile}\ndata: {change}\n\n");
-    agent.set("/api/v2/events?topics=changes", Answer::ok(&events));
-    agent.set("/metrics", Answer::ok(hostile));
+    agent.set("/api/v2/events?topics=changes", MockResponse::ok(&events));
+    agent.set("/metrics", MockResponse::ok(hostile));
 
     let is_control = |char: char| char.is_control() && char != '\n';
     let assert_escaped = |output: String| {
@@ -286,12 +294,12 @@ fn control_characters_from_api_are_escaped() {
         assert_escaped(stdout + &stderr);
     }
     for line in ["members --json", "services --json"] {
-        let listing = run(line).prints(0, &["owned"]);
+        let listing = run(line).assert_prints(0, &["owned"]);
         assert!(!listing.stdout.contains(is_control), "{listing:?}");
         listing.json(0);
     }
     let watch = spawn(&lab, "watch", "watch --addr 127.0.0.1");
-    eventually("the change is printed", SETTLED, || {
+    eventually("the change is printed", WAIT_TIMEOUT, || {
         contains(&watch.log(), &["after 1 ms"])
     });
     assert_escaped(watch.log());
@@ -301,22 +309,22 @@ fn control_characters_from_api_are_escaped() {
 fn explain_finds_containers_that_are_not_announced() {
     let lab = Lab::new(&["solo"]);
     let host = lab.host(0);
-    let engine = Engine::start(&lab, host, "page");
+    let daemon = DockerDaemon::start(&lab, host, "page");
     for options in [
         "--name cart-1 -l ServiceName=cart -l SidecarDiscover=false",
         "--name jobs-1 -l ServiceName=jobs",
     ] {
         let line = format!("run -d {options} {IMAGE}");
-        engine.docker(&Vec::from_iter(line.split(' ')));
+        daemon.docker(&Vec::from_iter(line.split(' ')));
     }
     let _agent = AgentBuilder::new(&lab, 0)
         .env("SIDECAR_DISCOVERY", "docker")
-        .env("DOCKER_URL", &engine.url())
+        .env("DOCKER_URL", &daemon.url())
         .start();
     let hidden = "is not announced: its label SidecarDiscover=false hides it";
     run_until(host, "explain cart", 1, &["container cart-1 (", hidden]);
     run_until(host, "explain jobs", 1, &["it has no service port"]);
-    engine.docker(&["kill", "jobs-1"]);
+    daemon.docker(&["kill", "jobs-1"]);
     run_until(host, "explain jobs", 1, &["not running", "Exited (137)"]);
     let following = "✓ docker   the agent is watching the Docker daemon";
     assert_contains(&run(host, "doctor").stdout, &[following]);
@@ -326,12 +334,12 @@ fn explain_finds_containers_that_are_not_announced() {
 fn doctor_prints_firewall_rule_for_containers() {
     let lab = Lab::new(&["solo"]);
     let host = lab.host(0);
-    let engine = Engine::launch(&lab, host, &[]);
-    engine.wait();
+    let daemon = DockerDaemon::launch(&lab, host, &[]);
+    daemon.wait();
     let _services = Responder::on_each(&lab, PORT);
     let _agent = AgentBuilder::new(&lab, 0)
         .services(&[service("web", 10080)])
-        .env("DOCKER_URL", &engine.url())
+        .env("DOCKER_URL", &daemon.url())
         .start();
     let interfaces = || host.output(&["ip", "-oneline", "link"]).lines().count();
     let interfaces_before = interfaces();
@@ -346,12 +354,14 @@ fn doctor_prints_firewall_rule_for_containers() {
          host drops their packets → run:\n    sudo ";
     run_until(host, "doctor", 0, &[closed, rule]);
     let hint = "its firewall may drop their packets → sidecar doctor";
-    run(host, "explain web").prints(0, &[hint]);
+    run(host, "explain web").assert_prints(0, &[hint]);
     host.output(&["sh", "-c", rule]);
     run_until(host, "doctor", 0, &[open]);
-    eventually("the interfaces of the probes are gone", SETTLED, || {
-        equals(interfaces(), interfaces_before)
-    });
+    eventually(
+        "the interfaces of the probes are gone",
+        WAIT_TIMEOUT,
+        || equals(interfaces(), interfaces_before),
+    );
 }
 
 #[test]
@@ -401,13 +411,13 @@ fn commands_find_agent_at_another_port() {
         "  * SIDECAR_HTTP_BIND: 0.0.0.0:7070 (environment)",
         "  * SIDECAR_API_TOKEN: (hidden) (environment)",
     ];
-    let config = run(host, "config").prints(0, &differences);
+    let config = run(host, "config").assert_prints(0, &differences);
     assert!(!config.stdout.contains("0123456789"), "{config:?}");
     let config = run(host, "SIDECAR_HTTP_BIND=0.0.0.0:7071 config --json").json(0);
     assert_eq!(config["running"]["agent"], "127.0.0.1:7070");
     // An explicit address takes precedence.
     run(host, "SIDECAR_HTTP_BIND=0.0.0.0:7071 members")
-        .fails(3, &["127.0.0.1:7071", "--addr: 127.0.0.1:7070"]);
+        .assert_fails(3, &["127.0.0.1:7071", "--addr: 127.0.0.1:7070"]);
 }
 
 #[test]
@@ -436,9 +446,10 @@ fn doctor_shows_facts_and_warnings_of_a_working_agent() {
         "\n0 failed, 5 warnings\n",
     ];
     // The agent's settings apply, not those of the command's environment.
-    run(host, "SIDECAR_DISCOVERY=docker SIDECAR_BIND_PORT=0 doctor").prints(0, &findings);
+    run(host, "SIDECAR_DISCOVERY=docker SIDECAR_BIND_PORT=0 doctor").assert_prints(0, &findings);
     // For another host, only the data of its agent's API is available.
-    let remote = run(host, "doctor --addr 10.88.0.2").prints(0, &["the agent of beta (version"]);
+    let remote =
+        run(host, "doctor --addr 10.88.0.2").assert_prints(0, &["the agent of beta (version"]);
     assert!(!remote.stdout.contains("config"), "{remote:?}");
     assert_eq!(run(host, "doctor --json").json(0)["ok"], true);
 
@@ -476,7 +487,7 @@ fn doctor_prints_cause_and_remedy_of_failures() {
         "✗ haproxy  cannot start /no/such/haproxy",
         "✗ keys     gossip key file",
     ];
-    let report = run(host, &line).prints(1, &findings).stdout;
+    let report = run(host, &line).assert_prints(1, &findings).stdout;
     assert!(report.starts_with("✗ docker"), "{report}");
     for failure in report
         .replace("\n    ", " ")
@@ -488,12 +499,12 @@ fn doctor_prints_cause_and_remedy_of_failures() {
     let report = run(host, &format!("{line} --json")).json(1);
     assert_eq!(report["ok"], false);
     let invalid = "✗ config   SIDECAR_HTTP_BIND=\"here\" is not usable: expected IP:PORT";
-    run(host, "SIDECAR_HTTP_BIND=here doctor").prints(1, &[invalid]);
+    run(host, "SIDECAR_HTTP_BIND=here doctor").assert_prints(1, &[invalid]);
 
     // Without privileges the agent cannot add the bind address. `doctor` tests that by trying.
     let program = sidecar().display().to_string();
     let unprivileged = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"];
     let output = host.run(&[&unprivileged[..], &[&program, "doctor"]].concat());
     let missing = "no interface has the bind address 192.168.168.168: it cannot be added";
-    Run::of(output).prints(1, &[missing]);
+    Run::of(output).assert_prints(1, &[missing]);
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use blackbox::{AgentBuilder, Lab, SETTLED, eventually, haproxy_target, require, sidecar};
+use blackbox::{AgentBuilder, Lab, WAIT_TIMEOUT, eventually, haproxy_target, require, sidecar};
 
 /// Runs a shell on a terminal and types a line when the prompt is there. Ends with the shell.
 const TYPIST: &str = r#"
@@ -71,7 +71,7 @@ fn shells_complete_commands_files_and_names() {
     for shell in shells {
         require(shell[0]);
         // On a busy machine the agent may answer too late for a completion.
-        eventually(shell[0], SETTLED, || {
+        eventually(shell[0], WAIT_TIMEOUT, || {
             let typed = lab.write("typed", "");
             lab.host(0)
                 .try_output(&[&env[..], &typist, shell].concat())?;

@@ -14,8 +14,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::fixtures::{
-    agent::succeeds,
-    check::{SETTLED, ensure, equals, wait},
+    agent::cli_ok,
+    check::{WAIT_TIMEOUT, ensure, equals, wait},
     cluster::PORT,
     source::await_lines,
 };
@@ -31,7 +31,7 @@ fn on_demo_host(number: u8, port: u16) -> SocketAddr {
 pub(crate) fn await_samples(client: &Host, addresses: [SocketAddr; 3], hosts: &[&str]) {
     let expected = BTreeSet::from_iter(hosts.iter().map(|host| format!("hello from {host}")));
     for at in addresses {
-        eventually(&format!("{hosts:?} respond at {at}"), SETTLED, || {
+        eventually(&format!("{hosts:?} respond at {at}"), WAIT_TIMEOUT, || {
             let mut pages = BTreeSet::new();
             for _ in 0..9 {
                 let response = client.get(at, "/").map_err(|error| error.to_string())?;
@@ -44,8 +44,8 @@ pub(crate) fn await_samples(client: &Host, addresses: [SocketAddr; 3], hosts: &[
 
 /// Waits until each service has had more calls than the start of the demo makes.
 fn await_calls(client: &Host) {
-    eventually("both services are called", SETTLED, || {
-        let body = succeeds(client, "top --json --addr 127.0.0.1:17777");
+    eventually("both services are called", WAIT_TIMEOUT, || {
+        let body = cli_ok(client, "top --json --addr 127.0.0.1:17777");
         let traffic: Value = serde_json::from_str(&body).expect("JSON");
         let totals = [0, 1].map(|service| traffic["services"][service]["total"].as_u64());
         ensure(totals.iter().all(|total| *total > Some(30)), body)
@@ -63,7 +63,7 @@ fn printed_commands_work_and_no_process_remains() {
     let file = lab.write("installed.json", &services.to_string());
     let file = format!("STATIC_CONFIG_FILE={}", file.display());
     let state = format!("SIDECAR_STATE_DIR={}/installed", lab.dir().display());
-    let _installed = lab.program(0, "installed", &["env", &file, &state, &program]);
+    let _installed = lab.spawn(0, "installed", &["env", &file, &state, &program]);
     let check_installed = || {
         let response = host.get((PROXY_IP, 9500).into(), "/");
         equals(response.map_err(|error| error.to_string())?.status, 200)
@@ -140,14 +140,14 @@ fn printed_commands_work_and_no_process_remains() {
     }
 
     assert_eq!(check_installed(), Ok(()));
-    let members = succeeds(host, "members");
+    let members = cli_ok(host, "members");
     assert!(
         members.contains("laptop") && !members.contains("demo-"),
         "{members}"
     );
 
     demo.signal(Signal::INT);
-    assert_eq!(demo.ends(SETTLED).0, Exit::Code(0));
+    assert_eq!(demo.wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(0));
     for (number, port) in [(1, 17777), (2, 19500), (3, 18001)] {
         let at = on_demo_host(number, port);
         assert!(host.get(at, "/").is_err(), "{at} still responds");

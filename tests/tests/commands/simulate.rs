@@ -29,7 +29,7 @@ fn simulate_prints_table_and_writes_plot() {
     simulate(&format!(
         "--hosts 9 --scenario change --duration 2 --plot {plot}"
     ))
-    .prints(0, &["9 hosts, 10 services each", "until every host knows"]);
+    .assert_prints(0, &["9 hosts, 10 services each", "until every host knows"]);
     let svg = fs::read_to_string(&plot).expect("the plot is written");
     assert!(svg.starts_with("<svg ") && svg.trim_end().ends_with("</svg>"));
 }

@@ -3,7 +3,7 @@
 use blackbox::{Agent, AgentBuilder, Lab, Status, eventually, sidecar};
 use serde_json::{Value, json};
 
-use crate::fixtures::{check::SETTLED, cluster::contains};
+use crate::fixtures::{check::WAIT_TIMEOUT, cluster::contains};
 
 const COLUMNS: usize = 80;
 const HOSTS: [&str; 2] = [
@@ -36,7 +36,7 @@ fn on_terminal(lab: &Lab, line: &str) -> String {
 
 /// Runs a line in a pseudo-terminal until it prints `expected`, and expects that only single words are too wide for it.
 fn fitting(lab: &Lab, line: &str, expected: &str) -> String {
-    let output = eventually(&format!("{line} prints {expected:?}"), SETTLED, || {
+    let output = eventually(&format!("{line} prints {expected:?}"), WAIT_TIMEOUT, || {
         let output = on_terminal(lab, line);
         let words = Vec::from_iter(output.split_whitespace()).join(" ");
         contains(&words, &[expected]).map(|()| output)
@@ -80,7 +80,7 @@ fn start(lab: &Lab) -> [Agent; 2] {
         builder.env("SIDECAR_NODE_NAME", HOSTS[host]).start()
     });
     let expect = |status| {
-        eventually("all checks have their result", SETTLED, || {
+        eventually("all checks have their result", WAIT_TIMEOUT, || {
             agents[0].expect_instances(HEALTHY, &[(HOSTS[1], Status::Alive)])?;
             agents[0].expect_instances(FAILING, &HOSTS.map(|host| (host, status)))
         });

@@ -16,14 +16,15 @@ fn file(label: &str) -> String {
 #[test]
 fn commands_show_a_project_its_modes_and_a_stopped_service() {
     let lab = Lab::new(&["front", "back"]);
-    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), &lab.host(host).name));
-    let _agents = agents(&lab, &engines);
+    let daemons =
+        [0, 1].map(|host| DockerDaemon::start(&lab, lab.host(host), &lab.host(host).name));
+    let _agents = agents(&lab, &daemons);
     let [front, back] =
-        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     let shows = |line, parts: &[&str]| run_until(lab.host(0), line, 0, parts);
     for (project, services) in [(&back, "api"), (&front, "web api")] {
         project.write("compose.yaml", &file(""));
-        project.types(&format!(
+        project.run(&format!(
             "sidecar compose {services} && docker compose up -d"
         ));
     }
@@ -39,15 +40,15 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
     );
     shows("services shop", &["shop/api", "shop/web"]);
     wait("top has the calls and the option", || {
-        front.attempts("docker exec shop-web-1 /bin/busybox wget -qO- http://api/")?;
-        contains(front.attempts("sidecar top shop 2>&1")?, "add `--http")
+        front.try_run("docker exec shop-web-1 /bin/busybox wget -qO- http://api/")?;
+        contains(front.try_run("sidecar top shop 2>&1")?, "add `--http")
     });
     shows("explain api", &["shop/api", "add `--http api`"]);
-    run(lab.host(0), "explain shop").prints(1, &["shop/api, shop/web"]);
-    run(lab.host(0), "top shpo").fails(1, &["did you mean shop"]);
+    run(lab.host(0), "explain shop").assert_prints(1, &["shop/api, shop/web"]);
+    run(lab.host(0), "top shpo").assert_fails(1, &["did you mean shop"]);
 
     front.write("compose.yaml", &file("ProxyMode=http"));
-    front.types("sidecar compose && docker compose up -d");
+    front.run("sidecar compose && docker compose up -d");
     for line in ["status", "explain api", "doctor"] {
         wait(line, || {
             contains(
@@ -58,13 +59,13 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
     }
     shows("explain api", &["`--http api` to your deploy on back"]);
 
-    back.types("docker compose stop api");
+    back.run("docker compose stop api");
     wait("the mode is that of the route", || {
         let document = run(lab.host(0), "services shop --json").stdout;
         let document: serde_json::Value = serde_json::from_str(&document).map_err(describe)?;
         equals(document["services"][0]["mode"].as_str(), Some("http"))
     });
-    front.types("docker compose stop api");
+    front.run("docker compose stop api");
     shows("status", &["shop/api is down", "still has callers"]);
     shows("services api --all", &["Tombstone"]);
 }
@@ -74,10 +75,11 @@ fn commands_show_a_project_its_modes_and_a_stopped_service() {
 #[test]
 fn status_shows_the_faults_of_another_host() {
     let lab = Lab::new(&["front", "back"]);
-    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), &lab.host(host).name));
-    let mut agents = agents(&lab, &engines);
+    let daemons =
+        [0, 1].map(|host| DockerDaemon::start(&lab, lab.host(host), &lab.host(host).name));
+    let mut agents = agents(&lab, &daemons);
     let [front, back] =
-        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     let shows = |host, line, parts: &[&str]| run_until(lab.host(host), line, 0, parts);
     let server =
         "busybox mkfifo /exit; busybox httpd -p 80 -h /www; read code <> /exit; exit $$code";
@@ -92,16 +94,16 @@ services:
     for project in [&front, &back] {
         project.write("compose.yaml", &file);
     }
-    back.types("sidecar compose api web && docker compose up -d api db");
+    back.run("sidecar compose api web && docker compose up -d api db");
     shows(0, "status", &["on back, no host runs shop/db"]);
     wait("refused clients are errors", || {
-        back.attempts("docker exec shop-api-1 /bin/busybox wget -qO- http://db/")
+        back.try_run("docker exec shop-api-1 /bin/busybox wget -qO- http://db/")
             .unwrap_err();
         contains(run(lab.host(0), "doctor").stdout, "service shop/db is down")
     });
 
     // Each daemon has made an image of its own.
-    front.types("sidecar deploy api db --watch 0s");
+    front.run("sidecar deploy api db --watch 0s");
     shows(
         1,
         "status",
@@ -111,13 +113,13 @@ services:
         ],
     );
 
-    back.types("docker pause shop-api-1");
+    back.run("docker pause shop-api-1");
     shows(
         0,
         "status",
         &["on back, container shop-api-1", "it is paused"],
     );
-    back.types("docker unpause shop-api-1; docker exec -d shop-api-1 /bin/sh -c 'echo 3 > /exit'");
+    back.run("docker unpause shop-api-1; docker exec -d shop-api-1 /bin/sh -c 'echo 3 > /exit'");
     shows(
         0,
         "status",

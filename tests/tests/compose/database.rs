@@ -27,7 +27,7 @@ pub(super) fn sql(
     server: &str,
     statement: &str,
 ) -> Check<String> {
-    project.attempts(&format!(
+    project.try_run(&format!(
         "docker exec shop-{container}-1 psql -h {server} -U postgres -Atqc '{statement}'"
     ))
 }
@@ -49,20 +49,20 @@ fn orders(project: &ProjectDirectory<'_>) -> String {
 #[test]
 fn postgres_is_moved_and_restored_as_the_manual_says() {
     let lab = Lab::new(&["db-01", "db-02", "db-03"]);
-    let engines = [0, 1, 2].map(|host| Engine::launch(&lab, lab.host(host), &[]));
-    let postgres = Image::of_postgres(&lab);
-    let busybox = Image::of_files(&lab, &[(&require("busybox"), "bin/tar")]);
-    for engine in &engines {
-        engine.wait();
-        engine.import(&postgres, "postgres", &["ENV PGHOST=127.0.0.1"]);
-        engine.import(&busybox, "busybox", &[]);
+    let daemons = [0, 1, 2].map(|host| DockerDaemon::launch(&lab, lab.host(host), &[]));
+    let postgres = Image::postgres(&lab);
+    let busybox = Image::from_files(&lab, &[(&require("busybox"), "bin/tar")]);
+    for daemon in &daemons {
+        daemon.wait();
+        daemon.import(&postgres, "postgres", &["ENV PGHOST=127.0.0.1"]);
+        daemon.import(&busybox, "busybox", &[]);
     }
-    let agents = agents(&lab, &engines);
-    let projects = [0, 1, 2].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+    let agents = agents(&lab, &daemons);
+    let projects = [0, 1, 2].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     let [first, second, third] = &projects;
     for (project, services) in [(first, "web db"), (second, "web"), (third, "web")] {
         project.write("compose.yaml", SHOP);
-        project.types(&format!(
+        project.run(&format!(
             "sidecar compose {services} && docker compose up -d"
         ));
     }
@@ -71,33 +71,33 @@ fn postgres_is_moved_and_restored_as_the_manual_says() {
     order(third, 1);
     let manual = Page::read("docs/reference/compose.md");
 
-    let steps = manual.part("### Moving data by hand");
+    let steps = manual.section("### Moving data by hand");
     let ssh = format!(
         "ssh() {{ shift; DOCKER_HOST={} \"$@\"; }}",
-        engines[1].url()
+        daemons[1].url()
     );
-    first.types(&format!("{ssh}\n{}", steps[0].text));
-    second.types(&steps[1].text);
-    first.types(&steps[2].text);
+    first.run(&format!("{ssh}\n{}", steps[0].text));
+    second.run(&steps[1].text);
+    first.run(&steps[2].text);
     order(third, 2);
     assert_eq!(orders(second), "1 2");
-    second.types("docker compose exec -T db pg_dump -U postgres > backup.sql");
-    let backup = second.types("cat backup.sql");
+    second.run("docker compose exec -T db pg_dump -U postgres > backup.sql");
+    let backup = second.run("cat backup.sql");
     third.write("backup.sql", &backup);
 
-    lab.cable(1, false);
+    lab.set_link_up(1, false);
     wait("the home is dead", || {
         agents[2].expect_members(&["db-01", "db-03"])
     });
-    third.types(&manual.part("### Restoring data by hand")[0].text);
+    third.run(&manual.section("### Restoring data by hand")[0].text);
     order(first, 3);
-    lab.cable(1, true);
+    lab.set_link_up(1, true);
     wait("the former home knows the new one", || {
-        contains(second.attempts("sidecar home")?, "it was restored there")
+        contains(second.try_run("sidecar home")?, "it was restored there")
     });
     wait("its own copy is reported", || {
         contains(
-            second.types("sidecar doctor || true"),
+            second.run("sidecar doctor || true"),
             "a second copy of shop/db runs on db-02",
         )
     });
@@ -107,7 +107,7 @@ fn postgres_is_moved_and_restored_as_the_manual_says() {
     assert_eq!([orders(second), orders(third)], ["1 2", "1 2 3 4 5 6"]);
 
     let guide = Page::read("docs/guides/databases.md");
-    let undo = first.types(&guide.part("## Two copies")[0].text);
+    let undo = first.run(&guide.section("## Two copies")[0].text);
     assert_says(&undo, &["The home of shop/db is db-02"]);
     wait("the callers are back", || {
         equals(sql(third, "web", "db", "select count(*) from orders")?, "2")

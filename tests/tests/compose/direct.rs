@@ -1,7 +1,7 @@
 //! The label `SidecarDirect`.
 
 use super::{
-    releases::{ends, engines},
+    releases::{run_with_exit_code, start_daemons},
     *,
 };
 
@@ -21,15 +21,15 @@ services:
 #[test]
 fn local_callers_are_seen_with_their_address_and_keep_that_of_the_service() {
     let lab = Lab::new(&["one", "two"]);
-    let engines = engines(&lab);
-    let _agents = agents(&lab, &engines);
+    let daemons = start_daemons(&lab);
+    let _agents = agents(&lab, &daemons);
     let [one, two] = [0, 1].map(|host| {
-        let project = ProjectDirectory::new(&lab, host, &engines[host], "shop");
+        let project = ProjectDirectory::new(&lab, host, &daemons[host], "shop");
         project.write("compose.yaml", SERVICES);
         project
     });
     let address = |service: &str| {
-        one.types(&format!(
+        one.run(&format!(
             "docker inspect -f '{{{{.NetworkSettings.Networks.shop_default.IPAddress}}}}' $(docker compose ps -q {service})"
         ))
     };
@@ -38,48 +38,48 @@ fn local_callers_are_seen_with_their_address_and_keep_that_of_the_service() {
             let script = format!(
                 "docker compose exec -T web busybox timeout 20 busybox nc {host} 80 </dev/null"
             );
-            let answer = project.attempts(&script)?;
+            let answer = project.try_run(&script)?;
             contains(&answer, "Foreign Address").map(|()| answer)
         })
     };
 
-    let started = one.types("sidecar deploy early web bus --watch 0s");
+    let started = one.run("sidecar deploy early web bus --watch 0s");
     assert_says(&started, &["connect only to the bus on their own host"]);
     assert_says(&call(&one, "bus"), &[&format!("{}:", address("web"))]);
-    two.types("sidecar deploy web --watch 0s");
+    two.run("sidecar deploy web --watch 0s");
     assert_says(&call(&two, "bus"), &["first"]);
 
     // A lower address is free now.
     let known = address("bus");
-    one.types("docker compose stop early");
+    one.run("docker compose stop early");
     one.write(
         "compose.yaml",
         &SERVICES.replace("early: *app", "early: { <<: *app, scale: 0 }"),
     );
     assert_says(
-        &ends(&one, "V=bad sidecar deploy", 6),
+        &run_with_exit_code(&one, "V=bad sidecar deploy", 6),
         &["the old bus is running again"],
     );
     assert_says(&call(&one, &known), &["first"]);
-    one.types("V=second sidecar deploy --watch 0s");
+    one.run("V=second sidecar deploy --watch 0s");
     assert_says(&call(&one, &known), &["second"]);
     let strangers = "docker ps -a --format '{{.Names}}' | busybox grep -v ^shop- || true";
-    assert_eq!(one.types(strangers), "");
+    assert_eq!(one.run(strangers), "");
 
     // The instance of the other host does not help the callers here.
-    two.types("V=other sidecar deploy web bus --watch 0s");
-    one.types("docker compose stop bus");
+    two.run("V=other sidecar deploy web bus --watch 0s");
+    one.run("docker compose stop bus");
     wait("the stopped service is reported", || {
         contains(
-            two.types("sidecar status || true"),
+            two.run("sidecar status || true"),
             "shop/bus does not run on this host",
         )
     });
     assert_says(
-        &one.types("V=second sidecar deploy --watch 0s"),
+        &one.run("V=second sidecar deploy --watch 0s"),
         &["bus was down, and may have a new IP address; restart shop-web-1"],
     );
     assert_eq!(address("bus"), known);
-    one.types("sidecar deploy web --watch 0s --remove-orphans");
+    one.run("sidecar deploy web --watch 0s --remove-orphans");
     assert_says(&call(&one, "bus"), &["other"]);
 }

@@ -5,25 +5,25 @@ use super::*;
 #[test]
 fn files_of_the_user_and_of_other_projects_stay() {
     let lab = Lab::new(&["one"]);
-    let engines = [Engine::start(&lab, lab.host(0), "one")];
-    let _agents = agents(&lab, &engines);
-    let shop = ProjectDirectory::new(&lab, 0, &engines[0], "shop");
-    let refusal = |script| shop.attempts(script).unwrap_err();
+    let daemons = [DockerDaemon::start(&lab, lab.host(0), "one")];
+    let _agents = agents(&lab, &daemons);
+    let shop = ProjectDirectory::new(&lab, 0, &daemons[0], "shop");
+    let refusal = |script| shop.try_run(script).unwrap_err();
     assert_says(&refusal("sidecar compose web"), &["no compose.yaml"]);
     shop.write("compose.yaml", &two_services());
     assert_says(&refusal("sidecar compose"), &["project shop has db, web"]);
     assert_says(&refusal("sidecar compose webb"), &["did you mean web?"]);
 
-    shop.types("mkdir below; cd below; sidecar compose shop/web");
-    let first = shop.types("cat compose.override.yaml");
-    let staging = shop.types("sidecar compose; sidecar compose -p staging db");
+    shop.run("mkdir below; cd below; sidecar compose shop/web");
+    let first = shop.run("cat compose.override.yaml");
+    let staging = shop.run("sidecar compose; sidecar compose -p staging db");
     assert_says(
         &staging,
         &["docker compose -p staging -f compose.yaml -f compose.sidecar.yaml up -d"],
     );
-    assert_eq!(shop.types("cat compose.override.yaml"), first);
-    shop.types("sidecar compose --off; sidecar compose -p staging --off");
-    assert_eq!(shop.types("ls -A"), "below\ncompose.yaml");
+    assert_eq!(shop.run("cat compose.override.yaml"), first);
+    shop.run("sidecar compose --off; sidecar compose -p staging --off");
+    assert_eq!(shop.run("ls -A"), "below\ncompose.yaml");
 
     let own = "services: { web: { hostname: mine } }";
     shop.write("compose.override.yaml", own);
@@ -31,12 +31,12 @@ fn files_of_the_user_and_of_other_projects_stay() {
     assert_says(&refusal("sidecar compose web"), &[line]);
     shop.write(".env", line);
     assert_says(
-        &shop.types("sidecar compose; docker compose config"),
+        &shop.run("sidecar compose; docker compose config"),
         &["Apply it", "mine", "sidecar-stand-in-never-pull"],
     );
     assert_says(
-        &shop.types("sidecar compose --off"),
+        &shop.run("sidecar compose --off"),
         &["Remove it from COMPOSE_FILE"],
     );
-    assert_eq!(shop.types("cat compose.override.yaml"), own);
+    assert_eq!(shop.run("cat compose.override.yaml"), own);
 }

@@ -23,15 +23,15 @@ fn services() -> String {
 #[test]
 fn laptop_calls_the_cluster_and_gets_none_of_its_traffic() {
     let lab = Lab::new(&["server", "laptop"]);
-    let engines =
-        [0, 1].map(|host| Engine::start_newest(&lab, lab.host(host), &lab.host(host).name));
-    let _agents = agents(&lab, &engines[..1]);
+    let daemons =
+        [0, 1].map(|host| DockerDaemon::start_newest(&lab, lab.host(host), &lab.host(host).name));
+    let _agents = agents(&lab, &daemons[..1]);
     let [server, laptop] =
-        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     for project in [&server, &laptop] {
         project.write("compose.yaml", &services());
     }
-    server.types("sidecar compose web db worker && docker compose up -d && sidecar wait shop/db");
+    server.run("sidecar compose web db worker && docker compose up -d && sidecar wait shop/db");
     assert!(server.path().join("jobs/migrated").exists());
     let line = invite(&lab, 0, "--guest --only shop");
     let command = format!("env SIDECAR_JOIN={line} {} connect", sidecar().display());
@@ -41,7 +41,7 @@ fn laptop_calls_the_cluster_and_gets_none_of_its_traffic() {
     });
 
     let refusal = laptop
-        .attempts("sidecar compose -p checkout web")
+        .try_run("sidecar compose -p checkout web")
         .unwrap_err();
     assert_says(
         &refusal,
@@ -51,48 +51,48 @@ fn laptop_calls_the_cluster_and_gets_none_of_its_traffic() {
         ],
     );
     assert_says(
-        &laptop.types("sidecar compose web && docker compose up -d"),
+        &laptop.run("sidecar compose web && docker compose up -d"),
         &["is skipped under `sidecar connect`"],
     );
     assert_says(
-        &laptop.types("docker compose run --rm -T migrate 2>&1"),
+        &laptop.run("docker compose run --rm -T migrate 2>&1"),
         &["migrate did not run"],
     );
     assert!(!laptop.path().join("jobs/migrated").exists());
     let call = |from: &str, to: &str| {
         format!("docker exec shop-{from}-1 /bin/busybox wget -qO- http://{to}/")
     };
-    assert_eq!(laptop.types(&call("web", "db")), "server");
-    assert_says(&laptop.types("sidecar explain shop/db"), &["its stand-in"]);
+    assert_eq!(laptop.run(&call("web", "db")), "server");
+    assert_says(&laptop.run("sidecar explain shop/db"), &["its stand-in"]);
 
-    laptop.types("sidecar compose web worker && docker compose up -d");
+    laptop.run("sidecar compose web worker && docker compose up -d");
     wait("the laptop's worker calls its web", || {
-        equals(laptop.attempts(&call("worker", "web"))?, "laptop")
+        equals(laptop.try_run(&call("worker", "web"))?, "laptop")
     });
     for _ in 0..4 {
-        assert_eq!(server.types(&call("worker", "web")), "server");
+        assert_eq!(server.run(&call("worker", "web")), "server");
     }
-    assert!(!server.types("sidecar services shop/web").contains("laptop"));
+    assert!(!server.run("sidecar services shop/web").contains("laptop"));
 }
 
 #[test]
 fn root_of_a_member_reaches_a_project_without_a_line() {
     let lab = Lab::new(&["server"]);
-    let (host, engines) = (
+    let (host, daemons) = (
         lab.host(0),
-        [Engine::start_newest(&lab, lab.host(0), "server")],
+        [DockerDaemon::start_newest(&lab, lab.host(0), "server")],
     );
-    let mut agents = agents(&lab, &engines);
-    let project = ProjectDirectory::new(&lab, 0, &engines[0], "shop");
+    let mut agents = agents(&lab, &daemons);
+    let project = ProjectDirectory::new(&lab, 0, &daemons[0], "shop");
     let db = format!("image: {IMAGE}, stop_signal: SIGKILL, expose: ['79']");
     project.write("compose.yaml", &format!("services:\n  db: {{ {db} }}\n"));
-    project.types("sidecar compose db && docker compose up -d && sidecar wait shop/db");
-    let page = project.types("sidecar connect 8080:shop/db:80 -- curl -sSg http://[::1]:8080/");
+    project.run("sidecar compose db && docker compose up -d && sidecar wait shop/db");
+    let page = project.run("sidecar connect 8080:shop/db:80 -- curl -sSg http://[::1]:8080/");
     assert_says(&page, &["server"]);
 
     let command = as_user("", "connect 8080:shop/db:80 -- true");
     let refused = Run::of(host.run(&Vec::from_iter(command.iter().map(String::as_str))));
-    refused.fails(4, &["only root and the agent's user", "invite --guest"]);
+    refused.assert_fails(4, &["only root and the agent's user", "invite --guest"]);
 
     let command = format!("{} connect 8080:shop/db:80", sidecar().display());
     let _connect = spawn(&lab, 0, "connect", &command);
@@ -104,5 +104,5 @@ fn root_of_a_member_reaches_a_project_without_a_line() {
     stop(&mut agents[0], Signal::TERM);
     start_again(&mut agents[0]);
     wait("the next proxy serves it", answers);
-    assert_eq!(agents[0].mentions("cannot open a port"), 0);
+    assert_eq!(agents[0].count_log_lines("cannot open a port"), 0);
 }

@@ -10,7 +10,7 @@ use blackbox::{AgentBuilder, Release, Status};
 
 use super::*;
 use crate::fixtures::{
-    agent::v2_document,
+    agent::get_v2_json,
     cluster::{on_all, run_until},
 };
 
@@ -39,14 +39,14 @@ services:
 }
 
 pub(super) fn store(project: &ProjectDirectory<'_>, rows: &str) {
-    project.types(&format!(
+    project.run(&format!(
         "docker exec shop-db-1 /bin/busybox sh -c 'echo {rows} > /data/index.html'"
     ));
 }
 
 fn read(project: &ProjectDirectory<'_>) -> Check<String> {
     project
-        .attempts("docker exec shop-web-1 /bin/busybox timeout 3 /bin/busybox wget -qO- http://db/")
+        .try_run("docker exec shop-web-1 /bin/busybox timeout 3 /bin/busybox wget -qO- http://db/")
 }
 
 fn wait_reads(project: &ProjectDirectory<'_>, rows: &str) {
@@ -56,7 +56,7 @@ fn wait_reads(project: &ProjectDirectory<'_>, rows: &str) {
 }
 
 fn wait_fails_with(project: &ProjectDirectory<'_>, text: &str) {
-    wait(text, || match project.attempts("sidecar doctor") {
+    wait(text, || match project.try_run("sidecar doctor") {
         Ok(output) => Err(output),
         Err(output) => contains(output, text),
     });
@@ -64,14 +64,14 @@ fn wait_fails_with(project: &ProjectDirectory<'_>, text: &str) {
 
 fn wait_home(project: &ProjectDirectory<'_>, host: &str) {
     wait(&format!("the home is {host}"), || {
-        let home = project.attempts("sidecar home shop/db --json")?;
+        let home = project.try_run("sidecar home shop/db --json")?;
         contains(home, &format!(r#""host":"{host}""#))
     });
 }
 
 /// Opens a connection to the database through a stand-in, and leaves its request unfinished.
-fn open_connection(lab: &Lab, host: usize, engine: &Engine) -> TcpStream {
-    let networks = &engine.inspect("shop-db-1")["NetworkSettings"]["Networks"];
+fn open_connection(lab: &Lab, host: usize, daemon: &DockerDaemon) -> TcpStream {
+    let networks = &daemon.inspect("shop-db-1")["NetworkSettings"]["Networks"];
     let ip = networks["shop_default"]["IPAddress"].as_str().unwrap();
     let address = SocketAddr::new(ip.parse().unwrap(), 80);
     let mut client = lab.host(host).connect(address).unwrap();
@@ -91,14 +91,15 @@ fn is_reset(mut client: &TcpStream, within: Duration) -> bool {
 #[test]
 fn outdated_database_gets_no_caller_after_a_restore() {
     let lab = Lab::new(&NAMES);
-    let engines = [OLD, NEW, FRONT].map(|host| Engine::start(&lab, lab.host(host), NAMES[host]));
-    let mut agents = agents(&lab, &engines);
+    let daemons =
+        [OLD, NEW, FRONT].map(|host| DockerDaemon::start(&lab, lab.host(host), NAMES[host]));
+    let mut agents = agents(&lab, &daemons);
     let projects =
-        [OLD, NEW, FRONT].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+        [OLD, NEW, FRONT].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     let [old, new, front] = &projects;
     for (project, services) in [(old, "web db"), (new, "web"), (front, "web")] {
         project.write("compose.yaml", &shop());
-        project.types(&format!(
+        project.run(&format!(
             "sidecar compose {services} && docker compose up -d"
         ));
     }
@@ -106,20 +107,20 @@ fn outdated_database_gets_no_caller_after_a_restore() {
     wait_reads(front, "first");
     wait_home(front, "old");
     assert_says(
-        &front.types("sidecar explain shop/db"),
+        &front.run("sidecar explain shop/db"),
         &["its home is old since", "it first ran there"],
     );
 
-    let refusal = old.attempts("sidecar drain --host").unwrap_err();
+    let refusal = old.try_run("sidecar drain --host").unwrap_err();
     assert_says(&refusal, &["move the stateful services"]);
 
-    let refusal = new.attempts("sidecar compose web db").unwrap_err();
+    let refusal = new.try_run("sidecar compose web db").unwrap_err();
     assert_says(&refusal, &["shop/db already runs on old"]);
 
     // The host is lost, with its database running.
-    lab.cable(OLD, false);
+    lab.set_link_up(OLD, false);
     // The restore does not wait until the others have noticed that.
-    let report = new.types("sidecar compose --force web db 2>&1 && docker compose up -d");
+    let report = new.run("sidecar compose --force web db 2>&1 && docker compose up -d");
     let outcome = [
         "! compose",
         "The home of shop/db is new",
@@ -135,17 +136,14 @@ fn outdated_database_gets_no_caller_after_a_restore() {
     start_again(&mut agents[OLD]);
     wait_reads(old, "first");
     wait("the old host warns", || {
-        contains(
-            old.types("sidecar doctor || true"),
-            "no other host confirms",
-        )
+        contains(old.run("sidecar doctor || true"), "no other host confirms")
     });
 
     // All agents restart, and only the witness remembers the restore. The old host never serves its own copy again.
     for agent in &mut agents {
         stop(agent, Signal::TERM);
     }
-    lab.cable(OLD, true);
+    lab.set_link_up(OLD, true);
     start_again(&mut agents[FRONT]);
     start_again(&mut agents[OLD]);
     for project in [old, front] {
@@ -157,19 +155,19 @@ fn outdated_database_gets_no_caller_after_a_restore() {
         wait_fails_with(project, "a second copy of shop/db runs on old");
     }
     assert_says(
-        &old.attempts("sidecar compose").unwrap_err(),
+        &old.try_run("sidecar compose").unwrap_err(),
         &["shop/db now has its data on new", "it was restored there"],
     );
-    old.types("sidecar compose --force && docker compose up -d");
+    old.run("sidecar compose --force && docker compose up -d");
     assert_eq!(read(old).as_deref(), Ok("restored"));
 
-    connections_end_when_the_home_moves(&lab, &engines, &mut agents, front);
+    connections_end_when_the_home_moves(&lab, &daemons, &mut agents, front);
     partition_ends_with_one_home_and_a_report(&lab, &agents, &projects);
 
-    old.types("sidecar compose web && docker compose up -d");
-    assert_says(&old.types("docker volume ls"), &["shop_rows"]);
+    old.run("sidecar compose web && docker compose up -d");
+    assert_says(&old.run("docker volume ls"), &["shop_rows"]);
     wait("the split is over", || {
-        let findings = front.types("sidecar doctor || true");
+        let findings = front.run("sidecar doctor || true");
         ensure(!findings.contains("shop/db"), findings)
     });
 }
@@ -177,32 +175,32 @@ fn outdated_database_gets_no_caller_after_a_restore() {
 /// Also those that a replaced proxy holds. Other changes of routes leave them alone.
 fn connections_end_when_the_home_moves(
     lab: &Lab,
-    engines: &[Engine],
+    daemons: &[DockerDaemon],
     agents: &mut [Agent],
     front: &ProjectDirectory<'_>,
 ) {
     let connect = |agent: &Agent| {
         let count = || metric(agent, "sidecar_service_calls_total{service=\"shop/db\"");
         let before = count().unwrap_or_default();
-        let client = open_connection(lab, FRONT, &engines[FRONT]);
+        let client = open_connection(lab, FRONT, &daemons[FRONT]);
         wait("the proxy has it", || ensure(count()? > before, before));
         client
     };
     let inherited = connect(&agents[FRONT]);
-    agents[FRONT].set("SIDECAR_PROXY_THREADS", "1");
+    agents[FRONT].set_env("SIDECAR_PROXY_THREADS", "1");
     replace(&mut agents[FRONT], &sidecar());
     assert_eq!(workers(lab.host(FRONT)).len(), 2);
     let current = connect(&agents[FRONT]);
-    engines[NEW].cli("restart shop-web-1");
+    daemons[NEW].cli("restart shop-web-1");
     for client in [&inherited, &current] {
         assert!(!is_reset(client, Duration::from_secs(2)));
     }
     assert_says(
-        &front.types("sidecar home shop/db old"),
+        &front.run("sidecar home shop/db old"),
         &["To go back to it: sidecar home shop/db new"],
     );
     for client in [&inherited, &current] {
-        assert!(is_reset(client, SETTLED));
+        assert!(is_reset(client, WAIT_TIMEOUT));
     }
     wait_reads(front, "first");
 }
@@ -218,38 +216,39 @@ fn partition_ends_with_one_home_and_a_report(
         agents[FRONT].expect_members(&["front"])?;
         agents[OLD].expect_members(&["old", "new"])
     });
-    let refusal = front.attempts("sidecar home shop/db front").unwrap_err();
+    let refusal = front.try_run("sidecar home shop/db front").unwrap_err();
     assert_says(
         &refusal,
         &["front has no known copy of the data of shop/db"],
     );
-    front.types("sidecar home --force shop/db front");
-    old.types("sidecar home shop/db new");
+    front.run("sidecar home --force shop/db front");
+    old.run("sidecar home shop/db new");
     lab.partition(&[]);
     for project in projects {
         wait_fails_with(project, "shop/db stored data on different hosts");
         wait_home(project, "new");
     }
-    new.types("sidecar home shop/db new");
+    new.run("sidecar home shop/db new");
     let changes = [
         "home changed",
         "by new: it was restored there",
         "by front: an operator named that host",
     ];
-    assert_says(&old.types("sidecar history shop/db"), &changes);
+    assert_says(&old.run("sidecar history shop/db"), &changes);
     wait_reads(front, "restored");
 }
 
 #[test]
 fn agent_of_a_release_is_named_and_reaches_no_outdated_copy() {
     let lab = Lab::new(&NAMES);
-    let engines = [OLD, NEW, FRONT].map(|host| Engine::start(&lab, lab.host(host), NAMES[host]));
-    let mut agents = agents(&lab, &engines);
+    let daemons =
+        [OLD, NEW, FRONT].map(|host| DockerDaemon::start(&lab, lab.host(host), NAMES[host]));
+    let mut agents = agents(&lab, &daemons);
     let [old, new, front] =
-        [OLD, NEW, FRONT].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+        [OLD, NEW, FRONT].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     for (project, services) in [(&old, "db"), (&front, "web")] {
         project.write("compose.yaml", &shop());
-        project.types(&format!(
+        project.run(&format!(
             "sidecar compose {services} && docker compose up -d"
         ));
     }
@@ -259,32 +258,32 @@ fn agent_of_a_release_is_named_and_reaches_no_outdated_copy() {
     wait_reads(&front, "first");
     wait("doctor names the agent", || {
         contains(
-            new.types("sidecar doctor || true"),
+            new.run("sidecar doctor || true"),
             "agents before 0.5.0 run on front",
         )
     });
 
     // A move as the manual describes it.
-    old.types("docker compose stop db");
+    old.run("docker compose stop db");
     new.write("compose.yaml", &shop());
-    new.types(&format!(
+    new.run(&format!(
         "docker run --rm -v shop_rows:/data {IMAGE} /bin/busybox sh -c 'echo moved > /data/index.html'"
     ));
     wait("the database has stopped", || {
-        contains(new.attempts("sidecar home")?, "stopped")
+        contains(new.try_run("sidecar home")?, "stopped")
     });
     assert_says(
-        &new.types("sidecar compose db && docker compose up -d"),
+        &new.run("sidecar compose db && docker compose up -d"),
         &[
             "The home of shop/db is new",
             "agents before 0.5.0 run on front",
         ],
     );
-    assert_says(&new.types("sidecar home"), &["it was moved there"]);
+    assert_says(&new.run("sidecar home"), &["it was moved there"]);
     wait_reads(&front, "moved");
 
     // The released agent prefers the older container, whose own host refuses it.
-    old.types("docker compose start db");
+    old.run("docker compose start db");
     wait_fails_with(&new, "a second copy of shop/db runs on old");
     wait("the released agent has changed its route", || {
         let rows = read(&front);
@@ -303,40 +302,40 @@ fn shop_with_scripts() -> String {
 #[test]
 fn project_of_plain_compose_keeps_its_data_through_each_change() {
     let lab = Lab::new(&NAMES[..2]);
-    let engines = [
-        Engine::start_newest(&lab, lab.host(OLD), ""),
-        Engine::start(&lab, lab.host(NEW), ""),
+    let daemons = [
+        DockerDaemon::start_newest(&lab, lab.host(OLD), ""),
+        DockerDaemon::start(&lab, lab.host(NEW), ""),
     ];
-    let agents = agents(&lab, &engines);
+    let agents = agents(&lab, &daemons);
     on_all("both are members", &agents, |agent| {
         agent.expect_members(&NAMES[..2])
     });
     let [old, new] =
-        [OLD, NEW].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+        [OLD, NEW].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     for project in [&old, &new] {
         project.write("compose.yaml", &shop_with_scripts());
-        project.types("mkdir init; echo 'create table orders' > init/1.sql");
+        project.run("mkdir init; echo 'create table orders' > init/1.sql");
     }
     let refuses = |project: &ProjectDirectory<'_>, script: &str, text: &str| {
         assert_says(
-            &project.attempts(script).unwrap_err(),
+            &project.try_run(script).unwrap_err(),
             &[text, "nothing was changed"],
         );
     };
-    old.types("docker compose up -d");
+    old.run("docker compose up -d");
     store(&old, "orders");
     refuses(&new, "sidecar compose db", "shop/db already runs on old");
-    old.types("docker compose down");
+    old.run("docker compose down");
     refuses(&new, "sidecar compose db", "the volume shop_rows at /data");
     refuses(&old, "sidecar compose web", "db has data on old, but");
     refuses(
         &old,
-        &format!("DOCKER_HOST={} sidecar compose web", engines[NEW].url()),
+        &format!("DOCKER_HOST={} sidecar compose web", daemons[NEW].url()),
         "different Docker daemons",
     );
 
-    old.types("sidecar compose web db && docker compose up -d");
-    new.types("sidecar compose web && docker compose up -d");
+    old.run("sidecar compose web db && docker compose up -d");
+    new.run("sidecar compose web && docker compose up -d");
     wait_reads(&new, "orders");
     for place in ["other", "./data"] {
         refuses(
@@ -346,15 +345,15 @@ fn project_of_plain_compose_keeps_its_data_through_each_change() {
         );
     }
 
-    old.types("sed -i 's/\\bdb\\b/postgres/' compose.yaml");
+    old.run("sed -i 's/\\bdb\\b/postgres/' compose.yaml");
     let remedy = "docker stop shop-db-1 && docker rm shop-db-1";
     refuses(&old, "sidecar compose web postgres", remedy);
-    old.types(&format!("{remedy}; sidecar compose web postgres"));
+    old.run(&format!("{remedy}; sidecar compose web postgres"));
 }
 
 /// Starts a database with the labels of an override file.
-fn run_database(engine: &Engine) {
-    engine.run(
+fn run_database(daemon: &DockerDaemon) {
+    daemon.run(
         "db",
         "-v /data -l SidecarCompose=shop/db --stop-signal KILL",
     );
@@ -362,16 +361,16 @@ fn run_database(engine: &Engine) {
 
 fn wait_for_home(agents: &[Agent], host: &str) {
     on_all(&format!("the home is {host}"), agents, |agent| {
-        equals(&v2_document(agent, "homes")?["homes"][0]["host"], host)
+        equals(&get_v2_json(agent, "homes")?["homes"][0]["host"], host)
     });
 }
 
 #[test]
 fn move_during_a_downgrade_is_not_undone() {
     let lab = Lab::new(&NAMES[..2]);
-    let engines = [OLD, NEW].map(|host| Engine::start(&lab, lab.host(host), ""));
-    let mut agents = agents(&lab, &engines);
-    run_database(&engines[OLD]);
+    let daemons = [OLD, NEW].map(|host| DockerDaemon::start(&lab, lab.host(host), ""));
+    let mut agents = agents(&lab, &daemons);
+    run_database(&daemons[OLD]);
     wait_for_home(&agents, "old");
     // The first upgraded agent is once that of the new host, and once the other.
     for (from, to) in [(OLD, NEW), (NEW, OLD)] {
@@ -388,9 +387,9 @@ fn move_during_a_downgrade_is_not_undone() {
                 )
             });
         };
-        engines[from].cli("rm -f db");
+        daemons[from].cli("rm -f db");
         runs_on(&[]);
-        run_database(&engines[to]);
+        run_database(&daemons[to]);
         runs_on(&[NAMES[to]]);
         for host in [NEW, OLD] {
             replace(&mut agents[host], &sidecar());
@@ -402,9 +401,9 @@ fn move_during_a_downgrade_is_not_undone() {
 #[test]
 fn copy_of_the_home_stays_out_whichever_boots_first() {
     let lab = Lab::new(&["old", "front", "copy", "early"]);
-    let engine = Engine::start(&lab, lab.host(0), "");
-    let mut agents = [engine.agent(&lab, 0), AgentBuilder::new(&lab, 1)].map(AgentBuilder::start);
-    run_database(&engine);
+    let daemon = DockerDaemon::start(&lab, lab.host(0), "");
+    let mut agents = [daemon.agent(&lab, 0), AgentBuilder::new(&lab, 1)].map(AgentBuilder::start);
+    run_database(&daemon);
     wait_for_home(&agents, "old");
     // Its files are complete after a stop.
     stop(&mut agents[0], Signal::TERM);
@@ -452,7 +451,7 @@ fn copy_of_the_home_stays_out_whichever_boots_first() {
     replace(&mut agents[1], &sidecar());
     assert_eq!(agents[1].expect_members(&["front"]), Ok(()));
 
-    copy.set("SIDECAR_NODE_NAME", "renamed");
+    copy.set_env("SIDECAR_NODE_NAME", "renamed");
     replace(&mut copy, &sidecar());
     wait_for_home(&[copy], "old");
 }

@@ -46,51 +46,51 @@ services:
 }
 
 /// `home` runs the database, and both hosts run `web`.
-fn projects<'lab>(lab: &'lab Lab, engines: &[Engine]) -> [ProjectDirectory<'lab>; 2] {
+fn projects<'lab>(lab: &'lab Lab, daemons: &[DockerDaemon]) -> [ProjectDirectory<'lab>; 2] {
     [(0, "db web"), (1, "web")].map(|(host, chosen)| {
-        let project = ProjectDirectory::new(lab, host, &engines[host], "shop");
+        let project = ProjectDirectory::new(lab, host, &daemons[host], "shop");
         project.write("compose.yaml", &services());
-        project.types(&format!("sidecar compose {chosen}"));
+        project.run(&format!("sidecar compose {chosen}"));
         project
     })
 }
 
-fn engines(lab: &Lab) -> [Engine; 2] {
+fn start_daemons(lab: &Lab) -> [DockerDaemon; 2] {
     [
-        Engine::start(lab, lab.host(0), "home"),
-        Engine::start_newest(lab, lab.host(1), "other"),
+        DockerDaemon::start(lab, lab.host(0), "home"),
+        DockerDaemon::start_newest(lab, lab.host(1), "other"),
     ]
 }
 
 fn migrates(project: &ProjectDirectory<'_>) -> bool {
-    let running = project.types("docker ps -q -f label=com.docker.compose.service=migrate");
+    let running = project.run("docker ps -q -f label=com.docker.compose.service=migrate");
     !running.is_empty()
 }
 
 fn wait_for_migration(project: &ProjectDirectory<'_>) {
-    eventually("the job runs", 2 * SETTLED, || {
+    eventually("the job runs", 2 * WAIT_TIMEOUT, || {
         equals(migrates(project), true)
     });
 }
 
 fn wait_for_line(project: &ProjectDirectory<'_>, command: &str, line: &str) {
     wait(line, || {
-        contains(project.types(&format!("{command} || true")), line)
+        contains(project.run(&format!("{command} || true")), line)
     });
 }
 
 #[test]
 fn job_runs_on_one_host_at_a_time_through_restarts_of_agents() {
     let lab = Lab::new(&["home", "other"]);
-    let engines = engines(&lab);
-    let mut agents = agents(&lab, &engines);
-    let [home, other] = projects(&lab, &engines);
+    let daemons = start_daemons(&lab);
+    let mut agents = agents(&lab, &daemons);
+    let [home, other] = projects(&lab, &daemons);
     let lock_log = "docker compose logs migrate-lock";
     thread::scope(|scope| {
         // No host runs the database yet.
-        let failing = scope.spawn(|| other.attempts("docker compose up -d"));
+        let failing = scope.spawn(|| other.try_run("docker compose up -d"));
         wait_for_migration(&other);
-        let waiting = scope.spawn(|| home.types("docker compose up -d"));
+        let waiting = scope.spawn(|| home.run("docker compose up -d"));
         wait_for_line(&home, lock_log, "job shop/migrate waits for other");
         wait_for_line(&home, "sidecar doctor", "job shop/migrate waits for other");
 
@@ -115,42 +115,42 @@ fn job_runs_on_one_host_at_a_time_through_restarts_of_agents() {
             &["\"migrate\"", "exit 7"],
         );
         wait_for_migration(&home);
-        let one_off = scope.spawn(|| other.attempts("docker compose run --rm -T migrate 'exit 0'"));
+        let one_off = scope.spawn(|| other.try_run("docker compose run --rm -T migrate 'exit 0'"));
         wait_for_line(&other, lock_log, "job shop/migrate waits for home");
         home.write("status", "0\n");
         waiting.join().unwrap();
         one_off.join().unwrap().unwrap();
     });
-    home.types("docker compose up -d --wait");
+    home.run("docker compose up -d --wait");
     for agent in &agents {
-        assert_eq!(agent.mentions("has not started within"), 0);
-        assert_eq!(agent.mentions("no longer renews"), 0);
+        assert_eq!(agent.count_log_lines("has not started within"), 0);
+        assert_eq!(agent.count_log_lines("no longer renews"), 0);
     }
 }
 
 #[test]
 fn lock_ends_with_a_host_that_is_cut_off_and_that_host_runs_no_job() {
     let lab = Lab::new(&["home", "other"]);
-    let engines = engines(&lab);
-    let _agents = agents(&lab, &engines);
-    let [home, other] = projects(&lab, &engines);
-    home.types("docker compose up -d db");
-    other.types("sidecar wait shop/db && docker compose up -d migrate");
-    lab.cable(1, false);
+    let daemons = start_daemons(&lab);
+    let _agents = agents(&lab, &daemons);
+    let [home, other] = projects(&lab, &daemons);
+    home.run("docker compose up -d db");
+    other.run("sidecar wait shop/db && docker compose up -d migrate");
+    lab.set_link_up(1, false);
     thread::scope(|scope| {
-        let refused = scope.spawn(|| other.attempts("docker compose run --rm -T prepare"));
-        home.types("docker compose up -d migrate");
+        let refused = scope.spawn(|| other.try_run("docker compose run --rm -T prepare"));
+        home.run("docker compose up -d migrate");
         assert!(migrates(&home));
         assert_says(&refused.join().unwrap().unwrap_err(), &["prepare-lock"]);
     });
     assert_says(
-        &other.types("docker compose logs prepare-lock"),
+        &other.run("docker compose logs prepare-lock"),
         &[
             "the job does not run",
             "home, which has the data of shop/db, is dead",
         ],
     );
-    lab.cable(1, true);
+    lab.set_link_up(1, true);
     wait_for_line(
         &other,
         "sidecar doctor",
@@ -161,31 +161,31 @@ fn lock_ends_with_a_host_that_is_cut_off_and_that_host_runs_no_job() {
 #[test]
 fn job_of_a_file_without_locks_is_reported_and_others_wait_for_it() {
     let lab = Lab::new(&["home", "other"]);
-    let engines = engines(&lab);
-    let _agents = agents(&lab, &engines);
-    let [home, other] = projects(&lab, &engines);
-    home.types("docker compose up -d db");
+    let daemons = start_daemons(&lab);
+    let _agents = agents(&lab, &daemons);
+    let [home, other] = projects(&lab, &daemons);
+    home.run("docker compose up -d db");
     other.write("compose.override.yaml", FILE_WITHOUT_LOCKS);
     thread::scope(|scope| {
-        let unlocked = scope.spawn(|| other.types("docker compose up -d web"));
+        let unlocked = scope.spawn(|| other.run("docker compose up -d web"));
         wait_for_migration(&other);
         wait_for_line(
             &other,
             "sidecar doctor",
             "job shop/migrate may run on two hosts at once",
         );
-        let waiting = scope.spawn(|| home.types("docker compose up -d"));
+        let waiting = scope.spawn(|| home.run("docker compose up -d"));
         wait_for_line(&home, "sidecar doctor", "job shop/migrate waits for other");
         home.write("status", "0\n");
         other.write("status", "0\n");
         unlocked.join().unwrap();
         waiting.join().unwrap();
     });
-    other.types("sidecar compose && docker compose up -d");
+    other.run("sidecar compose && docker compose up -d");
     wait("the warning ends", || {
         equals(
             other
-                .types("sidecar doctor || true")
+                .run("sidecar doctor || true")
                 .contains("two hosts at once"),
             false,
         )

@@ -24,7 +24,7 @@ use std::{
     thread,
 };
 
-use blackbox::{Agent, Engine, IMAGE, Lab, ProjectDirectory, sidecar};
+use blackbox::{Agent, DockerDaemon, IMAGE, Lab, ProjectDirectory, sidecar};
 use rustix::process::Signal;
 
 use crate::{
@@ -34,13 +34,13 @@ use crate::{
 };
 
 /// Starts a cluster with a key on the first hosts.
-fn agents(lab: &Lab, engines: &[Engine]) -> Vec<Agent> {
+fn agents(lab: &Lab, daemons: &[DockerDaemon]) -> Vec<Agent> {
     let token = join_token(lab, lab.host(0), "").token();
-    let start = |(host, engine): (usize, &Engine)| {
+    let start = |(host, daemon): (usize, &DockerDaemon)| {
         let agent = private(lab, host, &token).env("SIDECAR_DISCOVERY", "docker");
-        agent.env("DOCKER_URL", &engine.url()).start()
+        agent.env("DOCKER_URL", &daemon.url()).start()
     };
-    let agents = Vec::from_iter(engines.iter().enumerate().map(start));
+    let agents = Vec::from_iter(daemons.iter().enumerate().map(start));
     agents.iter().for_each(wait_ready);
     agents
 }
@@ -75,53 +75,50 @@ fn two_services() -> String {
 #[test]
 fn stand_in_keeps_its_clients_while_agent_and_proxy_are_away() {
     let lab = Lab::new(&["front", "back"]);
-    let engines = [
-        Engine::start_newest(&lab, lab.host(0), "front"),
-        Engine::start(&lab, lab.host(1), "back"),
+    let daemons = [
+        DockerDaemon::start_newest(&lab, lab.host(0), "front"),
+        DockerDaemon::start(&lab, lab.host(1), "back"),
     ];
-    let mut agents = agents(&lab, &engines);
+    let mut agents = agents(&lab, &daemons);
     let [front, back] =
-        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     for project in [&front, &back] {
         project.write("compose.yaml", &two_services());
     }
-    assert_says(
-        &front.types("sidecar compose web"),
-        &["No host runs db yet"],
-    );
+    assert_says(&front.run("sidecar compose web"), &["No host runs db yet"]);
     thread::scope(|scope| {
-        scope.spawn(|| front.types("docker compose up -d"));
+        scope.spawn(|| front.run("docker compose up -d"));
         wait("the stand-in waits", || {
-            contains(front.attempts("docker ps")?, "health: starting")
+            contains(front.try_run("docker ps")?, "health: starting")
         });
-        back.types("sidecar compose db && docker compose up -d --wait");
+        back.run("sidecar compose db && docker compose up -d --wait");
     });
     let call = "docker exec shop-web-1 /bin/busybox wget -qO- http://db/";
-    assert_eq!(front.types(call), "back");
-    let stand_in = engines[0].inspect("shop-db-1");
+    assert_eq!(front.run(call), "back");
+    let stand_in = daemons[0].inspect("shop-db-1");
     assert_says(
         &stand_in["Config"].to_string(),
         &["VIRTUAL_HOST=db.example", "costs $5"],
     );
     assert!(!stand_in.to_string().contains("hunter2"));
     assert_says(
-        &front.types("sidecar explain shop/db"),
+        &front.run("sidecar explain shop/db"),
         &["db:80 routes to", "through a tunnel"],
     );
     wait("the caller is named", || {
         contains(
-            front.attempts("sidecar explain shop/db")?,
+            front.try_run("sidecar explain shop/db")?,
             "service shop/web",
         )
     });
 
     replace(&mut agents[0], &sidecar());
-    assert_eq!(front.types(call), "back");
+    assert_eq!(front.run(call), "back");
 
     // As after a reboot: the stand-in starts first, and has to remember its port.
     stop(&mut agents[0], Signal::TERM);
-    front.types("docker restart shop-db-1");
-    let networks = &engines[0].inspect("shop-db-1")["NetworkSettings"]["Networks"];
+    front.run("docker restart shop-db-1");
+    let networks = &daemons[0].inspect("shop-db-1")["NetworkSettings"]["Networks"];
     let ip: IpAddr = networks["shop_default"]["IPAddress"]
         .as_str()
         .unwrap()
@@ -133,9 +130,9 @@ fn stand_in_keeps_its_clients_while_agent_and_proxy_are_away() {
             .map_err(describe)
     });
     std::io::Write::write_all(&mut client, b"GET / HTTP/1.0\r\n\r\n").unwrap();
-    agents[0].set("SIDECAR_PROXY", "none");
+    agents[0].set_env("SIDECAR_PROXY", "none");
     start_again(&mut agents[0]);
-    client.set_read_timeout(Some(SETTLED)).unwrap();
+    client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     assert!(std::io::read_to_string(client).unwrap().ends_with("back"));
 
     second_database_is_refused_or_reported(&front, &back);
@@ -145,28 +142,26 @@ fn second_database_is_refused_or_reported(
     front: &ProjectDirectory<'_>,
     back: &ProjectDirectory<'_>,
 ) {
-    let refusal = front.attempts("sidecar compose web db").unwrap_err();
+    let refusal = front.try_run("sidecar compose web db").unwrap_err();
     assert_says(&refusal, &["shop/db already runs on back", "--force"]);
     assert_says(
-        &back.attempts("sidecar compose web").unwrap_err(),
+        &back.try_run("sidecar compose web").unwrap_err(),
         &["db has data on back, but"],
     );
     let reports = |text| {
-        wait(text, || {
-            contains(front.types("sidecar doctor || true"), text)
-        });
+        wait(text, || contains(front.run("sidecar doctor || true"), text));
     };
-    front.types("sidecar compose --force db && sidecar compose && docker compose up -d");
+    front.run("sidecar compose --force db && sidecar compose && docker compose up -d");
     reports("shop/db stores data on several hosts");
-    front.types("sidecar compose --off && docker compose up -d db");
+    front.run("sidecar compose --off && docker compose up -d db");
     reports("a second shop/db runs on this host");
 }
 
 #[test]
 fn earlier_build_relays_a_project_and_opens_no_port() {
     let lab = Lab::new(&["dock", "earlier", "late"]);
-    let engine = Engine::start(&lab, lab.host(0), "dock");
-    let key = crate::fixtures::agent::succeeds(lab.host(0), "keygen");
+    let daemon = DockerDaemon::start(&lab, lab.host(0), "dock");
+    let key = crate::fixtures::agent::cli_ok(lab.host(0), "keygen");
     let agent = |host, program: &Path| {
         let agent = blackbox::AgentBuilder::new(&lab, host).program(program);
         agent
@@ -176,13 +171,13 @@ fn earlier_build_relays_a_project_and_opens_no_port() {
     let earlier = agent(1, &before()).start();
     let _dock = agent(0, &sidecar())
         .env("SIDECAR_DISCOVERY", "docker")
-        .env("DOCKER_URL", &engine.url())
+        .env("DOCKER_URL", &daemon.url())
         .start();
-    engine.run(
+    daemon.run(
         "db",
         "-v /data -l SidecarCompose=shop/db -l SidecarComposeServices=db,web",
     );
-    let document = crate::fixtures::agent::document;
+    let document = crate::fixtures::agent::get_json;
     wait("the earlier build has the instance", || {
         contains(document(&earlier, "/api/v2/instances")?, "Alive")
     });

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeSet, fs, thread, time::Duration};
 
-use blackbox::{Engine, IMAGE, Lab, ProjectDirectory, Prometheus, eventually, project, sidecar};
+use blackbox::{
+    DockerDaemon, IMAGE, Lab, ProjectDirectory, Prometheus, eventually, project_root, sidecar,
+};
 
 use super::{agents, assert_says};
 use crate::fixtures::{
@@ -11,7 +13,7 @@ use crate::fixtures::{
 };
 
 /// Prometheus takes new targets only every 5 s, and a busy machine notices a death late.
-const PATIENCE: Duration = Duration::from_secs(120);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Each `api` exports its own ID, and is healthy only on the host `front`. `odd` listens at the number of the scrape port.
 fn shop() -> String {
@@ -37,7 +39,7 @@ services:
 
 /// The configuration in the manual, with shorter intervals.
 fn config() -> String {
-    let page = fs::read_to_string(project().join("docs/guides/monitoring.md")).unwrap();
+    let page = fs::read_to_string(project_root().join("docs/guides/monitoring.md")).unwrap();
     let (_, part) = page.split_once("## Scraping the instances").unwrap();
     let (_, block) = part.split_once("```yaml\n").unwrap();
     let (block, _) = block.split_once("```").unwrap();
@@ -49,12 +51,12 @@ fn config() -> String {
 
 /// The label `instance` of each `api` on a host.
 fn replicas(project: &ProjectDirectory<'_>, host: &str) -> Vec<String> {
-    let ids = project.types("docker ps -q -f label=com.docker.compose.service=api");
+    let ids = project.run("docker ps -q -f label=com.docker.compose.service=api");
     Vec::from_iter(ids.lines().map(|id| format!("{host}/{id}:8000")))
 }
 
 fn await_instances(prometheus: &Prometheus, expression: &str, expected: &[String]) {
-    eventually(expression, PATIENCE, || {
+    eventually(expression, SCRAPE_TIMEOUT, || {
         let series = prometheus.query(expression)?;
         let instances = series.iter().map(|labels| &labels["instance"]);
         equals(
@@ -67,20 +69,20 @@ fn await_instances(prometheus: &Prometheus, expression: &str, expected: &[String
 #[test]
 fn prometheus_scrapes_each_instance_alone() {
     let lab = Lab::new(&["front", "back"]);
-    let engines =
-        [(0, "front"), (1, "back")].map(|(host, page)| Engine::start(&lab, lab.host(host), page));
-    let _agents = agents(&lab, &engines);
+    let daemons = [(0, "front"), (1, "back")]
+        .map(|(host, page)| DockerDaemon::start(&lab, lab.host(host), page));
+    let _agents = agents(&lab, &daemons);
     let [front, back] =
-        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     for project in [&front, &back] {
         project.write("compose.yaml", &shop());
         project.write("prometheus.yml", &config());
     }
     thread::scope(|scope| {
-        scope.spawn(|| back.types("sidecar compose api && docker compose up -d --scale api=2 api"));
-        front.types("sidecar compose prometheus api odd && docker compose up -d");
+        scope.spawn(|| back.run("sidecar compose api && docker compose up -d --scale api=2 api"));
+        front.run("sidecar compose prometheus api odd && docker compose up -d");
     });
-    let networks = &engines[0].inspect("shop-prometheus-1")["NetworkSettings"]["Networks"];
+    let networks = &daemons[0].inspect("shop-prometheus-1")["NetworkSettings"]["Networks"];
     let ip = networks["shop_default"]["IPAddress"].as_str().unwrap();
     let in_project = Prometheus::at(lab.host(0), ip.parse().unwrap());
     let connect = format!("{} connect 27777:shop/api:27777", sidecar().display());
@@ -97,7 +99,7 @@ fn prometheus_scrapes_each_instance_alone() {
     await_all(scraped, &[&local[..], &first].concat());
 
     let get = |url: &str| {
-        front.attempts(&format!(
+        front.try_run(&format!(
             "docker exec shop-prometheus-1 /bin/busybox wget -qO- '{url}'"
         ))
     };
@@ -115,16 +117,16 @@ fn prometheus_scrapes_each_instance_alone() {
     let through_another = get(&format!("odd:27778/metrics?sidecar_target={token}"));
     assert_says(&through_another.unwrap_err(), &["404"]);
 
-    back.types("docker compose up -d --force-recreate --scale api=2 api");
+    back.run("docker compose up -d --force-recreate --scale api=2 api");
     let second = replicas(&back, "back");
-    front.types("sidecar deploy --recreate api --watch 0s");
+    front.run("sidecar deploy --recreate api --watch 0s");
     let current = [&replicas(&front, "front")[..], &second].concat();
     await_all(scraped, &current);
     await_all("up", &current);
 
     lab.cut_power(1);
-    eventually("the host is dead", PATIENCE, || {
-        let members = front.types("sidecar members || true").to_lowercase();
+    eventually("the host is dead", SCRAPE_TIMEOUT, || {
+        let members = front.run("sidecar members || true").to_lowercase();
         contains(members, "dead")
     });
     wait("its targets are still listed", || {

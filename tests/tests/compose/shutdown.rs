@@ -1,7 +1,7 @@
 //! Stand-ins whose callers stop at the same time.
 
 use super::*;
-use crate::fixtures::dock::{engine_process, program_beside_engine};
+use crate::fixtures::docker::{daemon_pid, program_beside_daemon};
 
 /// After its stop signal, `worker` is busy until the daemon has closed its socket. Then it calls
 /// the remote `db`, and the local `api`, which serves until that is done. It stays busy while the
@@ -34,61 +34,60 @@ fn services() -> String {
 #[test]
 fn stand_in_outlasts_its_callers_in_a_stop_but_not_in_a_restart() {
     let lab = Lab::new(&["front", "back"]);
-    let engines = [
-        Engine::start_newest(&lab, lab.host(0), "front"),
-        Engine::start(&lab, lab.host(1), "back"),
+    let daemons = [
+        DockerDaemon::start_newest(&lab, lab.host(0), "front"),
+        DockerDaemon::start(&lab, lab.host(1), "back"),
     ];
     let token = join_token(&lab, lab.host(0), "").token();
     let agent = |host: usize| {
         private(&lab, host, &token)
             .env("SIDECAR_DISCOVERY", "docker")
-            .env("DOCKER_URL", &engines[host].url())
+            .env("DOCKER_URL", &daemons[host].url())
     };
     // Without the daemon, only its process shows that a stopping container still runs.
     let agents = [
-        agent(0).program(&program_beside_engine(&lab, "")).start(),
+        agent(0).program(&program_beside_daemon(&lab, "")).start(),
         agent(1).start(),
     ];
     agents.iter().for_each(wait_ready);
     let [_back, front] = [(1, "db"), (0, "worker api")].map(|(host, service)| {
-        let project = ProjectDirectory::new(&lab, host, &engines[host], "shop");
+        let project = ProjectDirectory::new(&lab, host, &daemons[host], "shop");
         project.write("compose.yaml", &services());
-        project.types(&format!(
+        project.run(&format!(
             "sidecar compose {service} && docker compose up -d"
         ));
         project
     });
 
     // A stand-in that restarted after the slow worker could lose the address that faster callers have resolved by then.
-    let started_at = || engines[0].inspect("shop-db-stand-in-1")["State"]["StartedAt"].clone();
+    let started_at = || daemons[0].inspect("shop-db-stand-in-1")["State"]["StartedAt"].clone();
     let first_start = started_at();
     front.write("busy", "");
     thread::scope(|scope| {
-        scope.spawn(|| front.types("docker compose restart worker db-stand-in"));
+        scope.spawn(|| front.run("docker compose restart worker db-stand-in"));
         wait("the stand-in restarts before the worker", || {
             equals(started_at() != first_start, true)
         });
-        front.types("rm busy");
+        front.run("rm busy");
     });
     let start_again = || {
-        front.types("docker wait shop-api-1 && rm done result && docker compose start");
+        front.run("docker wait shop-api-1 && rm done result && docker compose start");
         wait("the worker reaches db", || {
-            front
-                .attempts("docker exec shop-worker-1 /bin/busybox wget -qO- http://db/ http://api/")
+            front.try_run("docker exec shop-worker-1 /bin/busybox wget -qO- http://db/ http://api/")
         });
     };
     start_again();
 
     // As on a real host, the agent sees the process of this command.
-    front.types(&format!(
+    front.run(&format!(
         "nsenter --pid --target {} docker stop $(docker ps -q)",
-        engine_process(&lab)
+        daemon_pid(&lab)
     ));
-    assert_says(&front.types("cat result"), &["back", "+api"]);
+    assert_says(&front.run("cat result"), &["back", "+api"]);
     start_again();
 
     // Both steps would time out if a stand-in waited for its kill.
-    front.types("docker stop shop-db-1");
-    engines[0].stop();
-    assert_says(&front.types("cat result"), &["back", "+api"]);
+    front.run("docker stop shop-db-1");
+    daemons[0].stop();
+    assert_says(&front.run("cat result"), &["back", "+api"]);
 }

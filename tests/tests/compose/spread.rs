@@ -17,9 +17,9 @@ fn random_projects_behave_as_on_one_host() {
 #[test]
 fn caller_outlasts_a_change_of_profiles_and_the_removal_of_a_service() {
     let lab = Lab::new(&["one"]);
-    let engines = [Engine::start_newest(&lab, lab.host(0), "one")];
-    let agents = agents(&lab, &engines);
-    let shop = ProjectDirectory::new(&lab, 0, &engines[0], "shop");
+    let daemons = [DockerDaemon::start_newest(&lab, lab.host(0), "one")];
+    let agents = agents(&lab, &daemons);
+    let shop = ProjectDirectory::new(&lab, 0, &daemons[0], "shop");
     let file = format!(
         "x-box: &box {{ image: {IMAGE}, stop_signal: SIGKILL }}
 networks: {{ default: {{ name: outer, external: true }}, own: {{}} }}
@@ -34,29 +34,29 @@ services:
         "compose.yaml",
         &format!("{file}  mail: {{ <<: *box, networks: [own] }}"),
     );
-    shop.types("docker network create --subnet 172.29.0.0/24 outer; sidecar compose clerk web cpu && docker compose up -d");
-    let refusal = shop.attempts("timeout 60 docker compose run --rm -T mail");
+    shop.run("docker network create --subnet 172.29.0.0/24 outer; sidecar compose clerk web cpu && docker compose up -d");
+    let refusal = shop.try_run("timeout 60 docker compose run --rm -T mail");
     assert_says(&refusal.unwrap_err(), &["this container is a stand-in"]);
-    let web = engines[0].inspect("shop-web-1")["Id"].clone();
+    let web = daemons[0].inspect("shop-web-1")["Id"].clone();
 
-    shop.types("sidecar compose clerk web gpu; sidecar compose; docker compose up -d --remove-orphans; sidecar wait shop/gpu");
-    assert_eq!(engines[0].inspect("shop-web-1")["Id"], web);
-    assert!(!shop.types("docker ps").contains("cpu"));
+    shop.run("sidecar compose clerk web gpu; sidecar compose; docker compose up -d --remove-orphans; sidecar wait shop/gpu");
+    assert_eq!(daemons[0].inspect("shop-web-1")["Id"], web);
+    assert!(!shop.run("docker ps").contains("cpu"));
     wait("the name leads to the other profile", || {
         equals(
-            shop.attempts("docker exec shop-web-1 /bin/busybox wget -qO- http://model/")?,
+            shop.try_run("docker exec shop-web-1 /bin/busybox wget -qO- http://model/")?,
             "one",
         )
     });
 
     // In a shared network, the name of a removed service may pass to another project.
-    let clerk = engines[0].inspect("shop-clerk-1")["Id"].clone();
+    let clerk = daemons[0].inspect("shop-clerk-1")["Id"].clone();
     shop.write("compose.yaml", &file);
-    let output = shop.types("sidecar compose && docker compose up -d --remove-orphans");
+    let output = shop.run("sidecar compose && docker compose up -d --remove-orphans");
     assert_says(&output, &["recreates web"]);
-    assert_eq!(engines[0].inspect("shop-clerk-1")["Id"], clerk);
+    assert_eq!(daemons[0].inspect("shop-clerk-1")["Id"], clerk);
     wait("the removed service is no longer announced", || {
-        let all = crate::fixtures::agent::document(&agents[0], "/api/v2/instances")?;
+        let all = crate::fixtures::agent::get_json(&agents[0], "/api/v2/instances")?;
         let mut instances = all["instances"].as_array().into_iter().flatten();
         let clerk = instances
             .find(|instance| instance["name"] == "shop/clerk")

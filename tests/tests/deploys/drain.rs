@@ -8,18 +8,18 @@ use std::{
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Exit, Lab, PROXY_IP, Responder, Status, Timing, echo, eventually,
-    haproxy_target,
+    Agent, AgentBuilder, Exit, Lab, MockResponse, PROXY_IP, Responder, Status, Timing, echo,
+    eventually, haproxy_target,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::v2_document,
-    check::{Check, SETTLED, ensure, equals},
+    agent::get_v2_json,
+    check::{Check, WAIT_TIMEOUT, ensure, equals},
     cluster::{
         PORT, assert_contains, checked_service, expect_endpoints, go_sidecar, on_all, own_id, post,
-        steadily,
+        throughout_slowly,
     },
 };
 
@@ -94,18 +94,20 @@ fn drain_is_applied_everywhere_and_survives_checks() {
     // The confirmation is reliable: check without waiting.
     assert_eq!(cluster.expect(Status::Draining), Ok(()));
     for host in lab.hosts() {
-        let responses = host.answers(WEB, 20).expect("the other instances serve");
+        let responses = host
+            .count_responses(WEB, 20)
+            .expect("the other instances serve");
         assert!(!responses.contains_key("alpha"), "{responses:?}");
     }
     for (status, result) in [(500, "Unhealthy"), (200, "Alive")] {
-        cluster.services[0].set("/health", Answer::status(status));
-        eventually("the check has the result", SETTLED, || {
+        cluster.services[0].set("/health", MockResponse::status(status));
+        eventually("the check has the result", WAIT_TIMEOUT, || {
             equals(
-                &v2_document(alpha, "local")?["checks"][web]["status"],
+                &get_v2_json(alpha, "local")?["checks"][web]["status"],
                 result,
             )
         });
-        steadily("the drain lasts", SPREAD, || {
+        throughout_slowly("the drain lasts", SPREAD, || {
             cluster.expect(Status::Draining)
         });
     }
@@ -135,7 +137,7 @@ fn open_connections_survive_drain() {
         Ok(stream)
     };
     let connect = || lab.host(1).connect((PROXY_IP, ECHO).into()).and_then(ping);
-    let open = eventually("the echo is served", SETTLED, || {
+    let open = eventually("the echo is served", WAIT_TIMEOUT, || {
         connect().map_err(|error| error.to_string())
     });
     let drained = cluster.command(&own_id(&cluster.agents[0], "echo"), "drain?wait=2s");
@@ -154,7 +156,7 @@ fn drain_lists_silent_host_and_survives_restart() {
     let confirmations = cluster.confirmations("drain");
     cluster.agents[2].signal(Signal::CONT);
     assert_eq!(confirmations, json!([["alpha", "beta"], ["gamma"], []]));
-    eventually("the silent host follows", SETTLED, || {
+    eventually("the silent host follows", WAIT_TIMEOUT, || {
         cluster.expect(Status::Draining)
     });
 
@@ -166,11 +168,11 @@ fn drain_lists_silent_host_and_survives_restart() {
     };
     let before = revivals(&cluster);
     cluster.agents[0].restart();
-    eventually("the drain is restored", SETTLED, || {
+    eventually("the drain is restored", WAIT_TIMEOUT, || {
         cluster.agents[0].expect_members(&NAMES)?;
         cluster.expect(Status::Draining)
     });
-    steadily("it lasts", AFTERWARDS, || cluster.expect(Status::Draining));
+    throughout_slowly("it lasts", AFTERWARDS, || cluster.expect(Status::Draining));
     assert_eq!(revivals(&cluster), before, "a peer has seen it alive");
 }
 
@@ -197,7 +199,10 @@ fn lone_agent_restores_drains_with_their_timeouts() {
     assert!((TIMEOUT..2 * TIMEOUT).contains(&drained.elapsed()));
     // A graceful leave keeps the drain, too.
     cluster.agents[0].signal(Signal::TERM);
-    assert_eq!(cluster.agents[0].ends(SETTLED).0, Exit::Code(0));
+    assert_eq!(
+        cluster.agents[0].wait_for_exit(WAIT_TIMEOUT).0,
+        Exit::Code(0)
+    );
     cluster.agents[0].restart();
     await_statuses(&cluster, Status::Alive, Status::Draining);
     cluster.command(&echo, "undrain");
@@ -219,7 +224,7 @@ fn go_sidecars_follow_a_drain_and_an_undrain() {
         legacy.expect_instances("web", &[("alpha", status), ("beta", Status::Alive)])?;
         cluster.expect(status)
     };
-    eventually("all are members", SETTLED, || expect(Status::Alive));
+    eventually("all are members", WAIT_TIMEOUT, || expect(Status::Alive));
     for (command, status) in [
         ("drain", Status::Draining),
         ("undrain", Status::Alive),
@@ -231,12 +236,14 @@ fn go_sidecars_follow_a_drain_and_an_undrain() {
     }
 
     // The legacy peer misses the first of the two announcements.
-    lab.cable(LEGACY, false);
+    lab.set_link_up(LEGACY, false);
     cluster.confirmations("undrain");
-    lab.cable(LEGACY, true);
-    eventually("it follows all the same", SETTLED, || expect(Status::Alive));
-    steadily("the undrain lasts", AFTERWARDS, || expect(Status::Alive));
+    lab.set_link_up(LEGACY, true);
+    eventually("it follows all the same", WAIT_TIMEOUT, || {
+        expect(Status::Alive)
+    });
+    throughout_slowly("the undrain lasts", AFTERWARDS, || expect(Status::Alive));
     for agent in &cluster.agents {
-        assert_eq!(agent.mentions("another agent announces"), 0);
+        assert_eq!(agent.count_log_lines("another agent announces"), 0);
     }
 }

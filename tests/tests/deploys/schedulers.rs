@@ -4,8 +4,8 @@
 use std::{fs, path::Path, time::Duration};
 
 use blackbox::{
-    Agent, AgentBuilder, Engine, Exit, Lab, PROXY_IP, Status, Traffic, eventually, haproxy_target,
-    project, require, sidecar, stable_compose,
+    Agent, AgentBuilder, DockerDaemon, Exit, Lab, PROXY_IP, Status, Traffic, eventually,
+    haproxy_target, project_root, require, sidecar, stable_compose,
 };
 use serde_json::{Value, json};
 
@@ -29,25 +29,25 @@ const BACKEND: &str = env!("CARGO_BIN_EXE_lab-backend");
 const GOSSIP_PORT: &str = "7947";
 
 fn example(name: &str) -> String {
-    fs::read_to_string(project().join("examples/schedulers").join(name)).expect(name)
+    fs::read_to_string(project_root().join("examples/schedulers").join(name)).expect(name)
 }
 
 /// A host with a daemon and an agent, and a second host without them.
-struct Site {
+struct SchedulerFixture {
     agent: Agent,
-    engine: Engine,
+    daemon: DockerDaemon,
     lab: Lab,
 }
 
-impl Site {
+impl SchedulerFixture {
     fn start() -> Self {
         let lab = Lab::new(&["web-01", "web-02"]);
-        let engine = Engine::launch(&lab, lab.host(0), &[]);
-        engine.wait();
-        engine.import_backend(&lab, Path::new(BACKEND), IMAGE);
-        let agent = engine.agent(&lab, 0).without("SIDECAR_SEEDS");
+        let daemon = DockerDaemon::launch(&lab, lab.host(0), &[]);
+        daemon.wait();
+        daemon.import_backend(&lab, Path::new(BACKEND), IMAGE);
+        let agent = daemon.agent(&lab, 0).env_remove("SIDECAR_SEEDS");
         let agent = agent.env("SIDECAR_BIND_PORT", GOSSIP_PORT).start();
-        Self { agent, engine, lab }
+        Self { agent, daemon, lab }
     }
 
     /// Runs a shell script in the lab's directory, and expects this exit code. Returns its output. `sidecar` is on the
@@ -57,14 +57,14 @@ impl Site {
         let directory = program.parent().expect("it lies in a directory").display();
         let script = format!(
             "export PATH={directory}:$PATH DOCKER_HOST={}\n{script}",
-            self.engine.url()
+            self.daemon.url()
         );
         // Each run has a new log.
         self.lab.write("deploy.log", "");
         let mut tool = self
             .lab
-            .program(0, "deploy", &["sh", "-c", &script, "sh", IMAGE]);
-        assert_eq!(tool.ends(DONE).0, Exit::Code(code), "{script}");
+            .spawn(0, "deploy", &["sh", "-c", &script, "sh", IMAGE]);
+        assert_eq!(tool.wait_for_exit(DONE).0, Exit::Code(code), "{script}");
         tool.log()
     }
 
@@ -90,11 +90,11 @@ impl Site {
         eventually("the service is reached", DONE, || {
             serves(host, SERVICE_PORT, "backend")
         });
-        let before = self.engine.containers(false);
+        let before = self.daemon.containers(false);
         let traffic = Traffic::start(host, (PROXY_IP, SERVICE_PORT).into(), PER_SECOND);
         self.run(script, 0);
         eventually("all are replaced", DONE, || {
-            let running = self.engine.containers(false);
+            let running = self.daemon.containers(false);
             let are_new = running.iter().all(|id| !before.contains(id));
             ensure(are_new && running.len() == count, running.join(" "))?;
             ensure(traffic.sent() > 100, "few requests")
@@ -114,17 +114,17 @@ impl Site {
     fn deploy_beside_job_and_restart_loop(&self, script: &str) {
         let run = format!("run --detach --label ServiceName={SERVICE}");
         let oneoff = "--label com.docker.compose.oneoff=True";
-        self.engine
+        self.daemon
             .cli(&format!("{run} --name job {oneoff} {IMAGE}"));
         // Without an address, the program fails at once.
         let failing = "--restart always --entrypoint /lab-backend";
-        self.engine
+        self.daemon
             .cli(&format!("{run} --name looping {failing} {IMAGE}"));
         self.run(script, 0);
-        let names = self.engine.cli("ps --all --format {{.Names}}");
+        let names = self.daemon.cli("ps --all --format {{.Names}}");
         let exists = |name| names.lines().any(|line| line == name);
         assert!(exists("job") && !exists("looping"), "{names}");
-        self.engine.cli("rm --force job");
+        self.daemon.cli("rm --force job");
     }
 
     /// Replaces the image by one whose containers do not serve port 80.
@@ -134,15 +134,15 @@ impl Site {
             r#"CMD ["/lab-backend", "0.0.0.0:81", "backend"]"#,
         ];
         let files = [(Path::new(BACKEND), "lab-backend")];
-        self.engine.import_files(&self.lab, IMAGE, &files, &changes);
+        self.daemon.import_files(&self.lab, IMAGE, &files, &changes);
     }
 
     /// Runs a script that must fail, remove its new containers and keep the old ones. Returns its output.
     fn deploy_fails(&self, script: &str) -> String {
-        let before = self.engine.containers(false);
+        let before = self.daemon.containers(false);
         // The new containers never become healthy, so a short wait has the same result as a long one.
         let output = self.run(&script.replace("--timeout 60s", "--timeout 1s"), 1);
-        let containers = [false, true].map(|all| self.engine.containers(all));
+        let containers = [false, true].map(|all| self.daemon.containers(all));
         assert_eq!(containers, [before.clone(), before], "{script}");
         output
     }
@@ -150,30 +150,31 @@ impl Site {
 
 #[test]
 fn script_replaces_containers_or_keeps_the_old_ones() {
-    let site = Site::start();
+    let fixture = SchedulerFixture::start();
     let script = format!("set -- $1 2\n{}", example("deploy.sh"));
-    site.deploy_twice(2, &script);
-    site.deploy_beside_job_and_restart_loop(&script);
+    fixture.deploy_twice(2, &script);
+    fixture.deploy_beside_job_and_restart_loop(&script);
     let mistyped = format!("set -- $1 two\n{}", example("deploy.sh"));
-    assert_parts(site.run(&mistyped, 2), "expected a number");
-    site.break_image();
-    assert_parts(site.deploy_fails(&script), "the old containers stay");
-    site.await_instances(2);
+    assert_parts(fixture.run(&mistyped, 2), "expected a number");
+    fixture.break_image();
+    assert_parts(fixture.deploy_fails(&script), "the old containers stay");
+    fixture.await_instances(2);
 }
 
 #[test]
 fn script_of_an_earlier_release_succeeds_beside_a_job() {
-    let site = Site::start();
+    let fixture = SchedulerFixture::start();
     let script = include_str!("schedulers/deploy-0.3.0.sh");
-    site.run(script, 0);
+    fixture.run(script, 0);
     let run = |name, label| {
         let labels = format!("--label ServiceName={SERVICE} --label {label}");
-        site.engine
+        fixture
+            .daemon
             .cli(&format!("run --detach --name {name} {labels} {IMAGE}"))
     };
     let job = run("job", "com.docker.compose.oneoff=True");
     assert_parts(
-        site.run("sidecar drain job --wait", 0),
+        fixture.run("sidecar drain job --wait", 0),
         "is a one-off container (docker compose run)",
     );
     // The playbook of that release calls the API, and older programs its first paths.
@@ -183,15 +184,15 @@ fn script_of_an_earlier_release_succeeds_beside_a_job() {
     ] {
         let path = path.replace("ID", &job[..12]);
         let post = format!("curl -sf -X POST 'http://127.0.0.1:7777/api/{path}'");
-        assert_parts(site.run(&post, 0), expected);
+        assert_parts(fixture.run(&post, 0), expected);
     }
-    let before = site.engine.containers(false);
-    site.run(script, 0);
-    let after = site.engine.containers(false);
+    let before = fixture.daemon.containers(false);
+    fixture.run(script, 0);
+    let after = fixture.daemon.containers(false);
     assert!(after.len() == 1 && !before.contains(&after[0]), "{after:?}");
 
     run("hidden", "SidecarDiscover=false");
-    assert_parts(site.run("sidecar drain hidden", 1), "is not announced");
+    assert_parts(fixture.run("sidecar drain hidden", 1), "is not announced");
 }
 
 /// Returns the shell commands below the keys `run` or `script` of a pipeline, in order.
@@ -222,7 +223,7 @@ fn pipeline_steps(text: &str) -> String {
 
 #[test]
 fn pipelines_replace_a_container_or_keep_the_old_one() {
-    let site = Site::start();
+    let fixture = SchedulerFixture::start();
     let scripts = ["github-actions.yml", "gitlab-ci.yml"].map(|name| {
         let steps = pipeline_steps(&example(name));
         assert_parts(&steps, "sidecar wait … --wait");
@@ -230,81 +231,81 @@ fn pipelines_replace_a_container_or_keep_the_old_one() {
         format!("set -eu\nIMAGE={IMAGE}\n{steps}")
     });
     for script in &scripts {
-        for container in site.engine.containers(true) {
-            site.engine.docker(&["rm", "--force", &container]);
+        for container in fixture.daemon.containers(true) {
+            fixture.daemon.docker(&["rm", "--force", &container]);
         }
-        site.deploy_twice(1, script);
-        site.deploy_beside_job_and_restart_loop(script);
+        fixture.deploy_twice(1, script);
+        fixture.deploy_beside_job_and_restart_loop(script);
     }
-    site.break_image();
+    fixture.break_image();
     for script in &scripts {
-        site.deploy_fails(script);
+        fixture.deploy_fails(script);
     }
-    site.await_instances(1);
+    fixture.await_instances(1);
 }
 
 #[test]
 fn playbook_replaces_a_container_or_keeps_the_old_one() {
     require("ansible-playbook");
-    let site = Site::start();
-    site.lab.write("hosts", INVENTORY);
+    let fixture = SchedulerFixture::start();
+    fixture.lab.write("hosts", INVENTORY);
     let playbook = example("ansible.yml");
-    site.lab.write("ansible.yml", &playbook);
+    fixture.lab.write("ansible.yml", &playbook);
     // Ansible requires a UTF-8 locale. The other variables save processor time.
     let script = "LC_ALL=C.UTF-8 ANSIBLE_PIPELINING=true ANSIBLE_MODULE_COMPRESSION=ZIP_STORED \
                   ansible-playbook --inventory hosts ansible.yml || exit 1";
-    site.deploy_twice(1, script);
-    site.deploy_beside_job_and_restart_loop(script);
-    site.break_image();
-    site.lab.write(
+    fixture.deploy_twice(1, script);
+    fixture.deploy_beside_job_and_restart_loop(script);
+    fixture.break_image();
+    fixture.lab.write(
         "ansible.yml",
         &playbook.replace("timeout=60s", "timeout=1s"),
     );
-    assert_parts(site.deploy_fails(script), "the old containers stay: ");
-    site.await_instances(1);
+    assert_parts(fixture.deploy_fails(script), "the old containers stay: ");
+    fixture.await_instances(1);
 }
 
 #[test]
 fn compose_replaces_containers_or_keeps_the_old_ones() {
     let compose = stable_compose().display().to_string();
-    let site = Site::start();
-    site.lab.write("compose.yaml", &example("compose.yaml"));
+    let fixture = SchedulerFixture::start();
+    fixture.lab.write("compose.yaml", &example("compose.yaml"));
     let script = format!("COMPOSE={compose}\n{}", example("compose.sh"));
-    site.deploy_twice(2, &script);
+    fixture.deploy_twice(2, &script);
 
     // A stopped replica is replaced, a job is none, and the replicas of a cancelled run go.
-    site.run(
+    fixture.run(
         &format!("{compose} up --detach --no-recreate --scale {SERVICE}=4"),
         0,
     );
-    let old = site.engine.containers(false);
-    site.engine.docker(&["kill", &old[0]]);
-    site.run(&format!("{compose} run --detach --name job {SERVICE}"), 0);
-    site.run(&script, 0);
-    site.engine.cli("kill job");
-    site.engine.cli("rm job");
-    let new = site.engine.containers(true);
+    let old = fixture.daemon.containers(false);
+    fixture.daemon.docker(&["kill", &old[0]]);
+    fixture.run(&format!("{compose} run --detach --name job {SERVICE}"), 0);
+    fixture.run(&script, 0);
+    fixture.daemon.cli("kill job");
+    fixture.daemon.cli("rm job");
+    let new = fixture.daemon.containers(true);
     assert!(new.len() == 2 && new.iter().all(|id| !old.contains(id)));
-    site.await_instances(2);
+    fixture.await_instances(2);
 
     // New healthy instances of another host must not count for the new containers.
     let others = [8300, 8301].map(|port| haproxy_target(SERVICE, "http", port, SERVICE_PORT));
-    let other = AgentBuilder::new(&site.lab, 1).services(&others);
+    let other = AgentBuilder::new(&fixture.lab, 1).services(&others);
     let _other = other.env("SIDECAR_BIND_PORT", GOSSIP_PORT).start();
-    site.await_instances(4);
-    site.break_image();
-    assert_parts(site.deploy_fails(&script), "the old containers stay");
+    fixture.await_instances(4);
+    fixture.break_image();
+    assert_parts(fixture.deploy_fails(&script), "the old containers stay");
 }
 
 #[test]
 fn swarm_replaces_the_containers_of_the_compose_file() {
-    let site = Site::start();
-    site.lab.write("compose.yaml", &example("compose.yaml"));
-    site.engine.cli("swarm init --advertise-addr 10.88.0.1");
-    site.run("docker stack deploy --compose-file compose.yaml web", 0);
+    let fixture = SchedulerFixture::start();
+    fixture.lab.write("compose.yaml", &example("compose.yaml"));
+    fixture.daemon.cli("swarm init --advertise-addr 10.88.0.1");
+    fixture.run("docker stack deploy --compose-file compose.yaml web", 0);
     // Containers start at once here.
     let update = "docker service update --detach --force --update-delay=1s web_awesome-svc";
-    site.replace_under_load(2, update);
+    fixture.replace_under_load(2, update);
 }
 
 fn yaml(name: &str) -> Value {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use blackbox::{AgentBuilder, Deploys, Engine, Haproxy, Lab, Round};
+use blackbox::{AgentBuilder, Deploys, DockerDaemon, Haproxy, Lab, Round};
 
 /// Request rate.
 const PER_SECOND: u32 = 100;
@@ -15,15 +15,15 @@ const PLANNED: Round = Round {
 
 #[expect(clippy::print_stdout, reason = "the figures are what the test is for")]
 fn deploy_under_load(lab: &Lab, agent: AgentBuilder<'_>, round: Round) {
-    let engine = Engine::launch(lab, lab.host(0), &[]);
-    engine.wait();
+    let daemon = DockerDaemon::launch(lab, lab.host(0), &[]);
+    daemon.wait();
     let backend = Path::new(env!("CARGO_BIN_EXE_lab-backend"));
-    let mut deploys = Deploys::start(lab, &engine, agent, backend);
+    let mut deploys = Deploys::start(lab, &daemon, agent, backend);
     let traffic = deploys.traffic(PER_SECOND);
     deploys.round(round);
     let report = traffic.stop();
     println!("{}", deploys.summary(&report));
-    let failures = deploys.inexcusable(&report);
+    let failures = deploys.unexpected_failures(&report);
     assert!(failures.is_empty(), "{}", deploys.details(&failures));
     // Fewer requests would prove little.
     assert!(report.requests > 1_000, "only {}", report.requests);

@@ -8,8 +8,8 @@ use rustix::process::Signal;
 
 use crate::fixtures::{
     agent::output_of,
-    check::{SETTLED, ensure},
-    dock::{Dock, SERVE_UNTIL_EXIT, WEB},
+    check::{WAIT_TIMEOUT, ensure},
+    docker::{DockerFixture, SERVE_UNTIL_EXIT, WEB},
     source::{eventually_by_command, has_parts},
 };
 
@@ -20,30 +20,32 @@ const WITHDRAWN: Duration = Duration::from_secs(3);
 
 #[test]
 fn follows_containers_that_start_and_end_together() {
-    let dock = Dock::with_consumer();
-    let (engine, options) = (&dock.engine, &format!("{WEB} --network none"));
+    let docker = DockerFixture::with_consumer();
+    let (daemon, options) = (&docker.daemon, &format!("{WEB} --network none"));
     thread::scope(|scope| {
         for number in 0..CONTAINERS {
-            scope.spawn(move || engine.run(&format!("web-{number}"), options));
+            scope.spawn(move || daemon.run(&format!("web-{number}"), options));
         }
     });
-    dock.await_listed("web", &[Status::Alive; CONTAINERS]);
-    engine.cli(&format!("rm -f {}", engine.containers(false).join(" ")));
-    dock.await_listed("web", &[Status::Tombstone; CONTAINERS]);
+    docker.await_listed("web", &[Status::Alive; CONTAINERS]);
+    daemon.cli(&format!("rm -f {}", daemon.containers(false).join(" ")));
+    docker.await_listed("web", &[Status::Tombstone; CONTAINERS]);
 }
 
 #[test]
 fn dead_container_is_withdrawn_at_once_and_its_crash_is_shown() {
-    let mut dock = Dock::with_consumer();
-    let consumer = dock.lab.host(1).clone();
-    let exit = |dock: &Dock, code| {
-        dock.await_served(9500);
-        dock.exit("web", code);
-        eventually("the container has ended", SETTLED, || {
-            let state = &dock.engine.inspect("web")["State"];
+    let mut docker = DockerFixture::with_consumer();
+    let consumer = docker.lab.host(1).clone();
+    let exit = |docker: &DockerFixture, code| {
+        docker.await_served(9500);
+        docker.exit("web", code);
+        eventually("the container has ended", WAIT_TIMEOUT, || {
+            let state = &docker.daemon.inspect("web")["State"];
             ensure(state["Running"] == false, state)
         });
-        eventually("all hosts withdraw it", WITHDRAWN, || dock.closed(9500));
+        eventually("all hosts withdraw it", WITHDRAWN, || {
+            docker.check_closed(9500)
+        });
     };
     let await_crash = || {
         eventually_by_command("the crash is shown", || {
@@ -60,26 +62,26 @@ fn dead_container_is_withdrawn_at_once_and_its_crash_is_shown() {
     };
     // The exit code after a stop is the same as that of the crash.
     let script = format!("trap \"exit 3\" TERM; {SERVE_UNTIL_EXIT}");
-    dock.engine.run_script("web", WEB, &script);
-    exit(&dock, 0);
-    dock.engine.cli("start web");
-    exit(&dock, 3);
+    docker.daemon.run_script("web", WEB, &script);
+    exit(&docker, 0);
+    docker.daemon.cli("start web");
+    exit(&docker, 3);
     await_crash();
 
     // The next agent finds the container in its first listing.
-    dock.agents[0].signal(Signal::TERM);
-    dock.agents[0].ends(SETTLED);
+    docker.agents[0].signal(Signal::TERM);
+    docker.agents[0].wait_for_exit(WAIT_TIMEOUT);
     await_absence("the service leaves with its host");
-    dock.agents[0].restart();
+    docker.agents[0].restart();
     await_crash();
 
-    dock.engine.cli("start web");
-    dock.await_served(9500);
-    dock.engine.cli("stop web");
+    docker.daemon.cli("start web");
+    docker.await_served(9500);
+    docker.daemon.cli("stop web");
     await_absence("a stopped container is not shown");
-    dock.engine.cli("start web");
-    exit(&dock, 3);
+    docker.daemon.cli("start web");
+    exit(&docker, 3);
     await_crash();
-    dock.engine.cli("rm web");
+    docker.daemon.cli("rm web");
     await_absence("a removed container is not shown");
 }

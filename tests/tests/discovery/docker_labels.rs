@@ -4,16 +4,16 @@ use blackbox::{IMAGE, Status, eventually};
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::document,
-    check::{SETTLED, ensure},
-    dock::{Dock, HTTP_CHECK, WEB},
-    source::{assert_parts, has_parts, local, record},
+    agent::get_json,
+    check::{WAIT_TIMEOUT, ensure},
+    docker::{DockerFixture, HTTP_CHECK, WEB},
+    source::{assert_parts, has_parts, local_status, record},
 };
 
 /// Waits for the record of a service, and returns its ports as `IP:PORT/TYPE <- ServicePort`, sorted.
-fn ports(dock: &Dock, service: &str) -> Vec<String> {
-    let ports = eventually(&format!("{service} is announced"), SETTLED, || {
-        let record = record(dock.agent(), service);
+fn ports(docker: &DockerFixture, service: &str) -> Vec<String> {
+    let ports = eventually(&format!("{service} is announced"), WAIT_TIMEOUT, || {
+        let record = record(docker.agent(), service);
         record["Ports"]
             .as_array()
             .cloned()
@@ -33,22 +33,22 @@ fn ports(dock: &Dock, service: &str) -> Vec<String> {
 /// `SidecarDiscover=false` and those of `docker compose run` are skipped.
 #[test]
 fn labels_and_published_ports_become_records_and_routes() {
-    let dock = Dock::alone();
-    let (engine, agent) = (&dock.engine, dock.agent());
-    engine.run(
+    let docker = DockerFixture::alone();
+    let (daemon, agent) = (&docker.daemon, docker.agent());
+    daemon.run(
         "hidden",
         "--network none -l ServiceName=hidden -l SidecarDiscover=false",
     );
     let one_off = "-l com.docker.compose.oneoff=True";
-    engine.run(
+    daemon.run(
         "job",
         &format!("--network none -l ServiceName=job {one_off}"),
     );
 
-    engine.run("web", &format!("{WEB} {HTTP_CHECK}"));
-    let port = engine.published_port("web");
+    daemon.run("web", &format!("{WEB} {HTTP_CHECK}"));
+    let port = daemon.published_port("web");
     assert_eq!(
-        ports(&dock, "web"),
+        ports(&docker, "web"),
         [format!("10.88.0.1:{port}/tcp <- 9500")]
     );
     let web = record(agent, "web");
@@ -56,32 +56,35 @@ fn labels_and_published_ports_become_records_and_routes() {
         [&web["Image"], &web["Hostname"], &web["ProxyMode"]],
         [IMAGE, "dock", "http"]
     );
-    dock.await_served(9500);
+    docker.await_served(9500);
 
     // A later container is listed, so the hidden ones have been processed.
     assert_eq!(record(agent, "job"), Value::Null);
     assert_eq!(record(agent, "hidden"), Value::Null);
-    assert_eq!(local(agent)["remarks"], json!([]));
+    assert_eq!(local_status(agent)["remarks"], json!([]));
 
-    engine.run("plain", "-P");
-    let port = engine.published_port("plain");
-    assert_eq!(ports(&dock, IMAGE), [format!("10.88.0.1:{port}/tcp <- 0")]);
+    daemon.run("plain", "-P");
+    let port = daemon.published_port("plain");
+    assert_eq!(
+        ports(&docker, IMAGE),
+        [format!("10.88.0.1:{port}/tcp <- 0")]
+    );
 
     // The wildcard addresses of both families count as one port, at the advertise address.
     let many = "-p 127.0.0.1:18080:80 -p 18081:81 -p 18053:53/udp -l ServiceName=many -l ProxyMode=tcp \
                 -l ServicePort_80=9501 -l ServicePort_81=9502 -l ServicePort_53=9503 -l HealthCheck=AlwaysSuccessful";
-    engine.run("many", many);
+    daemon.run("many", many);
     let expected = [
         "10.88.0.1:18053/udp <- 9503",
         "10.88.0.1:18081/tcp <- 9502",
         "127.0.0.1:18080/tcp <- 9501",
     ];
-    assert_eq!(ports(&dock, "many"), expected);
+    assert_eq!(ports(&docker, "many"), expected);
     assert_eq!(record(agent, "many")["ProxyMode"], "tcp");
     // The container listens on only one of its ports.
-    dock.await_served(9501);
+    docker.await_served(9501);
 
-    let routes = document(agent, "/api/v2/routes").unwrap();
+    let routes = get_json(agent, "/api/v2/routes").unwrap();
     let service_ports = |protocol: &str| {
         let routes = routes[protocol].as_array().expect("a list").iter();
         Vec::from_iter(routes.map(|route| route["service_port"].clone()))
@@ -93,8 +96,9 @@ fn labels_and_published_ports_become_records_and_routes() {
 
 #[test]
 fn host_and_user_networks_need_no_published_port() {
-    let dock = Dock::alone();
-    dock.engine
+    let docker = DockerFixture::alone();
+    docker
+        .daemon
         .cli("network create --subnet 172.28.0.0/24 backend");
     for (network, port, ip) in [("host", 9504, "10.88.0.1"), ("backend", 9505, "172.28.0.2")] {
         let options = format!(
@@ -102,35 +106,39 @@ fn host_and_user_networks_need_no_published_port() {
              -l ServicePort_80={port} -l HealthCheck=Tcp"
         );
         let name = format!("in-{network}");
-        dock.engine.run(&name, &options);
-        assert_eq!(ports(&dock, &name), [format!("{ip}:80/tcp <- {port}")]);
-        dock.await_served(port);
+        docker.daemon.run(&name, &options);
+        assert_eq!(ports(&docker, &name), [format!("{ip}:80/tcp <- {port}")]);
+        docker.await_served(port);
     }
 }
 
 /// Docker's port proxy accepts connections to 127.0.0.1 before it connects to the container.
 #[test]
 fn tcp_check_fails_without_a_listener_behind_the_port_proxy() {
-    let dock = Dock::alone();
+    let docker = DockerFixture::alone();
     let options = |name, port| {
         format!(
             "-p 127.0.0.1:{port}:80 -l ServiceName={name} -l ServicePort_80=9500 -l HealthCheck=tcp"
         )
     };
-    dock.engine.run("served", &options("served", 18080));
-    dock.engine
+    docker.daemon.run("served", &options("served", 18080));
+    docker
+        .daemon
         .run_script("idle", &options("idle", 18081), "busybox sleep 3600");
-    dock.await_listed("served", &[Status::Alive]);
-    dock.await_listed("idle", &[Status::Unhealthy]);
-    assert_parts(&local(dock.agent())["checks"], "no process listens on");
+    docker.await_listed("served", &[Status::Alive]);
+    docker.await_listed("idle", &[Status::Unhealthy]);
+    assert_parts(
+        &local_status(docker.agent())["checks"],
+        "no process listens on",
+    );
 }
 
 /// They raise no problem and are never unhealthy. A server that does not speak HTTP gets at most
 /// one connection.
 #[test]
 fn containers_without_labels_are_left_alone() {
-    let dock = Dock::alone();
-    let (engine, agent) = (&dock.engine, dock.agent());
+    let docker = DockerFixture::alone();
+    let (daemon, agent) = (&docker.daemon, docker.agent());
     // Each server logs its connections. Like MariaDB it greets, or like PostgreSQL it closes.
     let servers = [
         ("usual", "-p 127.0.0.1:18080:3306", 3306, "echo hello", 0),
@@ -143,42 +151,46 @@ fn containers_without_labels_are_left_alone() {
         let script = format!(
             r#"busybox nc -ll -p {port} -e /bin/sh -c "echo connection > /proc/1/fd/1; {response}; read line"; exit"#
         );
-        engine.run_script(name, options, &script);
+        daemon.run_script(name, options, &script);
     }
     // It has no `/version`.
-    engine.run("page", "-P");
-    engine.run_script("idle", "-P", "busybox sleep 3600");
-    engine.run("paused", "--network none");
-    engine.cli("pause paused");
+    daemon.run("page", "-P");
+    daemon.run_script("idle", "-P", "busybox sleep 3600");
+    daemon.run("paused", "--network none");
+    daemon.cli("pause paused");
 
-    eventually("all ports have had several Tcp checks", SETTLED, || {
-        let checks = local(agent)["checks"].take();
-        let all = checks.as_object().expect("a map").values();
-        let passed = all.filter(|check| {
-            check["kind"] == "Tcp"
-                && check["status"] == "Alive"
-                && check["in_a_row"].as_u64() > Some(1)
-        });
-        ensure(passed.count() == servers.len() + 1, &checks)
-    });
+    eventually(
+        "all ports have had several Tcp checks",
+        WAIT_TIMEOUT,
+        || {
+            let checks = local_status(agent)["checks"].take();
+            let all = checks.as_object().expect("a map").values();
+            let passed = all.filter(|check| {
+                check["kind"] == "Tcp"
+                    && check["status"] == "Alive"
+                    && check["in_a_row"].as_u64() > Some(1)
+            });
+            ensure(passed.count() == servers.len() + 1, &checks)
+        },
+    );
     for (name, .., connections) in servers {
-        let log = engine.cli(&format!("logs {name}"));
+        let log = daemon.cli(&format!("logs {name}"));
         assert_eq!(log.matches("connection").count(), connections, "{name}");
     }
-    let problems = local(agent)["problems"].to_string();
+    let problems = local_status(agent)["problems"].to_string();
     assert!(
         !problems.contains(IMAGE) && !problems.contains("paused"),
         "{problems}"
     );
-    let unhealthy = document(agent, "/api/v2/instances?status=Unhealthy").unwrap();
+    let unhealthy = get_json(agent, "/api/v2/instances?status=Unhealthy").unwrap();
     assert_eq!(unhealthy["instances"], json!([]));
 }
 
 #[test]
 fn invalid_labels_cause_remarks_and_affect_no_other_container() {
-    let dock = Dock::alone();
-    let (engine, agent) = (&dock.engine, dock.agent());
-    engine.run(
+    let docker = DockerFixture::alone();
+    let (daemon, agent) = (&docker.daemon, docker.agent());
+    daemon.run(
         "typos",
         "-P -l ServiceName=typos -l ServicePort_81=9501 -l HealtCheck=HttpGet",
     );
@@ -193,28 +205,28 @@ fn invalid_labels_cause_remarks_and_affect_no_other_container() {
     ] {
         let description =
             json!({ "Image": IMAGE, "Labels": labels, "HostConfig": { "NetworkMode": "none" } });
-        engine.run_described(name, &description);
+        daemon.run_with_config(name, &description);
     }
     let typos =
         "ServicePort_81 … not exposed; … listens on 80 … HealtCheck … did you mean HealthCheck?";
-    eventually("each container has its remark", SETTLED, || {
-        has_parts(dock.remarks("typos"), typos)?;
-        has_parts(dock.remarks("long"), "1048576")?;
-        has_parts(dock.remarks("html"), "invalid character '<'")?;
-        has_parts(&local(agent)["checks"], "template")
+    eventually("each container has its remark", WAIT_TIMEOUT, || {
+        has_parts(docker.diagnostics("typos"), typos)?;
+        has_parts(docker.diagnostics("long"), "1048576")?;
+        has_parts(docker.diagnostics("html"), "invalid character '<'")?;
+        has_parts(&local_status(agent)["checks"], "template")
     });
-    assert_eq!(agent.mentions("did you mean HealthCheck?"), 1);
+    assert_eq!(agent.count_log_lines("did you mean HealthCheck?"), 1);
     for path in ["/api/services.json", "/servers", "/metrics", "/state.json"] {
         let response = agent.api(path).expect("the API responds");
         let is_clean = !response.body.contains("<script") && !response.body.contains("xxxx");
         assert!(response.status == 200 && is_clean, "{path}: {response:?}");
     }
 
-    engine.run("web", WEB);
-    dock.await_served(9500);
-    engine.cli("rm -f long typos");
-    eventually("remarks end with their containers", SETTLED, || {
-        let remarks = dock.remarks("long") + &dock.remarks("typos");
+    daemon.run("web", WEB);
+    docker.await_served(9500);
+    daemon.cli("rm -f long typos");
+    eventually("remarks end with their containers", WAIT_TIMEOUT, || {
+        let remarks = docker.diagnostics("long") + &docker.diagnostics("typos");
         ensure(remarks.is_empty(), remarks)
     });
 }

@@ -3,17 +3,17 @@
 use std::{net::Ipv4Addr, thread, time::Duration};
 
 use blackbox::{
-    IMAGE, PATIENCE,
+    CONNECT_TIMEOUT, IMAGE,
     Status::{Alive, Draining, Tombstone, Unhealthy},
     eventually, throughout,
 };
 use serde_json::json;
 
 use crate::fixtures::{
-    check::{SETTLED, ensure},
+    check::{WAIT_TIMEOUT, ensure},
     cluster::{run, run_until},
-    dock::{Dock, HTTP_CHECK, SERVE_UNTIL_EXIT, WEB},
-    source::{await_lines, has_parts, local, record},
+    docker::{DockerFixture, HTTP_CHECK, SERVE_UNTIL_EXIT, WEB},
+    source::{await_lines, has_parts, local_status, record},
 };
 
 /// Timeout for changes that an event reports. They reach all hosts at once.
@@ -23,86 +23,90 @@ const SIGNALLED: &str = "it received a stop signal";
 
 #[test]
 fn stopping_container_is_drained_unless_it_is_the_last_one() {
-    let dock = Dock::with_consumer();
-    let engine = &dock.engine;
+    let docker = DockerFixture::with_consumer();
+    let daemon = &docker.daemon;
     // A graceful shutdown, which lasts until the test ends it.
     let graceful = format!("trap \"read code <> /exit; exit 0\" TERM; {SERVE_UNTIL_EXIT}");
-    engine.run_script("web", WEB, &graceful);
-    engine.run("other", WEB);
-    dock.await_served(9500);
-    dock.await_listed("web", &[Alive, Alive]);
+    daemon.run_script("web", WEB, &graceful);
+    daemon.run("other", WEB);
+    docker.await_served(9500);
+    docker.await_listed("web", &[Alive, Alive]);
 
     thread::scope(|scope| {
-        scope.spawn(|| engine.cli("stop -t 60 web"));
-        let is_drained = || dock.lists("web", &[Draining, Alive]);
-        eventually("the agent sees the signal", SETTLED, || {
-            has_parts(dock.remarks("web"), SIGNALLED)
+        scope.spawn(|| daemon.cli("stop -t 60 web"));
+        let is_drained = || docker.check_listed("web", &[Draining, Alive]);
+        eventually("the agent sees the signal", WAIT_TIMEOUT, || {
+            has_parts(docker.diagnostics("web"), SIGNALLED)
         });
         eventually("all hosts drain the container", AT_ONCE, is_drained);
         throughout("it stays drained", WATCHED, || {
-            dock.served(9500).and_then(|()| is_drained())
+            docker.check_served(9500).and_then(|()| is_drained())
         });
-        dock.exit("web", 0);
+        docker.exit("web", 0);
     });
     eventually("it is gone", AT_ONCE, || {
-        dock.lists("web", &[Tombstone, Alive])
+        docker.check_listed("web", &[Tombstone, Alive])
     });
-    let status = local(dock.agent());
+    let status = local_status(docker.agent());
     assert_eq!(status["remarks"], json!([]), "{status}");
     assert_eq!(status["sources"]["docker"]["instances"], 1, "{status}");
 
     // The kernel ignores signals without a handler for PID 1, and httpd has none.
-    engine.cli("kill -s TERM other");
-    eventually("the agent sees the signal", SETTLED, || {
-        has_parts(dock.remarks("other"), SIGNALLED)
+    daemon.cli("kill -s TERM other");
+    eventually("the agent sees the signal", WAIT_TIMEOUT, || {
+        has_parts(docker.diagnostics("other"), SIGNALLED)
     });
-    throughout("the last instance serves", WATCHED, || dock.served(9500));
+    throughout("the last instance serves", WATCHED, || {
+        docker.check_served(9500)
+    });
 }
 
 #[test]
 fn routes_and_check_follow_a_new_port_a_pause_and_a_kill() {
-    let dock = Dock::alone();
-    let engine = &dock.engine;
-    engine.run("web", &format!("{WEB} {HTTP_CHECK}"));
-    dock.await_served(9500);
-    let before = engine.published_port("web");
+    let docker = DockerFixture::alone();
+    let daemon = &docker.daemon;
+    daemon.run("web", &format!("{WEB} {HTTP_CHECK}"));
+    docker.await_served(9500);
+    let before = daemon.published_port("web");
 
     // Another program takes the port of the stopped container, so that it must get a new one.
-    engine.cli("stop -t 0 web");
-    let _taken = dock
+    daemon.cli("stop -t 0 web");
+    let _taken = docker
         .lab
         .host(0)
         .listen((Ipv4Addr::UNSPECIFIED, before).into());
-    engine.cli("start web");
-    let after = engine.published_port("web");
+    daemon.cli("start web");
+    let after = daemon.published_port("web");
     assert_ne!(before, after);
-    dock.await_served(9500);
-    let checks = local(dock.agent())["checks"].take();
+    docker.await_served(9500);
+    let checks = local_status(docker.agent())["checks"].take();
     let checks = checks.as_object().expect("a map").values();
     let urls = Vec::from_iter(checks.map(|check| &check["args"]));
     assert_eq!(urls, [&format!("http://10.88.0.1:{after}/")]);
 
-    engine.cli("restart -t 0 web");
-    dock.await_served(9500);
+    daemon.cli("restart -t 0 web");
+    docker.await_served(9500);
 
-    engine.cli("pause web");
-    dock.await_listed("web", &[Unhealthy]);
+    daemon.cli("pause web");
+    docker.await_listed("web", &[Unhealthy]);
     // A connection that was opened before the change waits for the paused process until its timeout.
-    eventually("the port closes", AT_ONCE + PATIENCE, || dock.closed(9500));
-    throughout("it stays closed", WATCHED, || dock.closed(9500));
-    engine.cli("unpause web");
-    dock.await_served(9500);
+    eventually("the port closes", AT_ONCE + CONNECT_TIMEOUT, || {
+        docker.check_closed(9500)
+    });
+    throughout("it stays closed", WATCHED, || docker.check_closed(9500));
+    daemon.cli("unpause web");
+    docker.await_served(9500);
 
-    engine.cli("kill web");
-    eventually("the port closes", AT_ONCE, || dock.closed(9500));
-    throughout("it stays closed", WATCHED, || dock.closed(9500));
+    daemon.cli("kill web");
+    eventually("the port closes", AT_ONCE, || docker.check_closed(9500));
+    throughout("it stays closed", WATCHED, || docker.check_closed(9500));
 }
 
 #[test]
 fn container_out_of_memory_is_withdrawn_and_logged() {
-    let dock = Dock::alone();
-    let engine = &dock.engine;
-    let has_limits = engine.cli("info -f {{.MemoryLimit}}") == "true";
+    let docker = DockerFixture::alone();
+    let daemon = &docker.daemon;
+    let has_limits = daemon.cli("info -f {{.MemoryLimit}}") == "true";
     assert!(
         has_limits,
         "this test needs the control group `memory`: see /proc/cgroups"
@@ -112,83 +116,84 @@ fn container_out_of_memory_is_withdrawn_and_logged() {
         "exit $code",
         "x=0123456789abcdef; for i in $(busybox seq 24); do x=$x$x; done",
     );
-    engine.run_script("web", &format!("{WEB} -m 16m --memory-swap 16m"), &script);
-    dock.await_served(9500);
-    dock.exit("web", 0);
-    eventually("the kernel kills the container", SETTLED, || {
-        let state = &engine.inspect("web")["State"];
+    daemon.run_script("web", &format!("{WEB} -m 16m --memory-swap 16m"), &script);
+    docker.await_served(9500);
+    docker.exit("web", 0);
+    eventually("the kernel kills the container", WAIT_TIMEOUT, || {
+        let state = &daemon.inspect("web")["State"];
         ensure(
             state["OOMKilled"] == true && state["ExitCode"] == 137,
             state,
         )?;
-        dock.closed(9500)
+        docker.check_closed(9500)
     });
-    await_lines(dock.agent(), &["the container is out of memory"]);
-    engine.cli("start web");
-    dock.await_served(9500);
+    await_lines(docker.agent(), &["the container is out of memory"]);
+    daemon.cli("start web");
+    docker.await_served(9500);
 }
 
 #[test]
 fn container_with_rm_stays_listed_after_a_crash_and_is_awaited_by_name_after_a_stop() {
-    let dock = Dock::alone();
-    let (engine, host) = (&dock.engine, dock.lab.host(0));
+    let docker = DockerFixture::alone();
+    let (daemon, host) = (&docker.daemon, docker.lab.host(0));
     let start = |name| {
-        engine.run_script(name, &format!("{WEB} --rm"), SERVE_UNTIL_EXIT);
-        dock.await_served(9500);
+        daemon.run_script(name, &format!("{WEB} --rm"), SERVE_UNTIL_EXIT);
+        docker.await_served(9500);
     };
     let await_removal = || {
-        eventually("the engine removes it", SETTLED, || {
-            ensure(engine.cli("ps -aq").is_empty(), "it is listed")
+        eventually("the engine removes it", WAIT_TIMEOUT, || {
+            ensure(daemon.cli("ps -aq").is_empty(), "it is listed")
         });
     };
     start("first");
-    dock.exit("first", 3);
+    docker.exit("first", 3);
     await_removal();
     run_until(host, "services", 0, &["down: exited with code 3, and --rm"]);
     throughout("it stays listed", WATCHED, || {
-        dock.lists("web", &[Unhealthy])
+        docker.check_listed("web", &[Unhealthy])
     });
 
     start("second");
-    engine.cli("stop -t 0 second");
+    daemon.cli("stop -t 0 second");
     await_removal();
-    run(host, "wait second --gone").prints(0, &["out of traffic on dock"]);
-    run(host, "wait third --gone").prints(1, &["no such instance"]);
-    dock.await_listed("web", &[Tombstone, Tombstone]);
+    run(host, "wait second --gone").assert_prints(0, &["out of traffic on dock"]);
+    run(host, "wait third --gone").assert_prints(1, &["no such instance"]);
+    docker.await_listed("web", &[Tombstone, Tombstone]);
 }
 
 #[test]
 fn regex_namer_follows_a_rename() {
     let pattern = ("SERVICES_NAME_MATCH", "^/(.+)(-[0-9a-z]{7,14})$");
-    let dock = Dock::start(&[], &[], &[("SERVICES_NAMER", "regex"), pattern]);
-    dock.engine.run("checkout-7d9f1c2ab3", WEB);
-    dock.await_listed("checkout", &[Alive]);
-    dock.engine
+    let docker = DockerFixture::start(&[], &[], &[("SERVICES_NAMER", "regex"), pattern]);
+    docker.daemon.run("checkout-7d9f1c2ab3", WEB);
+    docker.await_listed("checkout", &[Alive]);
+    docker
+        .daemon
         .cli("rename checkout-7d9f1c2ab3 basket-7d9f1c2ab3");
     eventually("the name changes", AT_ONCE, || {
-        dock.lists("basket", &[Alive])
+        docker.check_listed("basket", &[Alive])
     });
-    dock.engine.cli("rename basket-7d9f1c2ab3 basket");
+    docker.daemon.cli("rename basket-7d9f1c2ab3 basket");
     eventually("the image is the fallback", AT_ONCE, || {
-        ensure(record(dock.agent(), IMAGE).is_object(), "no such service")
+        ensure(record(docker.agent(), IMAGE).is_object(), "no such service")
     });
 }
 
 #[test]
 fn docker_healthcheck_is_usable() {
-    let dock = Dock::alone();
+    let docker = DockerFixture::alone();
     let check = "-l HealthCheck=Docker --health-cmd '/bin/busybox ls /www/index.html' --health-interval 1s --health-retries 1";
-    dock.engine.run("web", &format!("{WEB} {check}"));
-    dock.await_served(9500);
-    dock.set_healthy("web", false);
-    eventually("the check fails with its output", SETTLED, || {
+    docker.daemon.run("web", &format!("{WEB} {check}"));
+    docker.await_served(9500);
+    docker.set_healthy("web", false);
+    eventually("the check fails with its output", WAIT_TIMEOUT, || {
         has_parts(
-            &local(dock.agent())["checks"],
+            &local_status(docker.agent())["checks"],
             r#""kind":"Docker" … No such file"#,
         )?;
-        dock.lists("web", &[Unhealthy])?;
-        dock.closed(9500)
+        docker.check_listed("web", &[Unhealthy])?;
+        docker.check_closed(9500)
     });
-    dock.set_healthy("web", true);
-    dock.await_served(9500);
+    docker.set_healthy("web", true);
+    docker.await_served(9500);
 }

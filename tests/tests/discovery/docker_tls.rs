@@ -1,11 +1,11 @@
 //! Docker daemons over TCP, with and without TLS, configured by the variables of the Docker CLI.
 
-use blackbox::{Engine, Identity, Lab, Relay, Status, eventually};
+use blackbox::{DockerDaemon, Identity, Lab, Relay, Status, eventually};
 
 use crate::fixtures::{
-    check::SETTLED,
-    dock::{PAGE, WEB},
-    source::{has_parts, local, with_variables},
+    check::WAIT_TIMEOUT,
+    docker::{PAGE, WEB},
+    source::{has_parts, local_status, with_variables},
 };
 
 const TLS_URL: &str = "tcp://10.88.0.1:2376";
@@ -24,39 +24,41 @@ const CLIENT_FILES_V1: &str = "cd \"$0\" && mkdir v1 && cp ca.crt v1/ca.pem && \
 fn reaches_the_engine_by_socket_tcp_and_tls() {
     let lab = Lab::new(&["dock"]);
     let (host, directory) = (lab.host(0), lab.dir().display().to_string());
-    Identity::make(lab.dir(), "10.88.0.1");
+    Identity::generate(lab.dir(), "10.88.0.1");
     host.output(&["sh", "-c", CLIENT_FILES, &directory]);
     host.output(&["sh", "-c", CLIENT_FILES_V1, &directory]);
     let [version_1, mixed] = ["v1", "mixed"].map(|name| format!("{directory}/{name}"));
     // The daemon runs in the lab's directory.
     let files = "--tlscacert=ca.crt --tlscert=server.crt --tlskey=server.key".split(' ');
     let options = Vec::from_iter(files.chain(["--tlsverify", "--host", TLS_URL]));
-    let engine = Engine::start_with(&lab, host, PAGE, &options);
+    let daemon = DockerDaemon::start_with(&lab, host, PAGE, &options);
     // The plain port is a relay, because a daemon uses TLS on all of its TCP ports or on none.
     Relay::start(
         host,
         (host.ip, 2375).into(),
-        &engine.socket().display().to_string(),
+        &daemon.socket().display().to_string(),
     );
-    engine.run("web", WEB);
+    daemon.run("web", WEB);
     let start = |url: &str, variables: &[(&str, &str)]| {
-        let agent = engine.agent(&lab, 0).env("SIDECAR_PROXY", "none");
+        let agent = daemon.agent(&lab, 0).env("SIDECAR_PROXY", "none");
         with_variables(agent.env("DOCKER_URL", url), variables).start()
     };
 
     let verify = ("DOCKER_TLS_VERIFY", "1");
     let certificates = ("DOCKER_CERT_PATH", directory.as_str());
     for (url, variables) in [
-        (engine.url().as_str(), &[][..]),
+        (daemon.url().as_str(), &[][..]),
         ("tcp://10.88.0.1:2375", &[]),
         ("", &[("DOCKER_HOST", TLS_URL), verify, certificates]),
         ("https://10.88.0.1:2376", &[certificates]),
         (TLS_URL, &[("DOCKER_CERT_PATH", &version_1)]),
     ] {
         let agent = start(url, variables);
-        eventually(&format!("{url:?} leads to the container"), SETTLED, || {
-            agent.expect_instances("web", &[("dock", Status::Alive)])
-        });
+        eventually(
+            &format!("{url:?} leads to the container"),
+            WAIT_TIMEOUT,
+            || agent.expect_instances("web", &[("dock", Status::Alive)]),
+        );
     }
     for (variables, reason) in [
         (&[][..], "unreachable … DOCKER_TLS_VERIFY"),
@@ -67,8 +69,8 @@ fn reaches_the_engine_by_socket_tcp_and_tls() {
         ),
     ] {
         let agent = start(TLS_URL, variables);
-        eventually("the reason is shown", SETTLED, || {
-            has_parts(local(&agent), reason)
+        eventually("the reason is shown", WAIT_TIMEOUT, || {
+            has_parts(local_status(&agent), reason)
         });
     }
 }

@@ -6,14 +6,14 @@ use std::{fs, path::PathBuf, time::Duration};
 use blackbox::{
     Agent, AgentBuilder, Cut, Fault, KubeApi, KubePod, Lab, Responder, Route,
     Status::{self, Alive, Tombstone, Unhealthy},
-    eventually, haproxy_target, manifest, project, sidecar, throughout,
+    eventually, haproxy_target, manifest, project_root, sidecar, throughout,
 };
 use serde_json::{Value, json};
 
 use crate::fixtures::{
     agent::output_of,
-    check::{SETTLED, serves},
-    source::{assert_parts, await_source, local, record, served_by},
+    check::{WAIT_TIMEOUT, serves},
+    source::{assert_parts, await_source, local_status, record, served_by},
 };
 
 /// Port of the Service in the cluster, and on the nodes.
@@ -67,7 +67,7 @@ fn daemon<'lab>(lab: &'lab Lab, host: usize, api: &KubeApi) -> AgentBuilder<'lab
 }
 
 fn manifests(name: &str) -> PathBuf {
-    project().join("docs/kubernetes").join(name)
+    project_root().join("docs/kubernetes").join(name)
 }
 
 fn credentials(lab: &Lab) -> PathBuf {
@@ -87,7 +87,7 @@ fn await_state(agent: &Agent, state: &str) -> Value {
 /// Waits until the agent lists pods of `web` on `node-a` with exactly these statuses.
 fn await_pods(agent: &Agent, statuses: &[Status]) {
     let expected = Vec::from_iter(statuses.iter().map(|status| ("node-a", *status)));
-    eventually(&format!("the pods are {statuses:?}"), SETTLED, || {
+    eventually(&format!("the pods are {statuses:?}"), WAIT_TIMEOUT, || {
         agent.expect_instances("web", &expected)
     });
 }
@@ -112,8 +112,8 @@ fn hosts_outside_reach_pods_and_pods_reach_services_outside() {
     let orders = haproxy_target("orders", "http", 8000, 10021);
     let legacy = AgentBuilder::new(&lab, 0).services(&[orders]).start();
     let _daemons = [1, 2].map(|node| daemon(&lab, node, &api).start());
-    let pod = lab.behind(1);
-    eventually("both directions are routed", SETTLED, || {
+    let pod = lab.add_network_behind(1);
+    eventually("both directions are routed", WAIT_TIMEOUT, || {
         served_by(&legacy.host, SERVICE_PORT, &["node-a", "node-b"])?;
         serves(&pod, 10021, "legacy")
     });
@@ -182,14 +182,14 @@ fn unready_or_terminating_pod_is_not_alive() {
     let await_everywhere = |statuses: &[Status], route: &Route| {
         for agent in &agents {
             await_pods(agent, statuses);
-            eventually("the route follows", SETTLED, || {
+            eventually("the route follows", WAIT_TIMEOUT, || {
                 agent.host.expect_route(SERVICE_PORT, route)
             });
         }
     };
     let served = Route::Answer("node-a".to_owned());
     await_everywhere(&[Unhealthy], &Route::Closed);
-    let check = &local(&agents[0])["checks"][first.uid()];
+    let check = &local_status(&agents[0])["checks"][first.uid()];
     assert_eq!(check["last"]["output"], "ContainersNotReady", "{check}");
     first.is_ready = true;
     api.pod(&first);
@@ -225,8 +225,15 @@ fn rereads_a_refused_token_and_uses_tls_at_port_443() {
     await_pods(&agent, &[Alive; 2]);
     await_state(&agent, "following");
     // Only the missing token was an outage.
-    assert_eq!(agent.mentions("msg=\"cannot watch the Kubernetes API"), 1);
-    assert_eq!(agent.mentions("lab-token"), 0, "tokens are not logged");
+    assert_eq!(
+        agent.count_log_lines("msg=\"cannot watch the Kubernetes API"),
+        1
+    );
+    assert_eq!(
+        agent.count_log_lines("lab-token"),
+        0,
+        "tokens are not logged"
+    );
 }
 
 #[test]
@@ -237,7 +244,7 @@ fn keeps_pods_and_catches_up_after_api_failures() {
         .env("SIDECAR_KUBERNETES_HOLD", "4s")
         .start();
     let is_served = || serves(&agent.host, SERVICE_PORT, "node-a");
-    eventually("the service is routed", SETTLED, is_served);
+    eventually("the service is routed", WAIT_TIMEOUT, is_served);
     let mut pods = 1;
     let mut catches_up = || {
         pods += 1;
@@ -274,12 +281,12 @@ fn keeps_pods_and_catches_up_after_api_failures() {
     assert_eq!(source["instances"], pods, "{source}");
     assert!(source["held_until"].is_string(), "{source}");
     throughout("the pods stay", Duration::from_secs(1), is_served);
-    eventually("the hold expires", SETTLED, || {
+    eventually("the hold expires", WAIT_TIMEOUT, || {
         agent.host.expect_route(SERVICE_PORT, &Route::Closed)
     });
     api.fail_no_more();
     await_state(&agent, "following");
-    eventually("the pods return", SETTLED, is_served);
+    eventually("the pods return", WAIT_TIMEOUT, is_served);
 }
 
 #[test]
@@ -299,7 +306,7 @@ fn two_agents_announce_the_pods_of_all_nodes_as_one() {
     });
     let await_both = |agent: &Agent, first, second| {
         // The damping of a flapping instance would last longer.
-        eventually("the agent lists both pods", SETTLED / 3, || {
+        eventually("the agent lists both pods", WAIT_TIMEOUT / 3, || {
             agent.expect_instances("web", &[("node-a", first), ("node-b", second)])
         });
     };
@@ -309,7 +316,7 @@ fn two_agents_announce_the_pods_of_all_nodes_as_one() {
         api.pod(&pods[0]);
         for agent in &agents {
             await_both(agent, status, Alive);
-            assert_eq!(agent.mentions("another"), 0, "{}", agent.log());
+            assert_eq!(agent.count_log_lines("another"), 0, "{}", agent.log());
         }
     }
     // One agent is enough.
@@ -377,7 +384,7 @@ fn lists_the_latest_state_after_expired_watch_or_restore() {
     api.restore(backup);
     await_pods(&agent, &[Alive, Tombstone, Alive, Tombstone]);
     await_state(&agent, "following");
-    assert_eq!(agent.mentions("cannot watch"), 0, "{}", agent.log());
+    assert_eq!(agent.count_log_lines("cannot watch"), 0, "{}", agent.log());
 }
 
 #[test]
@@ -388,7 +395,7 @@ fn explains_unreachable_pods() {
         api.load(list, "web");
     }
     let agent = follower(&lab, 0, &api).start();
-    eventually("the pods are announced", SETTLED, || {
+    eventually("the pods are announced", WAIT_TIMEOUT, || {
         agent.expect_instances("web", &[("n1", Alive), ("n1", Unhealthy)])
     });
     let explanation = output_of(&agent.host, &["explain", "web"]);

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use blackbox::{Agent, AgentBuilder, Engine, Exit, Lab, Status, eventually, throughout};
+use blackbox::{Agent, AgentBuilder, DockerDaemon, Exit, Lab, Status, eventually, throughout};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
     agent::config_errors::run,
     fixtures::{
-        agent::document,
-        check::{SETTLED, ensure},
-        dock::{PAGE, WEB},
+        agent::get_json,
+        check::{WAIT_TIMEOUT, ensure},
+        docker::{PAGE, WEB},
         source::{assert_parts, await_source, record},
     },
 };
@@ -85,7 +85,7 @@ fn syntax_error_is_logged_once_and_withdraws_no_service() {
     let source = await_source(&agent, "static", "invalid");
     assert_parts(source, r#"line 3, column 1 … "instances":1"#);
     throughout("web stays", Duration::from_secs(3), || web_is_alive(&agent));
-    assert_eq!(agent.mentions("line 3, column 1"), 1);
+    assert_eq!(agent.count_log_lines("line 3, column 1"), 1);
     lab.write(FILE, &json!([web(), database()]).to_string());
     await_database(&agent, Status::Alive);
     assert_eq!(await_source(&agent, "static", "following")["instances"], 2);
@@ -110,20 +110,22 @@ fn ports_beyond_the_limit_are_a_problem_until_the_file_is_corrected() {
         Ok(response) => Ok(response.body),
         Err(error) => Err(error.to_string()),
     };
-    let local = eventually("the excess is reported", SETTLED, || {
+    let local = eventually("the excess is reported", WAIT_TIMEOUT, || {
         let local = read("/api/v2/local")?;
         ensure(local.contains("2 of its instances"), &local)?;
         Ok(local)
     });
     assert_parts(local, "solo has reached the per-host limit");
-    let web_json = eventually("web is listed", SETTLED, || read("/api/services/web.json"));
+    let web_json = eventually("web is listed", WAIT_TIMEOUT, || {
+        read("/api/services/web.json")
+    });
     let listed: Value = serde_json::from_str(&web_json).unwrap();
     assert_eq!(
         listed["Services"]["web"][0]["Ports"][0]["ServicePort"],
         9700
     );
     lab.write(FILE, &json!([web()]).to_string());
-    eventually("the problem ends", SETTLED, || {
+    eventually("the problem ends", WAIT_TIMEOUT, || {
         let local = read("/api/v2/local")?;
         ensure(!local.contains("the per-host limit"), local)
     });
@@ -142,26 +144,29 @@ fn sighup_reads_the_file_and_never_ends_the_agent() {
         web_is_alive(&agent)
     });
     // After the start, each signal causes one read, even of an unchanged file.
-    let before = agent.mentions("static file read");
+    let before = agent.count_log_lines("static file read");
     agent.signal(Signal::HUP);
     eventually("the file is read again", SEEN, || {
-        ensure(agent.mentions("static file read") > before, agent.log())
+        ensure(
+            agent.count_log_lines("static file read") > before,
+            agent.log(),
+        )
     });
-    assert_eq!(agent.exit(), None);
+    assert_eq!(agent.exit_status(), None);
 }
 
 #[test]
 fn docker_works_beside_an_invalid_or_valid_file_in_any_order() {
     let lab = Lab::new(&["solo"]);
-    let engine = Engine::start(&lab, lab.host(0), PAGE);
-    engine.run("web", WEB);
+    let daemon = DockerDaemon::start(&lab, lab.host(0), PAGE);
+    daemon.run("web", WEB);
     for sources in ["static docker", "docker,static"] {
-        let agent = engine.agent(&lab, 0).env("SIDECAR_DISCOVERY", sources);
+        let agent = daemon.agent(&lab, 0).env("SIDECAR_DISCOVERY", sources);
         lab.write(FILE, "[{]");
         let agent = agent.env("SIDECAR_PROXY", "none").start();
         assert_eq!(await_source(&agent, "static", "invalid")["instances"], 0);
-        eventually("only the file is awaited", SETTLED, || {
-            let readiness = document(&agent, "/ready").unwrap();
+        eventually("only the file is awaited", WAIT_TIMEOUT, || {
+            let readiness = get_json(&agent, "/ready").unwrap();
             ensure(readiness["awaited"] == json!(["static file"]), readiness)?;
             web_is_alive(&agent)
         });

@@ -16,7 +16,7 @@ use crate::fixtures::{
     agent::stop,
     check::wait,
     plane::{any, connect_echo, contains, respond, target, wait_served},
-    source::{local, record},
+    source::{local_status, record},
 };
 
 /// Port at which a server responds with the name of its host.
@@ -41,7 +41,7 @@ fn released(lab: &Lab) -> PathBuf {
 fn announcer<'lab>(lab: &'lab Lab, entries: &[Value]) -> AgentBuilder<'lab> {
     AgentBuilder::new(lab, 0)
         .program(&with_name_server(lab, "current", &sidecar()))
-        .without("SIDECAR_SEEDS")
+        .env_remove("SIDECAR_SEEDS")
         .services(entries)
 }
 
@@ -70,7 +70,7 @@ fn pooled_connection(host: &Host) -> TcpStream {
 }
 
 fn wait_problem(agent: &Agent, text: &str) {
-    wait(text, || contains(&local(agent)["problems"], text));
+    wait(text, || contains(&local_status(agent)["problems"], text));
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn name_is_followed_and_keeps_its_address_while_dns_is_down() {
     let before = record(&agent, "db");
     assert_eq!(before["Ports"][0]["IP"], json!(lab.host(1).ip));
     // The default check keeps the name, for its `Host` header.
-    contains(local(&agent), &format!("http://db.lab:{PORT}/")).unwrap();
+    contains(local_status(&agent), &format!("http://db.lab:{PORT}/")).unwrap();
 
     drop(dns);
     wait_problem(&agent, "cannot resolve db.lab; keeping its last address");
@@ -108,7 +108,7 @@ fn name_is_followed_and_keeps_its_address_while_dns_is_down() {
 #[test]
 fn static_check_says_that_the_name_server_does_not_respond() {
     let lab = Lab::new(&["announcer"]);
-    let _silent = lab.host(0).datagrams(any(53));
+    let _silent = lab.host(0).bind_udp(any(53));
     let file = lab.write("static.json", &json!([database("db.lab")]).to_string());
     let program = with_name_server(&lab, "current", &sidecar());
     let command = [

@@ -11,14 +11,14 @@ use std::{
 };
 
 use blackbox::{
-    Engine, IMAGE, Lab, LegacyPeer, Page, Reader, Responder, Timing, eventually, require, sidecar,
-    stripped,
+    DocRunner, DockerDaemon, IMAGE, Lab, LegacyPeer, Page, Responder, Timing, eventually, require,
+    sidecar, stripped,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    check::{SETTLED, ensure},
+    check::{WAIT_TIMEOUT, ensure},
     cluster::{PORT, contains},
 };
 
@@ -248,10 +248,10 @@ fn hosts(names: &[&str]) -> Lab {
     Lab::in_subnet([10, 0, 0], names)
 }
 
-fn follow(reader: &mut Reader<'_>, page: &str) {
+fn follow(reader: &mut DocRunner<'_>, page: &str) {
     let aside = ASIDE.iter().filter(|(name, ..)| *name == page);
     let aside: Vec<&str> = aside.map(|(_, line, _)| *line).collect();
-    reader.follows(page, &aside);
+    reader.run_page(page, &aside);
 }
 
 fn service(name: &str, image: &str, service_port: u16) -> Value {
@@ -263,57 +263,57 @@ fn service(name: &str, image: &str, service_port: u16) -> Value {
 }
 
 /// Prints a join line on the first host, which the pages presuppose.
-fn private_cluster(lab: &Lab) -> Reader<'_> {
-    let reader = Reader::new(lab);
-    let printed = reader.types(0, "sidecar join-token", 0);
+fn private_cluster(lab: &Lab) -> DocRunner<'_> {
+    let reader = DocRunner::new(lab);
+    let printed = reader.try_run(0, "sidecar join-token", 0);
     printed.expect("the line is printed");
     reader
 }
 
 /// Starts a daemon on each host. Its image replaces those in the pages, and returns the name of the
 /// host.
-fn engines(lab: &Lab, reader: &Reader<'_>) -> Vec<Engine> {
+fn start_daemons(lab: &Lab, reader: &DocRunner<'_>) -> Vec<DockerDaemon> {
     Vec::from_iter(lab.hosts().iter().enumerate().map(|(number, host)| {
-        let engine = Engine::start(lab, host, &format!("Hostname: {}\n", host.name));
+        let daemon = DockerDaemon::start(lab, host, &format!("Hostname: {}\n", host.name));
         for name in ["nginx", "traefik/whoami"] {
-            engine.docker(&["tag", IMAGE, name]);
+            daemon.docker(&["tag", IMAGE, name]);
         }
-        reader.has_engine(number, &engine);
-        engine
+        reader.link_docker_socket(number, &daemon);
+        daemon
     }))
 }
 
 /// Repeats a script on a host until its output has a text this many times.
-fn await_output(reader: &Reader<'_>, host: usize, script: &str, part: &str, count: usize) {
-    eventually(script, SETTLED, || {
-        let output = reader.types(host, script, 0)?;
+fn await_output(reader: &DocRunner<'_>, host: usize, script: &str, part: &str, count: usize) {
+    eventually(script, WAIT_TIMEOUT, || {
+        let output = reader.try_run(host, script, 0)?;
         ensure(output.matches(part).count() == count, output)
     });
 }
 
 /// An agent of the private cluster with these services and variables, which the pages presuppose.
-fn agent(reader: &mut Reader<'_>, host: usize, services: &[Value], variables: &str) {
+fn agent(reader: &mut DocRunner<'_>, host: usize, services: &[Value], variables: &str) {
     let file = format!("services-{host}.json");
-    reader.puts(host, &file, &Value::from(services.to_vec()).to_string());
+    reader.write_file(host, &file, &Value::from(services.to_vec()).to_string());
     let script = format!("SIDECAR_JOIN=… {variables} STATIC_CONFIG_FILE={file} sidecar");
-    reader.starts(host, &script);
+    reader.spawn(host, &script);
 }
 
 #[test]
 fn docker_pages_work_as_shown() {
     require("sysctl");
     let lab = hosts(&["web-01", "web-02"]);
-    let mut reader = Reader::new(&lab);
-    let engines = engines(&lab, &reader);
+    let mut reader = DocRunner::new(&lab);
+    let daemons = start_daemons(&lab, &reader);
     let changes = [r#"ENTRYPOINT ["sidecar"]"#, "LABEL SidecarDiscover=false"];
     let program = stripped(&lab, &sidecar());
     let files = [(Path::new(&program), "usr/local/bin/sidecar")];
-    engines[1].import_files(&lab, "sidecar", &files, &changes);
+    daemons[1].import_files(&lab, "sidecar", &files, &changes);
     for part in ["## Firewall", "## Other distributions", "## Containers"] {
-        reader.follows_part("docs/start/install.md", part);
+        reader.run_section("docs/start/install.md", part);
     }
     // The invitation is used up.
-    let printed = reader.types(0, "sidecar join-token", 0);
+    let printed = reader.try_run(0, "sidecar join-token", 0);
     printed.expect("the line is printed");
     for page in [
         "docs/discovery/labels.md",
@@ -326,25 +326,25 @@ fn docker_pages_work_as_shown() {
         "## From Registrator and Consul",
         "## From one Traefik per host",
     ] {
-        reader.follows_part("docs/integrations/migration.md", part);
+        reader.run_section("docs/integrations/migration.md", part);
     }
     replace_agent_by_compose(&reader);
 }
 
 /// Replaces the second host's agent with that of the annotated Compose file, whose service the first host then reaches.
-fn replace_agent_by_compose(reader: &Reader<'_>) {
-    let blocks = Page::read("docs/start/install.md").part("## The agent in a Compose file");
+fn replace_agent_by_compose(reader: &DocRunner<'_>) {
+    let blocks = Page::read("docs/start/install.md").section("## The agent in a Compose file");
     let [file, commands, ..] = &blocks[..] else {
         panic!("{blocks:#?}");
     };
-    reader.puts(1, "compose.yaml", &file.text);
+    reader.write_file(1, "compose.yaml", &file.text);
     // Debian 12 has no plug-in for Compose.
     let compose = blackbox::stable_compose().display().to_string();
     let commands = commands.text.replace("docker compose", &compose);
     let script = format!("docker stop sidecar\ndocker rm sidecar\n{commands}");
-    reader.types(1, &script, 0).expect("Compose starts both");
-    eventually("the other host reaches the service", SETTLED, || {
-        reader.types(0, "curl -f http://192.168.168.168:10088/", 0)
+    reader.try_run(1, &script, 0).expect("Compose starts both");
+    eventually("the other host reaches the service", WAIT_TIMEOUT, || {
+        reader.try_run(0, "curl -f http://192.168.168.168:10088/", 0)
     });
 }
 
@@ -355,7 +355,7 @@ fn operation_pages_work_as_shown() {
     let lab = hosts(&["web-01", "web-02", "web-03"]);
     let _services = Responder::on_each(&lab, PORT);
     let mut reader = private_cluster(&lab);
-    reader.puts(0, "token", "0123456789abcdef0123456789abcdef\n");
+    reader.write_file(0, "token", "0123456789abcdef0123456789abcdef\n");
     let variables = "SIDECAR_API_TOKEN_FILE=token SIDECAR_PROFILER=true";
     let database = service("orders-db", "postgres 16.2", 10432);
     let mut failing = service("billing", "billing:3", 10090);
@@ -368,7 +368,9 @@ fn operation_pages_work_as_shown() {
     await_output(&reader, 0, list, " Alive ", 2);
     // `history web` needs an event, and instances that an agent finds at its start are none.
     let drain = "sidecar drain web --wait && sidecar undrain web --wait";
-    reader.types(0, drain, 0).expect("web is drained and back");
+    reader
+        .try_run(0, drain, 0)
+        .expect("web is drained and back");
     for page in [
         "docs/reference/commands.md",
         "docs/discovery/drains.md",
@@ -381,10 +383,10 @@ fn operation_pages_work_as_shown() {
         follow(&mut reader, page);
     }
     // These drain an instance and change the keys, so they come last.
-    reader.follows_part("docs/reference/security.md", "## The API");
-    reader.follows_part("docs/reference/proxy.md", "## Tunnels");
+    reader.run_section("docs/reference/security.md", "## The API");
+    reader.run_section("docs/reference/proxy.md", "## Tunnels");
     follow(&mut reader, "docs/guides/hosts.md");
-    reader.follows_part("docs/reference/security.md", "## Gossip keys");
+    reader.run_section("docs/reference/security.md", "## Gossip keys");
 }
 
 #[test]
@@ -397,17 +399,17 @@ fn reboot_and_retirement_work_as_shown() {
     }
     await_output(&reader, 1, "sidecar services web", " Alive ", 2);
     let page = Page::read("docs/guides/hosts.md");
-    let [drain, undrain] = &page.part("## Rebooting a host")[..] else {
+    let [drain, undrain] = &page.section("## Rebooting a host")[..] else {
         panic!("expected two blocks");
     };
-    let expel = &page.part("## Retiring a host")[0];
-    reader.follows_block(&page, drain);
-    reader.restarts(1, Signal::TERM);
+    let expel = &page.section("## Retiring a host")[0];
+    reader.run_block(&page, drain);
+    reader.restart(1, Signal::TERM);
     await_output(&reader, 0, "sidecar services web", " Draining ", 1);
-    reader.follows_block(&page, undrain);
-    reader.follows_block(&page, drain);
-    reader.stops(1);
-    reader.follows_block(&page, expel);
+    reader.run_block(&page, undrain);
+    reader.run_block(&page, drain);
+    reader.stop(1);
+    reader.run_block(&page, expel);
 }
 
 #[test]
@@ -416,9 +418,9 @@ fn laptop_page_works_as_shown() {
     let lab = hosts(&["web-01", "laptop"]);
     let _services = Responder::on_each(&lab, PORT);
     let mut reader = private_cluster(&lab);
-    let engine = Engine::start(&lab, lab.host(0), "");
-    let image = blackbox::Image::of_postgres(&lab);
-    engine.import(
+    let daemon = DockerDaemon::start(&lab, lab.host(0), "");
+    let image = blackbox::Image::postgres(&lab);
+    daemon.import(
         &image,
         "postgres",
         &[
@@ -427,8 +429,8 @@ fn laptop_page_works_as_shown() {
             r#"CMD ["/start"]"#,
         ],
     );
-    engine.cli("run -d -l SidecarCompose=shop/db postgres");
-    reader.has_engine(0, &engine);
+    daemon.cli("run -d -l SidecarCompose=shop/db postgres");
+    reader.link_docker_socket(0, &daemon);
     agent(
         &mut reader,
         0,
@@ -437,7 +439,7 @@ fn laptop_page_works_as_shown() {
     );
     await_output(&reader, 0, "sidecar services shop/db", " Alive ", 1);
     for part in ["## Giving a colleague access", "## Connecting"] {
-        reader.follows_part("docs/guides/laptops.md", part);
+        reader.run_section("docs/guides/laptops.md", part);
     }
     await_output(&reader, 1, "curl -sf 127.0.0.1:10025", "web-01", 1);
     await_output(&reader, 0, "sidecar expel guest-ana", "is expelled", 1);
@@ -454,13 +456,13 @@ fn dns_page_works_as_shown() {
     let service = service("awesome-svc", "web:1.2", 10080);
     agent(&mut reader, 1, &[service], "");
     // The page queries the host's resolver before it describes its configuration.
-    reader.puts(0, "/etc/resolv.conf", "nameserver 192.168.168.168\n");
+    reader.write_file(0, "/etc/resolv.conf", "nameserver 192.168.168.168\n");
     follow(&mut reader, "docs/discovery/dns.md");
     // The table of clients.
     let bash = "echo >/dev/tcp/services/awesome-svc";
-    reader.types(0, bash, 0).expect("Bash accepts the name");
+    reader.try_run(0, bash, 0).expect("Bash accepts the name");
     let malformed_url = 3;
-    let curl = reader.types(0, "curl http://services:awesome-svc/", malformed_url);
+    let curl = reader.try_run(0, "curl http://services:awesome-svc/", malformed_url);
     curl.expect("curl rejects it");
 }
 
@@ -471,7 +473,7 @@ fn envoy_page_works_as_shown() {
     let _services = Responder::on_each(&lab, PORT);
     let mut reader = private_cluster(&lab);
     agent(&mut reader, 1, &[service("web", "web:1.2", 10080)], "");
-    reader.follows_part("docs/integrations/haproxy-and-envoy.md", "## Envoy");
+    reader.run_section("docs/integrations/haproxy-and-envoy.md", "## Envoy");
 }
 
 #[test]
@@ -481,8 +483,8 @@ fn kernel_and_haproxy_pages_work_as_shown() {
     }
     let lab = hosts(&["web-01", "web-02", "web-03"]);
     let mut reader = private_cluster(&lab);
-    reader.follows_part("docs/reference/proxy.md", "## The kernel as data plane");
-    reader.follows_part("docs/integrations/haproxy-and-envoy.md", "## HAProxy");
+    reader.run_section("docs/reference/proxy.md", "## The kernel as data plane");
+    reader.run_section("docs/integrations/haproxy-and-envoy.md", "## HAProxy");
     await_output(&reader, 0, "sidecar members", " alive ", 2);
 }
 
@@ -493,54 +495,54 @@ fn migration_from_go_sidecar_works_as_shown() {
     let _services = Responder::on_each(&lab, PORT);
     let mut go = LegacyPeer::start(lab.host(0).clone(), "default", Timing::GO);
     go.offer_routed("3f2a9c0d77e1", "web", PORT, 10080);
-    let mut reader = Reader::new(&lab);
+    let mut reader = DocRunner::new(&lab);
     // Remains of Go Sidecar after its end: its address, and a running HAProxy.
     let left = "defaults\n    mode http\n    timeout connect 5s\n    timeout client 1m\n    timeout server 1m\n\
                 listen web-10080\n    bind 192.168.168.168:10080\n    server web 10.0.0.1:8300\n";
-    reader.puts(1, "/etc/haproxy.cfg", left);
+    reader.write_file(1, "/etc/haproxy.cfg", left);
     let leave = "ip address add 192.168.168.168/32 dev lo\n\
                  haproxy -D -f /etc/haproxy.cfg -p /var/run/haproxy.pid";
-    reader.types(1, leave, 0).expect("HAProxy starts");
-    reader.follows_part("docs/integrations/migration.md", "## From Go Sidecar");
+    reader.try_run(1, leave, 0).expect("HAProxy starts");
+    reader.run_section("docs/integrations/migration.md", "## From Go Sidecar");
     // The agent's own proxy adds this field.
     let request = "curl -i http://192.168.168.168:10080/ | tr A-Z a-z";
     await_output(&reader, 1, request, "\nvia: ", 1);
 }
 
 /// The README's commands for an agent that is already installed, on two hosts.
-fn follow_readme(reader: &mut Reader<'_>) {
+fn follow_readme(reader: &mut DocRunner<'_>) {
     let page = Page::read("README.md");
-    let labels = page.part("## One host").pop().expect("it has blocks");
-    reader.follows_block(&page, &labels);
-    reader.follows_part("README.md", "## A second host");
+    let labels = page.section("## One host").pop().expect("it has blocks");
+    reader.run_block(&page, &labels);
+    reader.run_section("README.md", "## A second host");
 }
 
 /// It takes less than a minute, with only the gossip port and the published ports open.
 #[test]
 fn readme_sets_up_private_cluster_in_four_commands() {
     let lab = hosts(&["web-01", "web-02"]);
-    let mut reader = Reader::new(&lab);
-    let _engines = engines(&lab, &reader);
+    let mut reader = DocRunner::new(&lab);
+    let _daemons = start_daemons(&lab, &reader);
     // Each host accepts only its own packets and responses, until the documented rules open the one port.
     let closed = "iptables -A INPUT -i lo -j ACCEPT\n\
                   iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT\n\
                   iptables -A INPUT -j DROP";
-    let opened = &Page::read("docs/start/install.md").part("## Firewall")[0].text;
+    let opened = &Page::read("docs/start/install.md").section("## Firewall")[0].text;
     for host in 0..2 {
         for rules in [closed, opened.as_str()] {
-            reader.types(host, rules, 0).expect("the rules are valid");
+            reader.try_run(host, rules, 0).expect("the rules are valid");
         }
     }
     let begun = Instant::now();
     for host in 0..2 {
-        reader.starts(host, "sidecar");
+        reader.spawn(host, "sidecar");
         await_output(&reader, host, "sidecar members", " alive ", 1);
     }
     follow_readme(&mut reader);
     await_output(&reader, 1, "curl -s http://services:9500/", "web-01", 1);
     for host in 0..2 {
         let overview = "curl -s localhost:7777/api/v2/overview";
-        let overview = reader.types(host, overview, 0).expect("the API responds");
+        let overview = reader.try_run(host, overview, 0).expect("the API responds");
         assert!(overview.contains(r#""encrypted":true"#), "{overview}");
     }
     let took = begun.elapsed();

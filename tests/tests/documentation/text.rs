@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, process::Command};
 
-use blackbox::{Page, project, sidecar};
+use blackbox::{Page, project_root, sidecar};
 use serde_json::Value;
 
 use super::ASIDE;
@@ -169,7 +169,7 @@ fn links_resolve() {
     pages.extend(["ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(Page::read));
     for page in &pages {
         for (line, path, heading) in page.links() {
-            let at = project().join(&path);
+            let at = project_root().join(&path);
             let name = path.display().to_string();
             let leads = match heading {
                 None => at.exists(),
@@ -193,7 +193,7 @@ fn every_variable_is_known_to_the_program() {
     let help = Command::new(sidecar()).args(["help", "variables"]).output();
     let mut known = String::from_utf8(help.unwrap().stdout).unwrap();
     // The help has only the agent's settings. `crates/sidecar/tests/released.rs` shows that these are still read.
-    for release in fs::read_dir(project().join("tests/vectors/released")).unwrap() {
+    for release in fs::read_dir(project_root().join("tests/vectors/released")).unwrap() {
         let list = release.unwrap().path().join("variables");
         known += &fs::read_to_string(list).unwrap_or_default();
     }

@@ -13,8 +13,8 @@ use rustix::process::Signal;
 
 use crate::{
     fixtures::{
-        agent::{stop, v2_document},
-        check::{Check, SETTLED, ensure, equals, wait},
+        agent::{get_v2_json, stop},
+        check::{Check, WAIT_TIMEOUT, ensure, equals, wait},
         cluster::{PORT, Run, contains, items, on_all, service},
         plane::{
             announce, any, describe, ping, receive, respond, respond_udp, udp_socket, udp_target,
@@ -50,17 +50,17 @@ fn laptop(lab: &Lab) -> &Host {
 pub(crate) fn connect(lab: &Lab, line: &str, arguments: &str) -> Process {
     let command = as_user(line, &format!("connect {arguments}"));
     let command = Vec::from_iter(command.iter().map(String::as_str));
-    lab.program(lab.hosts().len() - 1, "guest", &command)
+    lab.spawn(lab.hosts().len() - 1, "guest", &command)
 }
 
 /// Runs a command there.
-fn types(lab: &Lab, line: &str, arguments: &str) -> Run {
+fn run_as_user(lab: &Lab, line: &str, arguments: &str) -> Run {
     let command = as_user(line, arguments);
     Run::of(laptop(lab).run(&Vec::from_iter(command.iter().map(String::as_str))))
 }
 
 /// For a command that may print several lines of errors.
-fn assert_ends(run: &Run, code: i32, words: &[&str]) {
+fn assert_exit(run: &Run, code: i32, words: &[&str]) {
     assert_eq!(
         (run.code, contains(&run.stderr, words)),
         (Some(code), Ok(())),
@@ -87,7 +87,7 @@ fn local(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-pub(crate) fn answers(lab: &Lab, port: u16, body: &str) -> Check {
+pub(crate) fn check_response(lab: &Lab, port: u16, body: &str) -> Check {
     equals(
         laptop(lab).get(local(port), "/").map_err(describe)?.body,
         body,
@@ -100,7 +100,7 @@ fn open_echo(lab: &Lab) -> Check<TcpStream> {
 }
 
 fn assert_is_reset(mut stream: TcpStream) {
-    stream.set_read_timeout(Some(SETTLED)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let end = stream.read(&mut [0]).map_err(|error| error.kind());
     assert_eq!(end, Err(ErrorKind::ConnectionReset));
 }
@@ -110,7 +110,7 @@ fn await_entrance(lab: &Lab, service: &str, host: usize) {
     let way = format!("through a tunnel to {}:", lab.host(host).ip);
     wait(&way, || {
         contains(
-            &types(lab, "", &format!("explain {service}")).stdout,
+            &run_as_user(lab, "", &format!("explain {service}")).stdout,
             &[&way],
         )
     });
@@ -157,14 +157,16 @@ fn guest_follows_its_services_directly_and_through_its_member() {
     let other_program = laptop(&lab).listen(local(9501));
     let guest = connect(&lab, &line, "");
 
-    wait("a host out of reach answers", || answers(&lab, 9502, "far"));
+    wait("a host out of reach answers", || {
+        check_response(&lab, 9502, "far")
+    });
     let taken = "port 9501 is taken by another program → sidecar connect 19501:near:9501";
     wait("the table is printed", || {
         contains(&guest.log(), &["127.0.0.1:9502", taken])
     });
     for (command, port) in [("connect near", 9501), ("connect -- true", DB)] {
-        assert_ends(
-            &types(&lab, &line, command),
+        assert_exit(
+            &run_as_user(&lab, &line, command),
             1,
             &[&format!("port {port} is taken")],
         );
@@ -176,7 +178,9 @@ fn guest_follows_its_services_directly_and_through_its_member() {
     assert_eq!(at_ipv6(9502), Ok("far".to_owned()));
     at_ipv6(9501).expect_err("localhost stays with the other program");
     drop(other_program);
-    wait("the free port is served", || answers(&lab, 9501, "near"));
+    wait("the free port is served", || {
+        check_response(&lab, 9501, "near")
+    });
     wait("at ::1 too", || equals(at_ipv6(9501)?, "near"));
     await_entrance(&lab, "near", 1);
     let socket = udp_socket(laptop(&lab), 0, Duration::from_secs(1));
@@ -190,35 +194,37 @@ fn guest_follows_its_services_directly_and_through_its_member() {
         &mut agents[1],
         &[service("new", 9600), service("secret", 9601)],
     );
-    wait("a new service is served", || answers(&lab, 9600, "near"));
-    let listed = types(&lab, "", "services")
-        .prints(0, &["new", "far"])
+    wait("a new service is served", || {
+        check_response(&lab, 9600, "near")
+    });
+    let listed = run_as_user(&lab, "", "services")
+        .assert_prints(0, &["new", "far"])
         .stdout;
     assert!(
         !listed.contains("secret") && !listed.contains("gate"),
         "{listed}"
     );
-    types(&lab, "", "explain secret").prints(1, &["its invitation allows only"]);
-    assert_ends(
-        &types(&lab, &line, "connect gate"),
+    run_as_user(&lab, "", "explain secret").assert_prints(1, &["its invitation allows only"]);
+    assert_exit(
+        &run_as_user(&lab, &line, "connect gate"),
         1,
         &["the invitation allows only"],
     );
-    types(&lab, "", "drain --host").fails(4, &["this is a guest"]);
+    run_as_user(&lab, "", "drain --host").assert_fails(4, &["this is a guest"]);
     let _at_localhost = laptop(&lab).listen((Ipv6Addr::LOCALHOST, 7000).into());
     for (program, code) in [("false", 1), ("/misspelled", 127)] {
-        let run = types(&lab, &line, &format!("connect 7000:far -- {program}"));
+        let run = run_as_user(&lab, &line, &format!("connect 7000:far -- {program}"));
         let lines = [
             "127.0.0.1:7000  far:9502",
             "localhost:7000 is used by another program",
         ];
-        assert_ends(&run, code, &lines);
+        assert_exit(&run, code, &lines);
     }
 
-    operate(&lab, 2, "members").prints(0, &["guest-ana", "near,far,dns,new"]);
+    operate(&lab, 2, "members").assert_prints(0, &["guest-ana", "near,far,dns,new"]);
     assert_eq!(agents[0].expect_members(&["gate", "near", "far"]), Ok(()));
     wait("the map names the guest", || {
-        let traffic = v2_document(&agents[2], "traffic?service=far")?;
+        let traffic = get_v2_json(&agents[2], "traffic?service=far")?;
         let mut callers = items(&traffic["services"][0]["callers"]);
         ensure(
             callers.any(|caller| caller["name"] == "guest-ana"),
@@ -229,9 +235,11 @@ fn guest_follows_its_services_directly_and_through_its_member() {
     let member = followed_member(&lab);
     if member != "near" {
         confine(&lab, &[1, 2]);
-        wait("the member is the detour", || answers(&lab, 9600, "near"));
+        wait("the member is the detour", || {
+            check_response(&lab, 9600, "near")
+        });
     }
-    assert_eq!(guest.mentions(&line), 0);
+    assert_eq!(guest.count_log_lines(&line), 0);
 }
 
 /// Returns the response of the guest's API, which answers only to local names.
@@ -262,7 +270,7 @@ fn guest_goes_on_after_sleep_another_network_and_the_death_of_its_member() {
 
     // Its member has a new service meanwhile, and the way has forgotten its connections.
     guest.signal(Signal::STOP);
-    lab.cable(3, false);
+    lab.set_link_up(3, false);
     announce(&lab, &mut agents[0], &[service("new", 9600)]);
     let [first, second, third, _] = laptop(&lab)
         .ip
@@ -275,12 +283,14 @@ fn guest_goes_on_after_sleep_another_network_and_the_death_of_its_member() {
     wait("it does not claim to be current", || {
         contains(&ask(&lab, "/ready"), &["member"])
     });
-    types(&lab, "", "explain db").prints(0, &["may be out of date"]);
+    run_as_user(&lab, "", "explain db").assert_prints(0, &["may be out of date"]);
     for command in ["services", "services db", "members"] {
-        assert_ends(&types(&lab, "", command), 0, &["may be out of date"]);
+        assert_exit(&run_as_user(&lab, "", command), 0, &["may be out of date"]);
     }
-    lab.cable(3, true);
-    wait("it has the new service", || answers(&lab, 9600, "gate"));
+    lab.set_link_up(3, true);
+    wait("it has the new service", || {
+        check_response(&lab, 9600, "gate")
+    });
     assert_is_reset(open);
 
     let open = open_echo(&lab).unwrap();
@@ -295,7 +305,7 @@ fn guest_goes_on_after_sleep_another_network_and_the_death_of_its_member() {
     let open = open_echo(&lab).unwrap();
     guest.signal(Signal::INT);
     assert_is_reset(open);
-    assert_eq!(guest.ends(SETTLED).0, Exit::Code(0));
+    assert_eq!(guest.wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(0));
 }
 
 #[test]
@@ -313,24 +323,27 @@ fn every_member_refuses_a_guest_after_its_end() {
     join_token(&lab, lab.host(1), "--finish").token();
     ping(&open).expect("a guest does not depend on the gossip key");
 
-    operate(&lab, 1, "expel guest-ana").prints(0, &["confirmed by far, gate, near"]);
+    operate(&lab, 1, "expel guest-ana").assert_prints(0, &["confirmed by far, gate, near"]);
     assert_is_reset(open);
     for (port, host) in (9500..).zip(&lab.hosts()[..3]) {
         wait("the member refuses", || {
-            ensure(answers(&lab, port, &host.name).is_err(), port)
+            ensure(check_response(&lab, port, &host.name).is_err(), port)
         });
     }
     guest.signal(Signal::HUP);
-    assert_eq!(guest.ends(SETTLED).0, Exit::Code(128 + 1));
+    assert_eq!(guest.wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(128 + 1));
     stop(&mut agents[0], Signal::TERM);
     agents[0].restart();
-    types(&lab, &line, "connect").fails(4, &["near revoked the invitation", "invite --guest"]);
-    types(&lab, &invite(&lab, 1, "--guest --ttl 1ms"), "connect").fails(4, &["expired at"]);
+    run_as_user(&lab, &line, "connect")
+        .assert_fails(4, &["near revoked the invitation", "invite --guest"]);
+    run_as_user(&lab, &invite(&lab, 1, "--guest --ttl 1ms"), "connect")
+        .assert_fails(4, &["expired at"]);
 
     let mut guest = connect(&lab, &invite(&lab, 1, "--guest --name bo"), "");
     wait("the next guest is served", || open_echo(&lab));
-    operate(&lab, 2, "expel near").prints(0, &["because the expelled host invited them: guest-bo"]);
-    assert_eq!(guest.ends(SETTLED).0, Exit::Code(4));
+    operate(&lab, 2, "expel near")
+        .assert_prints(0, &["because the expelled host invited them: guest-bo"]);
+    assert_eq!(guest.wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(4));
 }
 
 #[test]
@@ -339,13 +352,14 @@ fn lines_of_hosts_and_guests_are_not_interchangeable() {
     let token = join_token(&lab, lab.host(0), "").token();
     let _agent = private(&lab, 0, &token).start();
     let line = invite(&lab, 0, "--guest");
-    types(&lab, &token, "connect").fails(2, &["a join line for a host", "invite --guest"]);
-    assert_ends(
-        &types(&lab, &line, "config"),
+    run_as_user(&lab, &token, "connect")
+        .assert_fails(2, &["a join line for a host", "invite --guest"]);
+    assert_exit(
+        &run_as_user(&lab, &line, "config"),
         1,
         &["a guest invitation, for `sidecar connect`"],
     );
-    assert_ends(
+    assert_exit(
         &operate(&lab, 0, "invite --guest --only="),
         2,
         &["expected the name of a service"],
@@ -357,14 +371,16 @@ fn any_user_of_a_member_gets_its_service_ports_without_a_line() {
     let lab = Lab::new(&["member"]);
     let _server = respond(lab.host(0), PORT, "member");
     respond_udp(lab.host(0), ECHO, |request, _| request.to_vec());
-    types(&lab, "", "connect web").fails(2, &["no agent runs on this host"]);
+    run_as_user(&lab, "", "connect web").assert_fails(2, &["no agent runs on this host"]);
     let token = join_token(&lab, lab.host(0), "").token();
     let services = [service("web", 9500), udp_target("dns", ECHO, DB)];
     let _agent = private(&lab, 0, &token).services(&services).start();
     // The container of an agent has the line of its host.
     let _connect = connect(&lab, &token, "7000:web 7001:dns");
-    wait("the service answers", || answers(&lab, 7000, "member"));
-    let socket = lab.host(0).datagrams((Ipv6Addr::LOCALHOST, 0).into());
+    wait("the service answers", || {
+        check_response(&lab, 7000, "member")
+    });
+    let socket = lab.host(0).bind_udp((Ipv6Addr::LOCALHOST, 0).into());
     socket
         .set_read_timeout(Some(Duration::from_secs(1)))
         .unwrap();
@@ -374,8 +390,8 @@ fn any_user_of_a_member_gets_its_service_ports_without_a_line() {
             .map_err(describe)?;
         equals(receive(&socket)?.0, "query")
     });
-    assert_ends(
-        &types(&lab, "", "connect wbe -- true"),
+    assert_exit(
+        &run_as_user(&lab, "", "connect wbe -- true"),
         1,
         &["no host runs this service"],
     );
@@ -395,7 +411,9 @@ fn earlier_build_serves_a_guest() {
     });
     laptop(&lab).output(&["ip", "address", "flush", "dev", "lo", "to", "::1"]);
     let mut guest = connect(&lab, &invite(&lab, 0, "--guest --name ana"), "");
-    wait("the guest is served", || answers(&lab, 9500, "earlier"));
-    operate(&lab, 0, "expel guest-ana").prints(0, &["is expelled"]);
-    assert_eq!(guest.ends(SETTLED).0, Exit::Code(4));
+    wait("the guest is served", || {
+        check_response(&lab, 9500, "earlier")
+    });
+    operate(&lab, 0, "expel guest-ana").assert_prints(0, &["is expelled"]);
+    assert_eq!(guest.wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(4));
 }

@@ -26,18 +26,18 @@ fn session(host: &Host, address: SocketAddr) -> TcpStream {
 /// Returns a guest and its session. With a program it outlasts its invitation, so only the member can end the session.
 fn guest(lab: &Lab, name: &str, port: u16) -> (Process, TcpStream) {
     // The program would not start without an instance.
-    operate(lab, 0, "wait db").prints(0, &[]);
+    operate(lab, 0, "wait db").assert_prints(0, &[]);
     let line = invite(lab, 0, &format!("--guest --name {name}"));
     let command = as_user(&line, &format!("connect {port}:db -- sleep 600"));
     let command = Vec::from_iter(command.iter().map(String::as_str));
-    let process = lab.program(lab.hosts().len() - 1, name, &command);
+    let process = lab.spawn(lab.hosts().len() - 1, name, &command);
     (process, session(laptop(lab), local(port)))
 }
 
 /// Replaces the proxy by a change of a setting.
 fn restart(agent: &mut Agent, threads: &str) {
     stop(agent, Signal::USR1);
-    agent.set("SIDECAR_PROXY_THREADS", threads);
+    agent.set_env("SIDECAR_PROXY_THREADS", threads);
     start_again(agent);
 }
 
@@ -53,7 +53,7 @@ fn only_sessions_of_the_excluded_end_after_several_replacements() {
     }
     ping(&of_ana).expect("a session outlasts the replacements");
 
-    operate(&lab, 1, "expel guest-ana").prints(0, &["close within 10 s"]);
+    operate(&lab, 1, "expel guest-ana").assert_prints(0, &["close within 10 s"]);
     assert_is_reset(of_ana);
     // The expelled host does not close its side.
     agents[2].kill();
@@ -76,12 +76,12 @@ fn released_proxy_ends_with_a_guest_that_it_may_serve() {
     // The released proxy has never known this guest.
     let (_bo, of_bo) = guest(&lab, "bo", 7002);
     let (_cy, of_cy) = guest(&lab, "cy", 7003);
-    operate(&lab, 0, "expel guest-bo").prints(0, &["is expelled"]);
+    operate(&lab, 0, "expel guest-bo").assert_prints(0, &["is expelled"]);
     assert_is_reset(of_bo);
     ping(&of_ana).unwrap();
-    assert_eq!(agents[0].mentions("stopping a replaced proxy"), 0);
+    assert_eq!(agents[0].count_log_lines("stopping a replaced proxy"), 0);
 
-    operate(&lab, 0, "expel guest-ana").prints(0, &["is expelled"]);
+    operate(&lab, 0, "expel guest-ana").assert_prints(0, &["is expelled"]);
     assert_is_reset(of_ana);
     ping(&of_cy).expect("the current proxy goes on");
 }

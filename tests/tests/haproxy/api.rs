@@ -8,8 +8,8 @@ use std::{
 };
 
 use blackbox::{
-    AgentBuilder, Answer, Exit, Haproxy, Host, Lab, Process, Request, Responder, Response, sidecar,
-    throughout, under_load,
+    AgentBuilder, Exit, Haproxy, Host, Lab, MockResponse, Process, Request, Responder, Response,
+    sidecar, throughout, under_load,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ pub(crate) fn companion(lab: &Lab, variables: &[String], arguments: &[&str]) -> 
     let program = sidecar().display().to_string();
     let variables = Vec::from_iter(variables.iter().map(String::as_str));
     let command = [&["env"], &*variables, &[&program, "haproxy-api"], arguments];
-    let process = lab.program(0, "haproxy-api", &command.concat());
+    let process = lab.spawn(0, "haproxy-api", &command.concat());
     wait("the companion listens", || health(lab.host(0)));
     process
 }
@@ -132,7 +132,7 @@ fn redeploying_agent_or_companion_fails_no_request() {
     let keeps_serving = || throughout("HAProxy serves", AWAY, || serves(front, PORT, "far"));
     let requests = under_load(front, &[PORT], || {
         for signal in [Signal::TERM, Signal::USR1] {
-            let watches = || companion.mentions("msg=\"watching the agent for changes\"");
+            let watches = || companion.count_log_lines("msg=\"watching the agent for changes\"");
             let before = watches();
             stop(&mut agent, signal);
             keeps_serving();
@@ -142,7 +142,7 @@ fn redeploying_agent_or_companion_fails_no_request() {
             });
         }
         companion.signal(Signal::TERM);
-        assert_eq!(companion.ends(SETTLED).0, Exit::Code(0));
+        assert_eq!(companion.wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(0));
         keeps_serving();
         companion = start();
         wait_healthy(front);
@@ -155,10 +155,10 @@ fn redeploying_agent_or_companion_fails_no_request() {
     wait_served(front, OTHER, "far");
 
     // A restart of HAProxy does not change the cluster's records.
-    let changes = agent.mentions("service changed");
+    let changes = agent.count_log_lines("service changed");
     haproxy.kill();
     wait_served(front, PORT, "far");
-    assert_eq!(agent.mentions("service changed"), changes);
+    assert_eq!(agent.count_log_lines("service changed"), changes);
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn fetches_state_at_start_and_applies_only_newer_events() {
     let (near, far) = (front.ip, lab.host(1).ip);
     let agent = Responder::start(lab.host(1), any(7777));
     let initial = state(10, &[("web", PORT, far)]).to_string();
-    agent.set("/state.json", Answer::ok(&initial));
+    agent.set("/state.json", MockResponse::ok(&initial));
     let settings = format!(
         "[haproxy_api]\nbind_ip = \"127.0.0.1\"\nbind_port = {API}\n\
          [haproxy]\nbind_ip = \"192.168.168.168\"\nconfig_file = {:?}\npid_file = {:?}\n\
@@ -193,7 +193,7 @@ fn fetches_state_at_start_and_applies_only_newer_events() {
     assert_eq!(health["last_service_changed"]["Name"], "web");
 
     // The hold-down time separates two reloads, and only the last state is loaded.
-    let reloads = || companion.mentions("HAProxy runs a new configuration") as u64;
+    let reloads = || companion.count_log_lines("HAProxy runs a new configuration") as u64;
     let (before, start) = (reloads(), Instant::now());
     for (second, ip) in (12..32).zip([near, far].into_iter().cycle()) {
         post_event(front, second, &[("web", PORT, ip)]);
@@ -206,7 +206,7 @@ fn fetches_state_at_start_and_applies_only_newer_events() {
     // An older event is accepted but not applied. It triggers a request for the whole state, because events may have
     // been missed.
     let current = stored_state(front);
-    agent.set("/state.json", Answer::ok(&current.1));
+    agent.set("/state.json", MockResponse::ok(&current.1));
     let fetches = || agent.request_times("/state.json").len();
     let before = fetches();
     post_event(front, 9, &[("web", PORT, far)]);

@@ -29,13 +29,13 @@ fn web(service_port: u16) -> Value {
 }
 
 /// One host with a web server and the files of an HAProxy.
-struct Site {
+struct ClassicFixture {
     haproxy: Haproxy,
     _web: Responder,
     lab: Lab,
 }
 
-impl Site {
+impl ClassicFixture {
     fn new() -> Self {
         let lab = Lab::new(&["solo"]);
         Self {
@@ -85,11 +85,11 @@ fn wait_reload(agent: &Agent, before: u64) {
 
 #[test]
 fn built_in_template_serves_every_mode_and_statistics() {
-    let site = Site::new();
-    let (host, haproxy) = (site.lab.host(0), &site.haproxy);
+    let fixture = ClassicFixture::new();
+    let (host, haproxy) = (fixture.lab.host(0), &fixture.haproxy);
     echo(host, any(8302));
     websocket_echo(host, any(8303));
-    let agent = start(site.agent(&[
+    let agent = start(fixture.agent(&[
         target("web", "http", 8301, WEB),
         target("echo", "tcp", 8302, ECHO),
         target("socket", "ws", 8303, MORE),
@@ -118,14 +118,16 @@ fn built_in_template_serves_every_mode_and_statistics() {
 
 #[test]
 fn bad_template_or_configuration_keeps_file_and_process() {
-    let site = Site::new();
-    let (host, haproxy) = (site.lab.host(0), &site.haproxy);
+    let fixture = ClassicFixture::new();
+    let (host, haproxy) = (fixture.lab.host(0), &fixture.haproxy);
     let good = "{{ range $n, $l := .Services }}{{ range $p, $_ := getPorts $n }}\
                 listen {{ sanitizeName $n }}\n mode {{ getMode $n }}\n bind {{ bindIP }}:{{ $p }}\n\
                 {{ range $l }} server {{ .Hostname }}-{{ .ID }} {{ ipFor $p . }}:{{ portFor $p . }}\n\
                 {{ end }} timeout connect 1s\n timeout client 9s\n timeout server 9s\n{{ end }}{{ end }}";
-    let agent = site.agent(&[web(WEB)]).without("SIDECAR_HAPROXY_MODE");
-    let agent = start(agent.env("HAPROXY_TEMPLATE_FILE", &site.template(good)));
+    let agent = fixture
+        .agent(&[web(WEB)])
+        .env_remove("SIDECAR_HAPROXY_MODE");
+    let agent = start(agent.env("HAPROXY_TEMPLATE_FILE", &fixture.template(good)));
     let before = (haproxy.text(), haproxy.pids());
     let head = "listen web9701\n mode http\n bind 192.168.168.168:9701\n";
     assert!(before.0.starts_with(head), "{before:?}");
@@ -136,7 +138,7 @@ fn bad_template_or_configuration_keeps_file_and_process() {
         ("{{ if }}", "template", "1:"),
         (smtp, "verify", "unknown proxy mode 'smtp'"),
     ] {
-        site.template(source);
+        fixture.template(source);
         wait("the failure is reported", || {
             let status = wait_state(&agent, "failed");
             let trouble = status["trouble"].as_str().unwrap_or_default();
@@ -155,7 +157,7 @@ fn bad_template_or_configuration_keeps_file_and_process() {
         assert_eq!(names, ["haproxy.cfg", "haproxy.pid"]);
     }
 
-    site.template(&good.replace("9s", "8s"));
+    fixture.template(&good.replace("9s", "8s"));
     wait_state(&agent, "applied");
     contains(haproxy.text(), "timeout client 8s").unwrap();
     assert_ne!(haproxy.pids(), before.1);
@@ -164,15 +166,18 @@ fn bad_template_or_configuration_keeps_file_and_process() {
 
 #[test]
 fn runs_custom_commands_and_restores_a_rejected_file() {
-    let site = Site::new();
-    let (log, config) = (site.haproxy.dir().join("commands"), site.haproxy.config());
+    let fixture = ClassicFixture::new();
+    let (log, config) = (
+        fixture.haproxy.dir().join("commands"),
+        fixture.haproxy.config(),
+    );
     let config = config.display();
-    let template = site.template(
+    let template = fixture.template(
         "{{ .User }} {{ .Group }} {{ bindIP }} {{ range .Services.web9701 }}{{ ipFor \"9701\" . }} {{ end }}",
     );
     let verify = format!("[[ -n $BASH ]] && echo verify $(cat {config}) >> {log:?}");
     let reload = format!("echo reload $(cat {config}) >> {log:?}");
-    let mut agent = site
+    let mut agent = fixture
         .agent(&[web(WEB)])
         .env("HAPROXY_TEMPLATE_FILE", &template)
         .env("HAPROXY_BIND_IP", "127.0.0.1")
@@ -186,31 +191,31 @@ fn runs_custom_commands_and_restores_a_rejected_file() {
     let first = "verify www web 127.0.0.1 solo\nreload www web 127.0.0.1 solo\n";
     wait("both commands run", || equals(logged(), first));
     // The new file was verified under another name before it replaced the old one.
-    site.template("second {{ len .Services }}");
+    fixture.template("second {{ len .Services }}");
     let second = "verify second 1\nreload second 1\n";
     wait("both commands run again", || contains(logged(), second));
 
     // This command has no placeholder for the file, but reads it anyway.
     let script = format!("! grep -q bad {config}\n");
-    let script = site.lab.write("verify.sh", &script);
-    agent.set("HAPROXY_VERIFY_COMMAND", &format!("sh {script:?}"));
+    let script = fixture.lab.write("verify.sh", &script);
+    agent.set_env("HAPROXY_VERIFY_COMMAND", &format!("sh {script:?}"));
     agent.restart();
     wait_state(&agent, "applied");
-    site.template("bad");
+    fixture.template("bad");
     wait_state(&agent, "failed");
-    assert_eq!(site.haproxy.text(), "second 1\n");
+    assert_eq!(fixture.haproxy.text(), "second 1\n");
     assert!(!logged().contains("bad"));
 }
 
 #[test]
 fn restarts_dead_haproxy_and_ignores_a_stale_pid_file() {
-    let site = Site::new();
-    let haproxy = &site.haproxy;
+    let fixture = ClassicFixture::new();
+    let haproxy = &fixture.haproxy;
     // The signal for HAProxy's graceful shutdown would end this process.
-    let mut foreign = site.lab.program(0, "foreign", &["sleep", "1000"]);
+    let mut foreign = fixture.lab.spawn(0, "foreign", &["sleep", "1000"]);
     fs::write(haproxy.pid_file(), foreign.pid().to_string()).unwrap();
-    let agent = start(site.agent(&[web(WEB)]));
-    assert_eq!(foreign.exit(), None);
+    let agent = start(fixture.agent(&[web(WEB)]));
+    assert_eq!(foreign.exit_status(), None);
 
     let before = haproxy.pids();
     haproxy.kill();
@@ -229,15 +234,15 @@ fn restarts_dead_haproxy_and_ignores_a_stale_pid_file() {
 
 #[test]
 fn connections_survive_reloads_and_equal_state_causes_none() {
-    let site = Site::new();
-    let (host, haproxy) = (site.lab.host(0), &site.haproxy);
+    let fixture = ClassicFixture::new();
+    let (host, haproxy) = (fixture.lab.host(0), &fixture.haproxy);
     echo(host, any(8302));
     let mut services = vec![web(WEB), target("echo", "tcp", 8302, ECHO)];
-    let mut agent = start(site.agent(&services));
+    let mut agent = start(fixture.agent(&services));
     let stream = connect_echo(host, ECHO).unwrap();
     let (count, pids) = (reloads(&agent), haproxy.pids());
     services.push(web(MORE));
-    announce(&site.lab, &mut agent, &services);
+    announce(&fixture.lab, &mut agent, &services);
     wait_served(host, MORE, "web");
     wait_reload(&agent, count);
     assert_ne!(haproxy.pids(), pids);
@@ -245,7 +250,7 @@ fn connections_survive_reloads_and_equal_state_causes_none() {
 
     let before = (reloads(&agent), haproxy.text());
     services.reverse();
-    announce(&site.lab, &mut agent, &services);
+    announce(&fixture.lab, &mut agent, &services);
     throughout("nothing changes", Duration::from_secs(2), || {
         equals(&(reloads(&agent), haproxy.text()), &before)
     });
@@ -288,11 +293,15 @@ impl Drop for Mount {
 
 #[test]
 fn full_or_read_only_disk_keeps_the_last_file() {
-    let site = Site::new();
-    let (lab, host, haproxy) = (&site.lab, site.lab.host(0), &site.haproxy);
+    let fixture = ClassicFixture::new();
+    let (lab, host, haproxy) = (&fixture.lab, fixture.lab.host(0), &fixture.haproxy);
     let disk = Mount::new(haproxy.dir().to_str().unwrap());
     let pid_file = lab.dir().join("haproxy.pid").display().to_string();
-    let mut agent = start(site.agent(&[web(WEB)]).env("HAPROXY_PID_FILE", &pid_file));
+    let mut agent = start(
+        fixture
+            .agent(&[web(WEB)])
+            .env("HAPROXY_PID_FILE", &pid_file),
+    );
     let config = haproxy.text();
 
     let ballast = haproxy.dir().join("ballast");
@@ -319,13 +328,18 @@ fn full_or_read_only_disk_keeps_the_last_file() {
 
 #[test]
 fn hundred_changes_in_a_second_cause_few_reloads() {
-    let site = Site::new();
-    let mut agent = start(site.agent(&[web(WEB)]));
-    let counts = |agent: &Agent| (agent.mentions("static file read") as u64, reloads(agent));
+    let fixture = ClassicFixture::new();
+    let mut agent = start(fixture.agent(&[web(WEB)]));
+    let counts = |agent: &Agent| {
+        (
+            agent.count_log_lines("static file read") as u64,
+            reloads(agent),
+        )
+    };
     let (before, start) = (counts(&agent), Instant::now());
     for port in 9801..=9900 {
         let moving = target("moving", "http", 8301, port);
-        announce(&site.lab, &mut agent, &[web(WEB), moving]);
+        announce(&fixture.lab, &mut agent, &[web(WEB), moving]);
         // The rate of the changes.
         thread::sleep(Duration::from_millis(10));
     }
@@ -339,15 +353,15 @@ fn hundred_changes_in_a_second_cause_few_reloads() {
 
 #[test]
 fn reloads_under_load_fail_no_request() {
-    let site = Site::new();
-    let agent = site.agent(&[web(WEB)]);
+    let fixture = ClassicFixture::new();
+    let agent = fixture.agent(&[web(WEB)]);
     let mut agent = start(agent.env("SIDECAR_HAPROXY_HOLD_DOWN", "0s"));
     let before = reloads(&agent);
-    let requests = under_load(site.lab.host(0), &[WEB, WEB], || {
+    let requests = under_load(fixture.lab.host(0), &[WEB, WEB], || {
         for number in 0..10 {
             // An edited service has another ID. It stays in the configuration all the same.
             let edited = with(web(WEB), "Image", format!("web:{number}"));
-            announce(&site.lab, &mut agent, &[edited, web(9800 + number)]);
+            announce(&fixture.lab, &mut agent, &[edited, web(9800 + number)]);
             wait_reload(&agent, before + u64::from(number));
         }
     });
@@ -356,7 +370,7 @@ fn reloads_under_load_fail_no_request() {
 
 #[test]
 fn haproxy_starts_with_few_file_descriptors() {
-    let site = Site::new();
-    let agent = start(with_file_limit(site.agent(&[web(WEB)]), 4096));
+    let fixture = ClassicFixture::new();
+    let agent = start(with_file_limit(fixture.agent(&[web(WEB)]), 4096));
     wait_state(&agent, "applied");
 }

@@ -9,17 +9,17 @@ use std::{
 };
 
 use blackbox::{
-    API_PORT, Agent, AgentBuilder, Answer, Haproxy, Host, Lab, Process, Route, throughout,
+    API_PORT, Agent, AgentBuilder, Haproxy, Host, Lab, MockResponse, Process, Route, throughout,
 };
 use rustix::process::Signal;
 
 use super::api::{companion, runtime};
 use crate::fixtures::{
-    agent::{cli, stop_for_restart, succeeds, v2_document},
+    agent::{cli, cli_ok, get_v2_json, stop_for_restart},
     check::*,
     plane::*,
     source::{assert_parts, has_parts},
-    status::{await_named, status},
+    status::{await_reported_outage, status},
 };
 
 const INSTANCE: u16 = 8300;
@@ -43,7 +43,7 @@ fn follow(lab: &Lab, haproxy: &Haproxy, agent: &Agent, more: &[&str]) -> Process
     let process = companion(lab, &runtime(haproxy), &arguments);
     wait("the agent knows its companion", || {
         equals(
-            v2_document(agent, "local")?["companion"]["connected"].as_bool(),
+            get_v2_json(agent, "local")?["companion"]["connected"].as_bool(),
             Some(true),
         )
     });
@@ -58,7 +58,7 @@ fn gone_companion_is_reported_across_restarts_until_it_is_forgotten() {
     let _web = respond(host, INSTANCE, "web");
     let mut agent = agent(&lab, 0);
     let mut process = follow(&lab, &haproxy, &agent, &[]);
-    let explanation = succeeds(host, "explain web");
+    let explanation = cli_ok(host, "explain web");
     assert_parts(&explanation, "HAProxy listens on 192.168.168.168:10000");
     assert!(
         !explanation.contains("SIDECAR_PROXY=builtin"),
@@ -71,11 +71,11 @@ fn gone_companion_is_reported_across_restarts_until_it_is_forgotten() {
         has_parts(cli(host, "status").1, "! the companion … no longer updated")
     });
     haproxy.kill();
-    await_named(host, "web", WEB);
+    await_reported_outage(host, "web", WEB);
     stop_for_restart(&mut agent);
     agent.restart();
-    await_named(host, "web", WEB);
-    assert_parts(succeeds(host, "status"), FORGET);
+    await_reported_outage(host, "web", WEB);
+    assert_parts(cli_ok(host, "status"), FORGET);
     for command in ["doctor", "explain web"] {
         let (is_success, output) = cli(host, command);
         assert!(!is_success && output.contains(FORGET), "{output}");
@@ -83,24 +83,24 @@ fn gone_companion_is_reported_across_restarts_until_it_is_forgotten() {
     let failures = r#"sidecar_problems{part="haproxy",severity="failed"}"#;
     assert_eq!(metric(&agent, failures), Ok(1.0));
     // Deploys and orchestrators go on as before.
-    succeeds(host, "drain web --wait");
-    succeeds(host, "undrain web --wait");
+    cli_ok(host, "drain web --wait");
+    cli_ok(host, "undrain web --wait");
     agent.expect_ready().unwrap();
 
     let mut process = follow(&lab, &haproxy, &agent, &[]);
     wait("a new companion ends the problem", || {
-        status(host)?.judge_quiet()
+        status(host)?.check_quiet()
     });
     process.kill();
     haproxy.kill();
-    await_named(host, "web", WEB);
-    succeeds(host, FORGET);
-    wait("it is forgotten", || status(host)?.judge_quiet());
+    await_reported_outage(host, "web", WEB);
+    cli_ok(host, FORGET);
+    wait("it is forgotten", || status(host)?.check_quiet());
     stop_for_restart(&mut agent);
     agent.restart();
     wait("the agent is ready", || agent.expect_ready());
     throughout("it stays forgotten", RECONNECT, || {
-        status(host)?.judge_quiet()
+        status(host)?.check_quiet()
     });
 }
 
@@ -110,22 +110,22 @@ fn drain_waits_for_the_companion_and_its_calls_are_counted() {
     let (host, haproxy) = (lab.host(0), Haproxy::new(&lab, "run"));
     let server = respond(host, INSTANCE, "web");
     let agent = agent(&lab, 0);
-    succeeds(host, "wait web");
+    cli_ok(host, "wait web");
     assert_parts(
-        succeeds(host, "explain web"),
+        cli_ok(host, "explain web"),
         "calls are unknown … not counted",
     );
 
     let mut process = follow(&lab, &haproxy, &agent, &["--subscribe", "web"]);
     for _ in 0..10 {
-        succeeds(host, "drain web --wait");
+        cli_ok(host, "drain web --wait");
         assert!(!matches!(host.route(WEB), Route::Answer(_)));
-        succeeds(host, "undrain web --wait");
+        cli_ok(host, "undrain web --wait");
         serves(host, WEB, "web").unwrap();
     }
-    succeeds(host, "wait other");
+    cli_ok(host, "wait other");
     assert_parts(
-        succeeds(host, "explain other"),
+        cli_ok(host, "explain other"),
         "the companion does not serve",
     );
     wait("the calls are counted", || {
@@ -143,14 +143,14 @@ fn drain_waits_for_the_companion_and_its_calls_are_counted() {
     });
     agent.expect_ready().unwrap();
     process.signal(Signal::CONT);
-    succeeds(host, "undrain web --wait");
+    cli_ok(host, "undrain web --wait");
     wait("the errors of the drains have ended", || {
         serves(host, WEB, "web")?;
-        status(host)?.judge_served()
+        status(host)?.check_served()
     });
 
-    server.set("/", Answer::status(500));
-    await_named(host, "web", WEB);
+    server.set("/", MockResponse::status(500));
+    await_reported_outage(host, "web", WEB);
 }
 
 /// Forwards the API's port from one host's loopback address to another's, like `ssh -L`.
@@ -179,10 +179,10 @@ fn companion_of_another_host_never_counts() {
     let mut process = companion(&lab, &runtime(&haproxy), &["--follow", "127.0.0.1:7777"]);
     wait_served(lab.host(0), WEB, "web");
     process.signal(Signal::STOP);
-    succeeds(server, "drain web --wait");
-    succeeds(server, "undrain web --wait");
+    cli_ok(server, "drain web --wait");
+    cli_ok(server, "undrain web --wait");
     process.kill();
     throughout("nothing is reported", RECONNECT, || {
-        status(server)?.judge_quiet()
+        status(server)?.check_quiet()
     });
 }

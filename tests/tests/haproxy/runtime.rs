@@ -41,13 +41,13 @@ fn tcp_echo(service_port: u16) -> Value {
 }
 
 /// A host with a web server, an echo service and the runtime directory of an HAProxy.
-struct Site {
+struct RuntimeFixture {
     haproxy: Haproxy,
     _web: Responder,
     lab: Lab,
 }
 
-impl Site {
+impl RuntimeFixture {
     fn new() -> Self {
         Self::of(&["solo"])
     }
@@ -187,11 +187,11 @@ fn wait_trouble(agent: &Agent, part: &str) {
 
 #[test]
 fn applies_changes_without_a_reload_or_a_lost_connection() {
-    let site = Site::new();
-    let (lab, host) = (&site.lab, site.lab.host(0));
+    let fixture = RuntimeFixture::new();
+    let (lab, host) = (&fixture.lab, fixture.lab.host(0));
     let _other = respond(host, 8002, "other");
-    let mut agent = site.start(&[web(WEB), tcp_echo(ECHO)]);
-    let worker = site.worker().unwrap();
+    let mut agent = fixture.start(&[web(WEB), tcp_echo(ECHO)]);
+    let worker = fixture.worker().unwrap();
     is_closed(host, OTHER).unwrap();
     let stream = connect_echo(host, ECHO).unwrap();
 
@@ -201,7 +201,7 @@ fn applies_changes_without_a_reload_or_a_lost_connection() {
     wait("the old port is closed", || is_closed(host, ECHO));
     ping(&stream).unwrap();
     serves(host, WEB, "web").unwrap();
-    let has_server = || Ok::<_, String>(site.admin("show servers state t0")?.contains(" solo-"));
+    let has_server = || Ok::<_, String>(fixture.admin("show servers state t0")?.contains(" solo-"));
     assert_eq!(has_server(), Ok(true), "the server awaits its connection");
     drop(stream);
     wait("the server is removed", || equals(has_server()?, false));
@@ -216,8 +216,8 @@ fn applies_changes_without_a_reload_or_a_lost_connection() {
     }
     ping(&stream).unwrap();
 
-    assert_eq!(site.worker(), Ok(worker));
-    site.assert_no_warnings();
+    assert_eq!(fixture.worker(), Ok(worker));
+    fixture.assert_no_warnings();
     let status = wait_applied(&agent);
     let fields = ["reloads", "revivals", "repairs", "is_running"].map(|field| &status[field]);
     assert_eq!(json!(fields), json!([1, 0, 0, true]));
@@ -232,11 +232,11 @@ fn applies_changes_without_a_reload_or_a_lost_connection() {
 #[test]
 fn connections_to_an_instance_added_at_run_time_are_reused() {
     const REQUESTS: usize = 100;
-    let site = Site::new();
-    let host = site.lab.host(0);
-    let mut agent = site.start(&[web(WEB)]);
-    let worker = site.worker().unwrap();
-    announce(&site.lab, &mut agent, &[web(WEB), web(OTHER)]);
+    let fixture = RuntimeFixture::new();
+    let host = fixture.lab.host(0);
+    let mut agent = fixture.start(&[web(WEB)]);
+    let worker = fixture.worker().unwrap();
+    announce(&fixture.lab, &mut agent, &[web(WEB), web(OTHER)]);
     wait_served(host, OTHER, "web");
 
     let accepted = || {
@@ -251,11 +251,11 @@ fn connections_to_an_instance_added_at_run_time_are_reused() {
     let connections = accepted() - before;
     assert!(connections <= REQUESTS / 10, "{connections} connections");
     // After a reload, the server would be one of the configuration file.
-    assert_eq!(site.worker(), Ok(worker));
+    assert_eq!(fixture.worker(), Ok(worker));
 
-    announce(&site.lab, &mut agent, &[web(WEB)]);
+    announce(&fixture.lab, &mut agent, &[web(WEB)]);
     wait("idle connections do not keep the server", || {
-        let servers = site.admin("show servers state")?;
+        let servers = fixture.admin("show servers state")?;
         ensure(servers.matches(" solo-").count() == 2, servers)
     });
     wait_applied(&agent);
@@ -263,43 +263,43 @@ fn connections_to_an_instance_added_at_run_time_are_reused() {
 
 #[test]
 fn haproxy_outlives_its_agent_and_is_taken_over() {
-    let site = Site::new();
-    let host = site.lab.host(0);
-    let mut agent = site.start(&[web(WEB), tcp_echo(ECHO)]);
-    let (worker, stream) = (site.worker().unwrap(), connect_echo(host, ECHO).unwrap());
+    let fixture = RuntimeFixture::new();
+    let host = fixture.lab.host(0);
+    let mut agent = fixture.start(&[web(WEB), tcp_echo(ECHO)]);
+    let (worker, stream) = (fixture.worker().unwrap(), connect_echo(host, ECHO).unwrap());
     let is_serving = || serves(host, WEB, "web").and_then(|()| ping(&stream));
 
     agent.kill();
     throughout("HAProxy serves", Duration::from_secs(1), is_serving);
-    write_services(&site.lab, host, &[web(WEB), tcp_echo(ECHO), web(OTHER)]);
+    write_services(&fixture.lab, host, &[web(WEB), tcp_echo(ECHO), web(OTHER)]);
     agent.restart();
     wait("the next agent applies the change", || {
         is_serving().unwrap();
         serves(host, OTHER, "web")
     });
-    assert_eq!(site.worker(), Ok(worker));
+    assert_eq!(fixture.worker(), Ok(worker));
     assert_eq!(haproxy_status(&agent).unwrap()["reloads"], 0);
 
     stop(&mut agent, Signal::USR1);
     is_serving().unwrap();
     agent.restart();
     wait_applied(&agent);
-    assert_eq!(site.worker(), Ok(worker));
+    assert_eq!(fixture.worker(), Ok(worker));
 
     stop(&mut agent, Signal::TERM);
     wait("the port is closed", || is_closed(host, WEB));
     ping(&stream).unwrap();
     drop(stream);
     wait("HAProxy ends", || {
-        equals(site.haproxy.processes().first(), None)
+        equals(fixture.haproxy.processes().first(), None)
     });
 }
 
 #[test]
 fn manual_changes_are_repaired_and_counted() {
-    let site = Site::new();
-    let host = site.lab.host(0);
-    let agent = site.start(&[web(WEB)]);
+    let fixture = RuntimeFixture::new();
+    let host = fixture.lab.host(0);
+    let agent = fixture.start(&[web(WEB)]);
     let repairs = || metric(&agent, "sidecar_haproxy_repairs_total").unwrap();
     // POOL and SERVER are placeholders for the port's current backend and server.
     for command in [
@@ -314,17 +314,17 @@ fn manual_changes_are_repaired_and_counted() {
         "set server SERVER state maint;del server SERVER",
         "add server POOL/stranger 192.0.2.1:9;enable server POOL/stranger",
     ] {
-        let (pool, server) = wait("the port has a server", || site.web_server());
+        let (pool, server) = wait("the port has a server", || fixture.web_server());
         let command = command.replace("SERVER", &server).replace("POOL", &pool);
         let before = repairs();
-        site.admin(&command).unwrap();
+        fixture.admin(&command).unwrap();
         eventually(&command, REPAIRED, || ensure(repairs() > before, before));
         assert_eq!(serves(host, WEB, "web"), Ok(()), "{command}");
         assert_eq!(is_closed(host, 10044), Ok(()), "{command}");
     }
     wait("no manual change is left", || {
-        let map = site.admin("show map current/ports.map")?;
-        let servers = site.admin("show servers state")?;
+        let map = fixture.admin("show map current/ports.map")?;
+        let servers = fixture.admin("show servers state")?;
         let count = |part| servers.lines().filter(|line| line.contains(part)).count();
         // One server is for gRPC, and one for all other requests.
         let counts = [map.lines().count(), count("stranger"), count(" solo-")];
@@ -334,59 +334,65 @@ fn manual_changes_are_repaired_and_counted() {
 
 #[test]
 fn dead_or_unreachable_haproxy_returns_with_its_routes() {
-    let site = Site::new();
-    let host = site.lab.host(0);
-    let mut agent = site.start(&[web(WEB), tcp_echo(ECHO)]);
+    let fixture = RuntimeFixture::new();
+    let host = fixture.lab.host(0);
+    let mut agent = fixture.start(&[web(WEB), tcp_echo(ECHO)]);
     for (kills_master, revivals) in [(false, 1), (true, 2)] {
-        let worker = site.worker().unwrap();
-        let process = if kills_master { site.master() } else { worker };
+        let worker = fixture.worker().unwrap();
+        let process = if kills_master {
+            fixture.master()
+        } else {
+            worker
+        };
         send_signal(process, Signal::KILL);
-        wait("another worker runs", || site.has_other_worker(worker));
+        wait("another worker runs", || fixture.has_other_worker(worker));
         wait_served(host, WEB, "web");
         wait_count(&agent, "revivals", revivals);
     }
 
     // Without its sockets, HAProxy is replaced, and finishes its open connections.
-    let (worker, stream) = (site.worker().unwrap(), connect_echo(host, ECHO).unwrap());
-    fs::remove_file(site.path("admin.sock")).unwrap();
-    fs::remove_file(site.path("master.sock")).unwrap();
+    let (worker, stream) = (fixture.worker().unwrap(), connect_echo(host, ECHO).unwrap());
+    fs::remove_file(fixture.path("admin.sock")).unwrap();
+    fs::remove_file(fixture.path("master.sock")).unwrap();
     wait("an HAProxy with sockets runs", || {
         serves(host, WEB, "web")
             .and_then(|()| ping(&stream))
             .unwrap();
-        site.has_other_worker(worker).and_then(|()| applied(&agent))
+        fixture
+            .has_other_worker(worker)
+            .and_then(|()| applied(&agent))
     });
     ping(&stream).unwrap();
 
     // HAProxy restarts from its start files while no agent runs.
     agent.kill();
-    let killed = site.worker().unwrap();
-    send_signal(site.master(), Signal::KILL);
+    let killed = fixture.worker().unwrap();
+    send_signal(fixture.master(), Signal::KILL);
     wait("HAProxy has ended", || is_closed(host, WEB));
-    let dir = site.haproxy.dir().display();
+    let dir = fixture.haproxy.dir().display();
     let files = "-f current/haproxy.cfg -p haproxy.pid -S unix@master.sock";
     execute(host, &format!("haproxy -W -D -C {dir} {files}")).unwrap();
     serves(host, WEB, "web").unwrap();
-    let worker = site.worker().unwrap();
+    let worker = fixture.worker().unwrap();
     assert_ne!(worker, killed);
     agent.restart();
     wait_applied(&agent);
-    assert_eq!(site.worker(), Ok(worker));
+    assert_eq!(fixture.worker(), Ok(worker));
 
     // A frozen worker is reported and not replaced.
     send_signal(worker, Signal::STOP);
     wait_trouble(&agent, "has not answered");
     send_signal(worker, Signal::CONT);
     wait_applied(&agent);
-    assert_eq!(site.worker(), Ok(worker));
+    assert_eq!(fixture.worker(), Ok(worker));
 }
 
 #[test]
 fn haproxy_killed_during_its_start_is_replaced_at_once() {
-    let site = Site::new();
+    let fixture = RuntimeFixture::new();
     // The start command returns when the daemon has started, and here the daemon is already dead by then.
-    let (pid_file, fatal) = (site.haproxy.pid_file(), site.lab.write("fatal", ""));
-    let agent = site.start_wrapped(&format!(
+    let (pid_file, fatal) = (fixture.haproxy.pid_file(), fixture.lab.write("fatal", ""));
+    let agent = fixture.start_wrapped(&format!(
         "#!/bin/sh\n\
          haproxy \"$@\" || exit\n\
          [ -e {fatal:?} ] || exit 0\n\
@@ -403,11 +409,11 @@ fn haproxy_killed_during_its_start_is_replaced_at_once() {
 
 #[test]
 fn more_ports_or_pools_take_one_seamless_reload() {
-    let site = Site::new();
-    let (lab, host) = (&site.lab, site.lab.host(0));
+    let fixture = RuntimeFixture::new();
+    let (lab, host) = (&fixture.lab, fixture.lab.host(0));
     let foreign = host.listen(any(10050));
     let base_and = |more: &[Value]| [&[web(WEB), tcp_echo(ECHO)], more].concat();
-    let mut agent = site.start(&base_and(&[]));
+    let mut agent = fixture.start(&base_and(&[]));
     let stream = connect_echo(host, ECHO).unwrap();
     let assert_serving = || {
         serves(host, WEB, "web")
@@ -443,43 +449,43 @@ fn more_ports_or_pools_take_one_seamless_reload() {
 
 #[test]
 fn connection_survives_more_than_fifty_reloads() {
-    let site = Site::new();
-    let mut agent = site.start(&[web(WEB), tcp_echo(ECHO)]);
+    let fixture = RuntimeFixture::new();
+    let mut agent = fixture.start(&[web(WEB), tcp_echo(ECHO)]);
     let stream = connect_echo(&agent.host, ECHO).unwrap();
     stop(&mut agent, Signal::USR1);
-    (0..53).for_each(|_| site.reload());
+    (0..53).for_each(|_| fixture.reload());
     ping(&stream).unwrap();
 }
 
 #[test]
 fn slow_reload_is_awaited_and_the_next_port_opens() {
-    let site = Site::new();
+    let fixture = RuntimeFixture::new();
     // Only a reload executes the program with this variable.
-    let mut agent = site.start_wrapped(
+    let mut agent = fixture.start_wrapped(
         "#!/bin/bash\n[ -z \"$HAPROXY_MWORKER_REEXEC\" ] || sleep 3\nexec -a \"$0\" haproxy \"$@\"\n",
     );
     wait_served(&agent.host, WEB, "web");
     let mut services = vec![web(WEB)];
     for (port, reloads) in [(OUTSIDE, 2), (OUTSIDE + 1, 3)] {
         services.push(web(port));
-        announce(&site.lab, &mut agent, &services);
+        announce(&fixture.lab, &mut agent, &services);
         wait_served(&agent.host, port, "web");
         wait_count(&agent, "reloads", reloads);
     }
-    assert_eq!(agent.mentions("another program listens there"), 0);
-    assert_eq!(agent.mentions("does not serve all services"), 0);
+    assert_eq!(agent.count_log_lines("another program listens there"), 0);
+    assert_eq!(agent.count_log_lines("does not serve all services"), 0);
 }
 
 #[test]
 fn removed_service_is_not_logged_as_an_emergency() {
-    let site = Site::new();
-    let syslog = site
+    let fixture = RuntimeFixture::new();
+    let syslog = fixture
         .lab
         .host(0)
-        .datagrams((Ipv4Addr::LOCALHOST, 514).into());
-    syslog.set_read_timeout(Some(SETTLED)).unwrap();
-    let mut agent = site.start(&[web(WEB), web(OTHER)]);
-    announce(&site.lab, &mut agent, &[web(WEB)]);
+        .bind_udp((Ipv4Addr::LOCALHOST, 514).into());
+    syslog.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let mut agent = fixture.start(&[web(WEB), web(OTHER)]);
+    announce(&fixture.lab, &mut agent, &[web(WEB)]);
     wait("HAProxy logs the removal", || {
         let (message, _) = receive(&syslog)?;
         // `<24>` is facility 3 with severity 0, an emergency.
@@ -491,53 +497,56 @@ fn removed_service_is_not_logged_as_an_emergency() {
 
 #[test]
 fn reload_fits_the_limits_of_the_running_haproxy() {
-    let site = Site::new();
-    let mut agent = site.start(&[web(WEB)]);
+    let fixture = RuntimeFixture::new();
+    let mut agent = fixture.start(&[web(WEB)]);
     let (current, maximum) = (Some(4096), Some(4096));
-    let master = Pid::from_raw(site.master());
+    let master = Pid::from_raw(fixture.master());
     prlimit(master, Resource::Nofile, Rlimit { current, maximum }).unwrap();
-    announce(&site.lab, &mut agent, &[web(WEB), web(OUTSIDE)]);
+    announce(&fixture.lab, &mut agent, &[web(WEB), web(OUTSIDE)]);
     wait_served(&agent.host, OUTSIDE, "web");
     wait_applied(&agent);
 }
 
 #[test]
 fn second_agent_cannot_control_the_same_haproxy() {
-    let site = Site::of(&["solo", "other"]);
-    let first = site.start(&[web(WEB)]);
-    let second = AgentBuilder::new(&site.lab, 1);
-    let second = site.haproxy.with_ports(second, "10000-10099").start();
+    let fixture = RuntimeFixture::of(&["solo", "other"]);
+    let first = fixture.start(&[web(WEB)]);
+    let second = AgentBuilder::new(&fixture.lab, 1);
+    let second = fixture.haproxy.with_ports(second, "10000-10099").start();
     wait_trouble(&second, "another agent controls");
     wait_applied(&first);
 }
 
 #[test]
 fn websockets_are_carried_over_ipv6() {
-    let site = Site::new();
-    let host = site.lab.host(0);
+    let fixture = RuntimeFixture::new();
+    let host = fixture.lab.host(0);
     websocket_echo(host, (Ipv6Addr::LOCALHOST, 8002).into());
     let mut socket = target("socket", "ws", 8002, WEB);
     socket["Service"]["Ports"][0]["IP"] = json!("::1");
-    let agent = site.agent(&[socket]).env("SIDECAR_BIND_IP", "::1").start();
+    let agent = fixture
+        .agent(&[socket])
+        .env("SIDECAR_BIND_IP", "::1")
+        .start();
     wait_applied(&agent);
     connect_websocket(host, (Ipv6Addr::LOCALHOST, WEB).into());
-    site.assert_no_warnings();
+    fixture.assert_no_warnings();
 }
 
 #[test]
 fn unwritable_start_files_are_reported_and_block_no_change() {
-    let site = Site::new();
-    let host = site.lab.host(0);
-    let mut agent = site.start(&[web(WEB)]);
+    let fixture = RuntimeFixture::new();
+    let host = fixture.lab.host(0);
+    let mut agent = fixture.start(&[web(WEB)]);
 
     // The start files alternate between two directories. Block both.
-    let blocked = [site.path("boot-a"), site.path("boot-b")];
+    let blocked = [fixture.path("boot-a"), fixture.path("boot-b")];
     for path in &blocked {
         // The directory may not exist yet.
         let _ = fs::remove_dir_all(path);
         fs::write(path, "").unwrap();
     }
-    announce(&site.lab, &mut agent, &[web(OTHER)]);
+    announce(&fixture.lab, &mut agent, &[web(OTHER)]);
     wait_served(host, OTHER, "web");
     wait("the old port is closed", || is_closed(host, WEB));
     wait_trouble(&agent, "/boot-");
@@ -546,20 +555,20 @@ fn unwritable_start_files_are_reported_and_block_no_change() {
     // The files are written by the check that follows a change.
     wait("the files are written", || {
         applied(&agent)?;
-        let map = fs::read_to_string(site.path("current/ports.map")).map_err(describe)?;
+        let map = fs::read_to_string(fixture.path("current/ports.map")).map_err(describe)?;
         ensure(map.trim().starts_with("10002 "), map)
     });
 }
 
 #[test]
 fn agent_is_not_ready_until_haproxy_has_started() {
-    let site = Site::new();
-    let dir = site.haproxy.dir();
+    let fixture = RuntimeFixture::new();
+    let dir = fixture.haproxy.dir();
     // A file is in the place of the directory.
     fs::remove_dir(dir)
         .and_then(|()| fs::write(dir, ""))
         .unwrap();
-    let agent = site.agent(&[web(WEB)]).start();
+    let agent = fixture.agent(&[web(WEB)]).start();
     let path = dir.to_str().unwrap();
     wait_trouble(&agent, path);
     let is_waiting = || {
@@ -578,11 +587,13 @@ fn agent_is_not_ready_until_haproxy_has_started() {
 /// The agent cannot know the threads and groups that settings of the operator, or a new version, give HAProxy.
 #[test]
 fn haproxy_starts_with_many_threads_and_few_file_descriptors() {
-    let site = Site::new();
-    let threads = site.lab.write("threads.cfg", "global\n    nbthread 64\n");
+    let fixture = RuntimeFixture::new();
+    let threads = fixture
+        .lab
+        .write("threads.cfg", "global\n    nbthread 64\n");
     let script = format!("#!/bin/bash\nexec -a \"$0\" haproxy -f {threads:?} \"$@\"\n");
-    let script = site.lab.script("haproxy-wrapper", &script);
-    let agent = with_file_limit(site.agent(&[web(WEB)]), 4096);
+    let script = fixture.lab.script("haproxy-wrapper", &script);
+    let agent = with_file_limit(fixture.agent(&[web(WEB)]), 4096);
     let agent = agent.env("SIDECAR_HAPROXY_BINARY", &script.display().to_string());
     let agent = agent.start();
     wait_applied(&agent);

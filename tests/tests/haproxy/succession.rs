@@ -35,7 +35,9 @@ fn plain(lab: &Lab, host: usize) -> AgentBuilder<'_> {
 fn start(agent: AgentBuilder<'_>) -> Agent {
     let agent = agent.start();
     wait_ready(&agent);
-    wait("the service is routed", || agent.host.answers(WEB, 1));
+    wait("the service is routed", || {
+        agent.host.count_responses(WEB, 1)
+    });
     agent
 }
 
@@ -59,7 +61,7 @@ fn switch(mode: Plane, next: Plane) {
         equals(old.haproxy().processes().first(), None)
     });
     assert_eq!(serves(host, WEB, "solo"), Ok(()), "{mode:?} to {next:?}");
-    assert_eq!(agent.mentions("another program"), 0);
+    assert_eq!(agent.count_log_lines("another program"), 0);
 }
 
 #[test]
@@ -80,7 +82,7 @@ fn haproxy_of_another_host_or_of_a_companion_continues() {
     let (proxy, _webs) = (Classic.on(&lab, 0), Responder::on_each(&lab, 8001));
     let mut first = start(proxy.agent(&services()));
     let neighbour = start(plain(&lab, 1));
-    assert_eq!(neighbour.mentions(ENDING), 0);
+    assert_eq!(neighbour.count_log_lines(ENDING), 0);
     stop(&mut first, Signal::USR1);
     start_and_stop(plain(&lab, 0).env("SIDECAR_PROXY", "none"));
     // Without a state, the companion leaves HAProxy unchanged.
@@ -90,7 +92,7 @@ fn haproxy_of_another_host_or_of_a_companion_continues() {
     wait("the companion runs", || {
         lab.host(0).get(api, "/health").map_err(describe)
     });
-    assert_eq!(start(plain(&lab, 0)).mentions(ENDING), 0);
+    assert_eq!(start(plain(&lab, 0)).count_log_lines(ENDING), 0);
     assert!(!proxy.haproxy().processes().is_empty());
 }
 
@@ -124,7 +126,7 @@ fn haproxy_of_a_reload_command_survives_an_unknown_pid_file() {
     let pid_file = lab.dir().join("unused.pid").display().to_string();
     let next = proxy.agent(&services()).env("HAPROXY_PID_FILE", &pid_file);
     let next = start(next.env("HAPROXY_RELOAD_COMMAND", "true"));
-    assert_eq!(next.mentions(ENDING), 0);
+    assert_eq!(next.count_log_lines(ENDING), 0);
     let running = proxy.haproxy().processes();
     assert!(earlier.iter().any(|pid| running.contains(pid)));
 }
@@ -138,7 +140,7 @@ fn is_silent(agent: &Agent) -> Check {
         udp.unwrap().split(' ').nth(2).unwrap().to_owned()
     };
     let before = refused();
-    agent.host.answers(WEB, 2)?;
+    agent.host.count_responses(WEB, 2)?;
     equals(refused(), before)
 }
 
@@ -149,7 +151,7 @@ fn logs_only_to_a_receiver(mode: Plane) {
     start_and_stop(proxy.agent(&services()).program(&before()));
     let agent = start(proxy.agent(&services()));
     wait("HAProxy is silent", || is_silent(&agent));
-    let syslog = host.datagrams((Ipv4Addr::LOCALHOST, 514).into());
+    let syslog = host.bind_udp((Ipv4Addr::LOCALHOST, 514).into());
     syslog.set_nonblocking(true).unwrap();
     wait("a request is logged", || {
         serves(host, WEB, "solo").unwrap();

@@ -10,7 +10,7 @@ use std::{
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, GrpcHealth, Lab, Request, Responder, Serving,
+    Agent, AgentBuilder, GrpcHealth, Lab, MockResponse, Request, Responder, Serving,
     Status::{self, Alive, Draining, Tombstone, Unhealthy, Unknown},
     eventually, throughout,
 };
@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 
 use crate::fixtures::{
     agent::output_of,
-    check::{SETTLED, ensure},
-    source::{assert_parts, has_parts, local, served_by},
+    check::{WAIT_TIMEOUT, ensure},
+    source::{assert_parts, has_parts, local_status, served_by},
 };
 
 const HOST: &str = "one";
@@ -54,7 +54,7 @@ fn agent<'lab>(lab: &'lab Lab, targets: &[Value]) -> AgentBuilder<'lab> {
 }
 
 fn becomes(agent: &Agent, service: &str, status: Status) {
-    eventually(&format!("{service} is {status:?}"), SETTLED, || {
+    eventually(&format!("{service} is {status:?}"), WAIT_TIMEOUT, || {
         agent.expect_instances(service, &[(HOST, status)])
     });
 }
@@ -62,14 +62,14 @@ fn becomes(agent: &Agent, service: &str, status: Status) {
 /// Waits for a status, and for a last result of the check with these parts.
 fn becomes_with(agent: &Agent, service: &str, status: Status, result: &str) {
     becomes(agent, service, status);
-    eventually("the result is shown", SETTLED, || {
+    eventually("the result is shown", WAIT_TIMEOUT, || {
         has_parts(&check(agent, service)["last"], result)
     });
 }
 
 /// Details of a service's check in the agent's API.
 fn check(agent: &Agent, service: &str) -> Value {
-    let local = local(agent);
+    let local = local_status(agent);
     let mut checks = local["checks"].as_object().expect("a map").values();
     let check = checks.find(|check| check["service"] == service);
     check
@@ -130,7 +130,12 @@ fn header_fields_are_sent_and_their_values_are_shown_nowhere() {
     becomes_with(&agent, "web", Alive, r#""output":"""#);
     let explanation = output_of(&agent.host, &["explain", "web"]);
     let state = agent.api("/api/state.json").expect("the API responds").body;
-    for output in [explanation, local(&agent).to_string(), state, agent.log()] {
+    for output in [
+        explanation,
+        local_status(&agent).to_string(),
+        state,
+        agent.log(),
+    ] {
         let has_secret = output.contains("very-secret") || output.contains("shop.example");
         assert!(!output.is_empty() && !has_secret, "{output}");
     }
@@ -141,15 +146,15 @@ fn self_signed_certificate_in_ssl_cert_file_is_trusted() {
     let lab = Lab::new(&[HOST]);
     let server = "openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=10.88.0.1 -keyout web.key -out web.crt \
                   && exec openssl s_server -www -accept 8100 -cert web.crt -key web.key";
-    let _server = lab.program(0, "server", &["sh", "-c", server]);
-    eventually("the server listens", SETTLED, || {
+    let _server = lab.spawn(0, "server", &["sh", "-c", server]);
+    eventually("the server listens", WAIT_TIMEOUT, || {
         let connection = lab.host(0).connect((Ipv4Addr::LOCALHOST, 8100).into());
         connection.map_err(|error| error.to_string())
     });
     let web = checked("web", "HttpGet", "https://{{ host }}:8100/");
     let mut agent = agent(&lab, &[web]).env("SSL_CERT_FILE", "web.crt").start();
     becomes(&agent, "web", Alive);
-    agent.set("SSL_CERT_FILE", "/etc/ssl/certs/ca-certificates.crt");
+    agent.set_env("SSL_CERT_FILE", "/etc/ssl/certs/ca-certificates.crt");
     agent.restart();
     becomes(&agent, "web", Unhealthy);
 }
@@ -178,7 +183,7 @@ fn external_uses_the_exit_code_and_is_killed_when_late() {
     // The next run of the command may have started another child already.
     let pids = fs::read_to_string(&pids).expect("the file exists");
     let child = pids.lines().next().expect("the command has a child");
-    eventually("the child is killed, too", SETTLED, || {
+    eventually("the child is killed, too", WAIT_TIMEOUT, || {
         let line = fs::read_to_string(format!("/proc/{child}/cmdline")).unwrap_or_default();
         ensure(!line.contains("3600"), line)
     });
@@ -211,7 +216,7 @@ fn default_check_requests_the_endpoint_at_the_first_tcp_port() {
     let notice = "no health check given, using the default: AlwaysSuccessful";
     assert_parts(&check(&agent, "udp")["notices"], notice);
 
-    agent.set("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/ping");
+    agent.set_env("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/ping");
     agent.restart();
     becomes_with(&agent, "tcp", Alive, "/ping");
     assert_ne!(service.request_times("/ping"), []);
@@ -235,7 +240,7 @@ fn broken_template_is_used_literally_and_reported() {
     let agent = agent(&lab, &[http("web", "/{{ nope }}")]).start();
     becomes(&agent, "web", Alive);
     assert_ne!(service.request_times("/%7B%7B%20nope%20%7D%7D"), []);
-    assert_eq!(agent.mentions(r#"function \"nope\" not defined"#), 1);
+    assert_eq!(agent.count_log_lines(r#"function \"nope\" not defined"#), 1);
     assert_parts(&check(&agent, "web")["notices"], "are used literally");
 }
 
@@ -251,7 +256,7 @@ fn late_response_is_unhealthy_until_a_timely_one() {
         Unhealthy,
         "no answer within 2.999s, still waiting for the answer",
     );
-    service.set("/", Answer::ok(""));
+    service.set("/", MockResponse::ok(""));
     becomes(&agent, "web", Alive);
 }
 
@@ -266,7 +271,7 @@ fn interval_timeout_rise_and_fall_are_set_per_service() {
     becomes(&agent, "web", Alive);
     assert!(requests() >= 3, "alive after {} checks", requests());
     // At the default interval they would take a minute.
-    eventually("there are 20 checks", SETTLED, || {
+    eventually("there are 20 checks", WAIT_TIMEOUT, || {
         ensure(requests() >= 20, requests())
     });
 
@@ -283,23 +288,23 @@ fn unhealthy_instance_leaves_all_proxies_until_it_recovers() {
     let web = [http("web", "/health")];
     let agents = [0, 1].map(|host| AgentBuilder::new(&lab, host).services(&web).start());
     let await_served_by = |pages: &[&str]| {
-        eventually(&format!("{pages:?} serve both hosts"), SETTLED, || {
+        eventually(&format!("{pages:?} serve both hosts"), WAIT_TIMEOUT, || {
             agents
                 .iter()
                 .try_for_each(|agent| served_by(&agent.host, 9500, pages))
         });
     };
     await_served_by(&["left", "right"]);
-    services[0].set("/health", Answer::status(503));
+    services[0].set("/health", MockResponse::status(503));
     await_served_by(&["right"]);
-    services[0].set("/health", Answer::ok(""));
+    services[0].set("/health", MockResponse::ok(""));
     await_served_by(&["left", "right"]);
 }
 
 #[test]
 fn statuses_are_numbers_in_json_and_names_on_the_text_page() {
     let (lab, service) = web_host();
-    service.set("/fail", Answer::status(503));
+    service.set("/fail", MockResponse::status(503));
     let mut targets = vec![
         http("alive", "/"),
         http("unhealthy", "/fail"),
@@ -358,14 +363,17 @@ fn flapping_instance_is_damped_but_serves_as_the_last_one() {
     let agent = agent(&lab, &[web]).start();
     for _ in 0..3 {
         becomes(&agent, "web", Alive);
-        service.set("/", Answer::status(503));
+        service.set("/", MockResponse::status(503));
         becomes(&agent, "web", Unhealthy);
-        service.set("/", Answer::ok(""));
+        service.set("/", MockResponse::ok(""));
     }
-    eventually("the instance is damped", SETTLED, || {
+    eventually("the instance is damped", WAIT_TIMEOUT, || {
         has_parts(&check(&agent, "web")["damped"]["until"], "Z\"")?;
         has_parts(agent.log(), "instance works again, but is held back")
     });
     becomes(&agent, "web", Alive);
-    assert_eq!(agent.mentions("instance works again, but is held back"), 1);
+    assert_eq!(
+        agent.count_log_lines("instance works again, but is held back"),
+        1
+    );
 }

@@ -66,7 +66,7 @@ fn postgresql_primary_passes_only_with_its_standby_or_after_a_promotion() {
             host,
             "exec postgres -F -h 0.0.0.0 -c unix_socket_directories=",
         );
-        let server = lab.program(host, "postgres", &["sh", "-c", &script]);
+        let server = lab.spawn(host, "postgres", &["sh", "-c", &script]);
         wait("PostgreSQL runs", || run(host, "pg_isready"));
         server
     };

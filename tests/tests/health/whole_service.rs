@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Lab, Responder, Route,
+    Agent, AgentBuilder, Lab, MockResponse, Responder, Route,
     Status::{self, Alive, Unhealthy},
 };
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::{cli, output_of, succeeds},
+    agent::{cli, cli_ok, output_of},
     check::{ensure, wait},
     plane::{Plane, balances, describe, proxied, target, wait_closed},
     source::assert_parts,
@@ -78,7 +78,7 @@ fn instances_whose_checks_all_time_out_keep_their_requests_until_a_check_says_no
         balances(&agent.host, DIRECT, &["builtin"]).unwrap();
     }
     let warning = "web still gets requests although its health checks time out";
-    assert_parts(succeeds(lab.host(0), "explain web"), warning);
+    assert_parts(cli_ok(lab.host(0), "explain web"), warning);
     assert_parts(output_of(lab.host(0), &["status"]), warning);
     for condition in ["", "--gone"] {
         let (is_met, output) = cli(
@@ -88,7 +88,7 @@ fn instances_whose_checks_all_time_out_keep_their_requests_until_a_check_says_no
         assert!(!is_met, "{output}");
     }
 
-    servers[0].set("/health", Answer::status(503));
+    servers[0].set("/health", MockResponse::status(503));
     for agent in &agents {
         wait("the other service has no instance", || {
             let response = agent.host.get(proxied(DIRECT), "/").map_err(describe)?;
@@ -106,7 +106,7 @@ fn instances_whose_checks_all_time_out_keep_their_requests_until_a_check_says_no
 fn primary_that_is_cut_off_from_its_standby_loses_its_grace_period() {
     let lab = Lab::new(&["primary", "standby"]);
     let servers = Responder::on_each(&lab, 8000);
-    servers[1].set("/health", Answer::status(503));
+    servers[1].set("/health", MockResponse::status(503));
     let agents = [0, 1].map(|host| AgentBuilder::new(&lab, host).services(&[web()]).start());
     await_statuses(&agents, &[("primary", Alive), ("standby", Unhealthy)]);
 
@@ -114,7 +114,7 @@ fn primary_that_is_cut_off_from_its_standby_loses_its_grace_period() {
     let last_pass = Instant::now();
     await_statuses(&agents, &[("primary", Unhealthy), ("standby", Unhealthy)]);
     balances(lab.host(0), WEB, &["primary"]).unwrap();
-    lab.cable(1, false);
+    lab.set_link_up(1, false);
     wait("the primary gets no requests", || {
         let response = lab.host(0).get(proxied(WEB), "/").map_err(describe)?;
         ensure(response.status == 503, response)
@@ -131,12 +131,12 @@ fn instances_that_keep_failing_together_are_not_held_back() {
     for _ in 0..4 {
         for (code, status) in [(503, Unhealthy), (200, Alive)] {
             for server in &servers {
-                server.set("/health", Answer::status(code));
+                server.set("/health", MockResponse::status(code));
             }
             await_statuses(&agents, &[("left", status), ("right", status)]);
         }
     }
     for agent in &agents {
-        assert_eq!(agent.mentions("held back"), 0);
+        assert_eq!(agent.count_log_lines("held back"), 0);
     }
 }

@@ -10,7 +10,7 @@ use crate::fixtures::{
 #[test]
 fn hosts_with_another_key_or_none_do_not_join() {
     let lab = Lab::new(&["one", "two", "other", "plain"]);
-    let keys = [(); 2].map(|()| run(lab.host(0), "keygen").prints(0, &[]).stdout);
+    let keys = [(); 2].map(|()| run(lab.host(0), "keygen").assert_prints(0, &[]).stdout);
     let [shared, another] = keys.each_ref().map(|key| key.trim());
     let start = |host, key| {
         let agent = AgentBuilder::new(&lab, host);
@@ -20,7 +20,7 @@ fn hosts_with_another_key_or_none_do_not_join() {
     let strangers = [start(2, another), AgentBuilder::new(&lab, 3).start()];
     // Both members are seeds of the other hosts.
     on_all("each of the others has tried", &strangers, |agent| {
-        ensure(agent.mentions("cannot join seed") > 0, agent.log())
+        ensure(agent.count_log_lines("cannot join seed") > 0, agent.log())
     });
     on_all("the others were rejected", &members, |agent| {
         let rejected = metric(agent, "sidecar_gossip_malformed_total")?;
@@ -31,6 +31,9 @@ fn hosts_with_another_key_or_none_do_not_join() {
         assert_eq!(agent.expect_members(&[&agent.host.name]), Ok(()));
     }
     for agent in &members {
-        assert_eq!([shared, another].map(|key| agent.mentions(key)), [0, 0]);
+        assert_eq!(
+            [shared, another].map(|key| agent.count_log_lines(key)),
+            [0, 0]
+        );
     }
 }

@@ -2,14 +2,16 @@
 
 use std::{fs, io::ErrorKind, io::Read as _, path::PathBuf};
 
-use blackbox::{Agent, GOSSIP_PORT, Lab, PROXY_IP, Responder, eventually, sidecar, under_load_of};
+use blackbox::{
+    Agent, GOSSIP_PORT, Lab, PROXY_IP, Responder, eventually, sidecar, under_load_from,
+};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
     fixtures::{
-        agent::{stop, stop_for_restart, v2_document},
-        check::{Check, SETTLED, ensure, equals},
+        agent::{get_v2_json, stop, stop_for_restart},
+        check::{Check, WAIT_TIMEOUT, ensure, equals},
         cluster::{PORT, Run, contains, expect_endpoints, items, on_all, service},
     },
     keys::join_token::{join_token, private},
@@ -35,7 +37,7 @@ pub(crate) fn operate(lab: &Lab, host: usize, arguments: &str) -> Run {
 
 /// Returns the token that `sidecar invite` prints.
 pub(crate) fn invite(lab: &Lab, host: usize, flags: &str) -> String {
-    let line = operate(lab, host, &format!("invite {flags}")).prints(0, &["SIDECAR_JOIN="]);
+    let line = operate(lab, host, &format!("invite {flags}")).assert_prints(0, &["SIDECAR_JOIN="]);
     line.stdout.trim().replace("SIDECAR_JOIN=", "")
 }
 
@@ -46,13 +48,13 @@ pub(crate) fn await_members(agents: &[Agent], names: &[&str]) {
 }
 
 pub(crate) fn await_problem(agent: &Agent, parts: &[&str]) {
-    eventually("the agent explains it", SETTLED, || {
-        contains(&v2_document(agent, "local")?["problems"].to_string(), parts)
+    eventually("the agent explains it", WAIT_TIMEOUT, || {
+        contains(&get_v2_json(agent, "local")?["problems"].to_string(), parts)
     });
 }
 
 fn fingerprint(agent: &Agent, host: &str) -> Check<String> {
-    let hosts = v2_document(agent, "hosts")?;
+    let hosts = get_v2_json(agent, "hosts")?;
     let found = items(&hosts["hosts"]).find(|entry| entry["name"] == host);
     let fingerprint = found.and_then(|entry| entry["fingerprint"].as_str());
     fingerprint
@@ -67,7 +69,7 @@ fn stored_key(lab: &Lab, host: usize) -> Value {
 
 /// Waits until the first host has stored the keys of all others.
 fn await_enrolment(lab: &Lab, agents: &[Agent]) {
-    eventually("the first host knows all keys", SETTLED, || {
+    eventually("the first host knows all keys", WAIT_TIMEOUT, || {
         let roster = fs::read_to_string(state_directory(lab, 0).join("roster.json"));
         let roster = roster.map_err(|error| error.to_string())?;
         agents
@@ -83,12 +85,18 @@ fn invitation_admits_one_host_which_keeps_the_line() {
     let inviter = private(&lab, 0, &token).start();
     let line = invite(&lab, 0, "");
     let short = invite(&lab, 0, "--ttl 1ms");
-    operate(&lab, 0, "members").prints(0, &["FINGERPRINT", "INVITER", "0/1"]);
+    operate(&lab, 0, "members").assert_prints(0, &["FINGERPRINT", "INVITER", "0/1"]);
     let mut agents = [inviter, private(&lab, 1, &line).start()];
     await_members(&agents, &["inviter", "invited"]);
     let first_pair = fingerprint(&agents[0], "invited").unwrap();
-    operate(&lab, 1, "history").prints(0, &["invitation made", "host admitted", &first_pair[..12]]);
-    assert_eq!(agents[0].mentions("encrypt"), 1, "{}", agents[0].log());
+    operate(&lab, 1, "history")
+        .assert_prints(0, &["invitation made", "host admitted", &first_pair[..12]]);
+    assert_eq!(
+        agents[0].count_log_lines("encrypt"),
+        1,
+        "{}",
+        agents[0].log()
+    );
 
     let mut second = private(&lab, 2, &line).start();
     await_problem(
@@ -96,11 +104,11 @@ fn invitation_admits_one_host_which_keeps_the_line() {
         &["is used up; it has admitted invited", "sudo sidecar invite"],
     );
     stop(&mut second, Signal::TERM);
-    second.set("SIDECAR_JOIN", &short);
+    second.set_env("SIDECAR_JOIN", &short);
     second.restart();
     await_problem(&second, &["expired at", "sudo sidecar invite"]);
     for command in ["invite", "join-token"] {
-        operate(&lab, 2, command).fails(1, &["its invitation has not been accepted"]);
+        operate(&lab, 2, command).assert_fails(1, &["its invitation has not been accepted"]);
     }
 
     join_token(&lab, lab.host(1), "--rotate").token();
@@ -110,7 +118,7 @@ fn invitation_admits_one_host_which_keeps_the_line() {
     await_members(&agents, &["inviter", "invited"]);
     assert_eq!(fingerprint(&agents[0], "invited").unwrap(), first_pair);
     for agent in agents.iter().chain([&second]) {
-        assert_eq!(agent.mentions(&line), 0);
+        assert_eq!(agent.count_log_lines(&line), 0);
     }
 }
 
@@ -127,7 +135,7 @@ fn member_survives_a_line_that_admits_nobody() {
     let pair = fingerprint(&agents[0], "member").unwrap();
     let restart = |agent: &mut Agent, line: &str| {
         stop(agent, Signal::TERM);
-        agent.set("SIDECAR_JOIN", line);
+        agent.set_env("SIDECAR_JOIN", line);
         agent.restart();
     };
 
@@ -143,7 +151,7 @@ fn member_survives_a_line_that_admits_nobody() {
         restart(&mut agents[1], line);
         await_members(&agents, &["inviter", "member"]);
         assert_eq!(
-            v2_document(&agents[1], "local").unwrap()["problems"],
+            get_v2_json(&agents[1], "local").unwrap()["problems"],
             Value::Array(vec![])
         );
     }
@@ -159,16 +167,16 @@ fn host_that_was_expelled_while_stopped_returns_by_a_new_invitation_only() {
     await_members(&agents, &["server", "out"]);
     await_enrolment(&lab, &agents);
     stop(&mut agents[1], Signal::TERM);
-    operate(&lab, 0, "expel out").prints(0, &["is expelled"]);
-    let members = operate(&lab, 0, "members").prints(0, &["EXPELLED"]);
+    operate(&lab, 0, "expel out").assert_prints(0, &["is expelled"]);
+    let members = operate(&lab, 0, "members").assert_prints(0, &["EXPELLED"]);
     assert!(!members.stdout.contains("left"), "{}", members.stdout);
 
-    agents[1].set("SIDECAR_JOIN", &invite(&lab, 0, "--ttl 1ms"));
+    agents[1].set_env("SIDECAR_JOIN", &invite(&lab, 0, "--ttl 1ms"));
     agents[1].restart();
     await_problem(&agents[1], &["expired at", "sudo sidecar invite"]);
     assert_ne!(stored_key(&lab, 1), stored_key(&lab, 0));
     stop(&mut agents[1], Signal::TERM);
-    agents[1].set("SIDECAR_JOIN", &invite(&lab, 0, ""));
+    agents[1].set_env("SIDECAR_JOIN", &invite(&lab, 0, ""));
     agents[1].restart();
     await_members(&agents, &["server", "out"]);
 }
@@ -187,10 +195,10 @@ fn earlier_build_keeps_an_invited_host_and_follows_key_changes() {
     replace(&mut agents[1], &before());
     await_members(&agents, &names);
     if blackbox::Release::selected().is_before("0.4.0") {
-        eventually("the older agent is known", SETTLED, || {
+        eventually("the older agent is known", WAIT_TIMEOUT, || {
             ensure(fingerprint(&agents[0], "invited").is_err(), "a fingerprint")
         });
-        operate(&lab, 0, "expel third").fails(1, &["invited does not support"]);
+        operate(&lab, 0, "expel third").assert_fails(1, &["invited does not support"]);
     } else {
         assert_eq!(fingerprint(&agents[1], "invited"), Ok(key_pair));
     }
@@ -202,10 +210,10 @@ fn earlier_build_keeps_an_invited_host_and_follows_key_changes() {
         assert!((1..3).all(|host| stored_key(&lab, host) == stored_key(&lab, 0)));
     }
     replace(&mut agents[1], &sidecar());
-    eventually("the upgraded agent is known", SETTLED, || {
+    eventually("the upgraded agent is known", WAIT_TIMEOUT, || {
         fingerprint(&agents[0], "invited")
     });
-    operate(&lab, 0, "expel third").prints(0, &["confirmed by invited, inviter"]);
+    operate(&lab, 0, "expel third").assert_prints(0, &["confirmed by invited, inviter"]);
 }
 
 #[test]
@@ -215,7 +223,7 @@ fn five_hosts_under_load_expel_one_which_cannot_return() {
     let _servers = Responder::on_each(&lab, PORT);
     let token = join_token(&lab, lab.host(0), "--private").token();
     let mut agents = [0, 1, 2, 3, 4].map(|host| {
-        lab.pass_only(host, GOSSIP_PORT);
+        lab.allow_only_port(host, GOSSIP_PORT);
         let service = if host == 4 {
             service("lost", ONLY_THERE)
         } else {
@@ -230,9 +238,10 @@ fn five_hosts_under_load_expel_one_which_cannot_return() {
     let (old_key, pair) = (stored_key(&lab, 4), fingerprint(&agents[0], "out").unwrap());
     let unused = invite(&lab, 2, "");
 
-    under_load_of(&lab.hosts()[..4], &[WEB], || {
+    under_load_from(&lab.hosts()[..4], &[WEB], || {
         let confirmed = "confirmed by a, b, c, d\n";
-        operate(&lab, 1, "expel out").prints(0, &[&pair[..12], confirmed, "1 open invitation"]);
+        operate(&lab, 1, "expel out")
+            .assert_prints(0, &[&pair[..12], confirmed, "1 open invitation"]);
         await_members(&agents[..4], &names[..4]);
         on_all("its instance has left", &agents[..4], |agent| {
             expect_endpoints(agent, "lost", &[])
@@ -241,9 +250,9 @@ fn five_hosts_under_load_expel_one_which_cannot_return() {
     });
     assert_eq!(stored_key(&lab, 4), old_key);
     assert_ne!(stored_key(&lab, 0), old_key);
-    operate(&lab, 4, "join-token").fails(1, &["it was expelled"]);
-    operate(&lab, 3, "members").prints(0, &["EXPELLED", &pair[..12]]);
-    operate(&lab, 3, "history").prints(0, &["host expelled", "by b"]);
+    operate(&lab, 4, "join-token").assert_fails(1, &["it was expelled"]);
+    operate(&lab, 3, "members").assert_prints(0, &["EXPELLED", &pair[..12]]);
+    operate(&lab, 3, "history").assert_prints(0, &["host expelled", "by b"]);
 
     let (staying, out) = agents.split_at_mut(4);
     let out = &mut out[0];
@@ -257,8 +266,8 @@ fn five_hosts_under_load_expel_one_which_cannot_return() {
         if is_wiped {
             fs::remove_dir_all(state_directory(&lab, 4)).unwrap();
         }
-        out.set("SIDECAR_NODE_NAME", name);
-        out.set("SIDECAR_JOIN", line);
+        out.set_env("SIDECAR_NODE_NAME", name);
+        out.set_env("SIDECAR_JOIN", line);
         out.restart();
         await_problem(out, &[reason]);
         assert_eq!(out.expect_members(&[name]), Ok(()));
@@ -276,22 +285,23 @@ fn expelled_host_loses_open_connections_and_returns_by_a_new_invitation() {
     let server = private(&lab, 0, &token).services(&[database]).start();
     let mut agents = [server, private(&lab, 1, &token).start()];
     let connect = || {
-        let client = eventually("the port opens", SETTLED, || {
+        let client = eventually("the port opens", WAIT_TIMEOUT, || {
             expect_endpoints_on(&lab, "db")?;
             let connected = lab.host(1).connect((PROXY_IP, WEB).into());
             connected.map_err(|error| error.to_string())
         });
-        client.set_read_timeout(Some(SETTLED)).unwrap();
+        client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         (client, listener.accept().unwrap().0)
     };
     let (mut client, _instance) = connect();
     let first_pair = fingerprint(&agents[0], "out").unwrap();
-    operate(&lab, 0, &format!("expel {}", &first_pair[..12])).prints(0, &["out (", "is expelled"]);
+    operate(&lab, 0, &format!("expel {}", &first_pair[..12]))
+        .assert_prints(0, &["out (", "is expelled"]);
     let end = client.read(&mut [0]).map_err(|error| error.kind());
     assert_eq!(end, Err(ErrorKind::ConnectionReset));
 
     stop_for_restart(&mut agents[1]);
-    agents[1].set("SIDECAR_JOIN", &invite(&lab, 0, ""));
+    agents[1].set_env("SIDECAR_JOIN", &invite(&lab, 0, ""));
     agents[1].restart();
     await_members(&agents, &["server", "out"]);
     assert_ne!(fingerprint(&agents[0], "out").unwrap(), first_pair);
@@ -314,23 +324,23 @@ fn hosts_that_were_away_learn_the_expulsion_of_their_seed() {
     await_enrolment(&lab, &agents);
     // Otherwise each side of the partition could found a cluster of its own.
     on_all("the cluster is founded", &agents, |agent| {
-        let identity = &v2_document(agent, "local")?["cluster"]["identity"];
+        let identity = &get_v2_json(agent, "local")?["cluster"]["identity"];
         ensure(identity.is_string(), "no identity")
     });
     stop(&mut agents[2], Signal::TERM);
     // The expelled host stays with one that does not learn of it.
     lab.partition(&[1, 3]);
     await_members(&agents[..1], &["driver"]);
-    operate(&lab, 0, "expel seed").prints(0, &["they return: apart, stopped;"]);
+    operate(&lab, 0, "expel seed").assert_prints(0, &["they return: apart, stopped;"]);
 
     lab.partition(&[]);
     agents[2].restart();
     for host in [0, 2, 3] {
-        eventually("the others meet", SETTLED * 2, || {
+        eventually("the others meet", WAIT_TIMEOUT * 2, || {
             agents[host].expect_members(&["driver", "stopped", "apart"])
         });
         // Gossip gets a new key before the disk does.
-        eventually("the key is stored", SETTLED, || {
+        eventually("the key is stored", WAIT_TIMEOUT, || {
             equals(stored_key(&lab, host), stored_key(&lab, 0))
         });
     }
@@ -339,7 +349,7 @@ fn hosts_that_were_away_learn_the_expulsion_of_their_seed() {
         &agents[2],
         &["that host was expelled", "run this on a member"],
     );
-    let hosts = v2_document(&agents[0], "hosts").unwrap();
+    let hosts = get_v2_json(&agents[0], "hosts").unwrap();
     let mut dead = items(&hosts["hosts"]).filter(|host| host["state"] == "dead");
     assert_eq!(dead.next(), None, "an expelled host is not missed");
 }

@@ -7,8 +7,8 @@ use rustix::process::Signal;
 
 use crate::{
     fixtures::{
-        agent::{stop, stop_for_restart, v2_document},
-        check::{SETTLED, equals, serves},
+        agent::{get_v2_json, stop, stop_for_restart},
+        check::{WAIT_TIMEOUT, equals, serves},
         cluster::{PORT, assert_contains, contains, service},
     },
     keys::{
@@ -22,8 +22,8 @@ const WEB: u16 = 9700;
 /// An agent as the package starts it.
 fn fresh(lab: &Lab, host: usize) -> AgentBuilder<'_> {
     AgentBuilder::new(lab, host)
-        .without("SIDECAR_SEEDS")
-        .without("SIDECAR_CLUSTER_NAME")
+        .env_remove("SIDECAR_SEEDS")
+        .env_remove("SIDECAR_CLUSTER_NAME")
 }
 
 /// The files that decide the cluster of a host.
@@ -33,7 +33,7 @@ fn membership(lab: &Lab, host: usize) -> [Option<String>; 2] {
 }
 
 fn await_not_admitted(agent: &Agent) {
-    eventually("the host is not ready", SETTLED, || {
+    eventually("the host is not ready", WAIT_TIMEOUT, || {
         let ready = agent.api("/ready").map_err(|error| error.to_string())?;
         equals(ready.status, 503)?;
         contains(&ready.body, &["admission to the cluster"])
@@ -52,13 +52,13 @@ fn two_commands_make_a_cluster_that_lasts() {
         let inviting = [(); 2].map(|()| scope.spawn(|| invite(&lab, 0, "")));
         inviting.map(|thread| thread.join().unwrap())
     });
-    eventually("the first host serves", SETTLED, || {
+    eventually("the first host serves", WAIT_TIMEOUT, || {
         serves(lab.host(0), WEB, "first")
     });
 
-    operate(&lab, 1, &format!("join SIDECAR_JOIN={}", lines[0])).prints(0, &names[..2]);
+    operate(&lab, 1, &format!("join SIDECAR_JOIN={}", lines[0])).assert_prints(0, &names[..2]);
     assert_eq!(serves(lab.host(1), WEB, "first"), Ok(()));
-    let joined = operate(&lab, 2, &format!("join {}", lines[1])).prints(0, &names);
+    let joined = operate(&lab, 2, &format!("join {}", lines[1])).assert_prints(0, &names);
     assert_eq!(joined.stderr, "this host has joined the cluster\n");
 
     let stored = membership(&lab, 1);
@@ -67,11 +67,11 @@ fn two_commands_make_a_cluster_that_lasts() {
         &invite(&lab, 2, ""),
         &join_token(&lab, lab.host(0), "").token(),
     ] {
-        let repeated = operate(&lab, 1, &format!("join {line}")).prints(0, &["first"]);
+        let repeated = operate(&lab, 1, &format!("join {line}")).assert_prints(0, &["first"]);
         assert_contains(&repeated.stderr, &["a member of that cluster already"]);
     }
     assert_eq!(membership(&lab, 1), stored);
-    operate(&lab, 1, "config").prints(0, &["SIDECAR_JOIN: (hidden)", "join-line.json)"]);
+    operate(&lab, 1, "config").assert_prints(0, &["SIDECAR_JOIN: (hidden)", "join-line.json)"]);
 
     for agent in &mut agents {
         stop_for_restart(agent);
@@ -79,8 +79,8 @@ fn two_commands_make_a_cluster_that_lasts() {
     agents.iter_mut().for_each(Agent::restart);
     await_members(&agents, &names);
     for agent in &agents {
-        assert_eq!(v2_document(agent, "overview").unwrap()["encrypted"], true);
-        assert_eq!(agent.mentions("sidecar1-"), 0);
+        assert_eq!(get_v2_json(agent, "overview").unwrap()["encrypted"], true);
+        assert_eq!(agent.count_log_lines("sidecar1-"), 0);
     }
 }
 
@@ -88,7 +88,7 @@ fn two_commands_make_a_cluster_that_lasts() {
 fn join_that_fails_names_the_cause_and_changes_nothing() {
     let lab = Lab::new(&["first", "member", "other", "gone"]);
     let mut agents = [0, 1, 2, 3].map(|host| fresh(&lab, host).start());
-    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).assert_prints(0, &["first"]);
     let stored = membership(&lab, 1);
     let valid = invite(&lab, 2, "");
     let unreachable = invite(&lab, 3, "");
@@ -96,7 +96,7 @@ fn join_that_fails_names_the_cause_and_changes_nothing() {
     fs::remove_dir_all(state_directory(&lab, 3)).unwrap();
     let unused_key = join_token(&lab, lab.host(3), "").token();
     let assert_fails = |arguments: &str, parts: &[&str]| {
-        operate(&lab, 1, &format!("join {arguments}")).fails(1, parts);
+        operate(&lab, 1, &format!("join {arguments}")).assert_fails(1, parts);
         assert_eq!(membership(&lab, 1), stored);
     };
     assert_fails(&valid, &["in a cluster with first", "--force"]);
@@ -110,7 +110,7 @@ fn join_that_fails_names_the_cause_and_changes_nothing() {
         &format!("--force {unreachable}"),
         &["not reached", "firewall"],
     );
-    agents[3].set("SIDECAR_NODE_NAME", "other");
+    agents[3].set_env("SIDECAR_NODE_NAME", "other");
     agents[3].restart();
     assert_fails(
         &format!("--force {unused_key}"),
@@ -119,8 +119,8 @@ fn join_that_fails_names_the_cause_and_changes_nothing() {
     assert_eq!(agents[1].expect_members(&["first", "member"]), Ok(()));
 
     // A clone with the name of a member does not spend the invitation.
-    operate(&lab, 3, &format!("join {valid}")).fails(1, &["has the same name as this host"]);
-    operate(&lab, 1, &format!("join --force {valid}")).prints(0, &["other"]);
+    operate(&lab, 3, &format!("join {valid}")).assert_fails(1, &["has the same name as this host"]);
+    operate(&lab, 1, &format!("join --force {valid}")).assert_prints(0, &["other"]);
     await_members(&agents[..1], &["first"]);
     assert_ne!(membership(&lab, 1), stored);
 }
@@ -130,9 +130,9 @@ fn member_outlives_its_inviter_and_keeps_its_key_from_a_new_cluster() {
     let lab = Lab::new(&["first", "member", "third"]);
     let mut agents = [0, 1, 2].map(|host| fresh(&lab, host).start());
     for host in [1, 2] {
-        operate(&lab, host, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+        operate(&lab, host, &format!("join {}", invite(&lab, 0, ""))).assert_prints(0, &["first"]);
     }
-    eventually("the member has stored the others", SETTLED, || {
+    eventually("the member has stored the others", WAIT_TIMEOUT, || {
         let roster = fs::read_to_string(state_directory(&lab, 1).join("roster.json"));
         contains(&roster.unwrap_or_default(), &["first", "third"])
     });
@@ -146,13 +146,13 @@ fn member_outlives_its_inviter_and_keeps_its_key_from_a_new_cluster() {
         &agents[1],
         &["was reinstalled, run the following command on this host"],
     );
-    eventually("it is ready", SETTLED, || agents[1].expect_ready());
-    operate(&lab, 0, &format!("join {}", invite(&lab, 1, ""))).prints(0, &["member"]);
+    eventually("it is ready", WAIT_TIMEOUT, || agents[1].expect_ready());
+    operate(&lab, 0, &format!("join {}", invite(&lab, 1, ""))).assert_prints(0, &["member"]);
 
     fs::remove_file(state_directory(&lab, 2).join("join-line.json")).unwrap();
     agents[2].restart();
     await_problem(&agents[2], &["has lost its join line"]);
-    operate(&lab, 2, "invite").fails(
+    operate(&lab, 2, "invite").assert_fails(
         1,
         &["the keys of a cluster with", "delete gossip-keys.json"],
     );
@@ -167,7 +167,7 @@ fn both_commands_close_the_api_to_public_addresses() {
         lab.host(2).get(api, path).unwrap().status
     };
     assert_eq!(status(0, "/api/v2/services"), 200);
-    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).assert_prints(0, &["first"]);
     await_members(&agents, &["first", "second"]);
     for host in 0..2 {
         assert_eq!(status(host, "/api/v2/services"), 403);
@@ -179,14 +179,14 @@ fn both_commands_close_the_api_to_public_addresses() {
 fn used_invitation_does_not_undo_the_retirement_of_a_key() {
     let lab = Lab::new(&["first", "away"]);
     let mut agents = [0, 1].map(|host| fresh(&lab, host).start());
-    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).assert_prints(0, &["first"]);
     stop(&mut agents[1], Signal::TERM);
     await_members(&agents[..1], &["first"]);
     join_token(&lab, lab.host(0), "--rotate").token();
     join_token(&lab, lab.host(0), "--finish --without away").token();
     agents[1].restart();
     await_not_admitted(&agents[1]);
-    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).assert_prints(0, &["first"]);
 }
 
 #[test]
@@ -198,7 +198,8 @@ fn join_warns_of_a_firewall_that_keeps_the_members_out() {
         "iptables", "-A", "INPUT", "-p", "tcp", "--dport", &port, "-j", "REJECT",
     ];
     lab.host(1).output(&rule);
-    let joined = operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+    let joined =
+        operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).assert_prints(0, &["first"]);
     assert_contains(&joined.stderr, &["cannot connect back", &port]);
 }
 
@@ -213,10 +214,10 @@ fn settings_take_precedence_and_a_wrong_line_there_locks_no_host_out() {
     let stranger = fresh(&lab, 2).start();
     let wrong = join_token(&lab, lab.host(2), "").token();
     operate(&lab, 1, &format!("join --force {wrong}"))
-        .fails(1, &["SIDECAR_JOIN, which takes precedence"]);
+        .assert_fails(1, &["SIDECAR_JOIN, which takes precedence"]);
     let restart = |agent: &mut Agent, line: &str| {
         stop(agent, Signal::TERM);
-        agent.set("SIDECAR_JOIN", line);
+        agent.set_env("SIDECAR_JOIN", line);
         agent.restart();
     };
 
@@ -234,7 +235,7 @@ fn settings_take_precedence_and_a_wrong_line_there_locks_no_host_out() {
         ],
     );
     invite(&lab, 2, "");
-    eventually("the remedy has worked", SETTLED, || {
+    eventually("the remedy has worked", WAIT_TIMEOUT, || {
         stranger.expect_members(&["invited", "stranger"])?;
         agents[1].expect_ready()
     });
@@ -246,16 +247,16 @@ fn cluster_in_plain_text_is_converted_and_never_cut_off() {
     let lab = Lab::new(&names);
     let agents = [0, 1].map(|host| AgentBuilder::new(&lab, host).start());
     await_members(&agents, &names);
-    operate(&lab, 0, "invite").fails(1, &["with b in plain text", "join-token"]);
+    operate(&lab, 0, "invite").assert_fails(1, &["with b in plain text", "join-token"]);
     let line = join_token(&lab, lab.host(0), "").token();
     for host in 0..2 {
-        operate(&lab, host, &format!("join {line}")).prints(0, &names);
+        operate(&lab, host, &format!("join {line}")).assert_prints(0, &names);
     }
-    eventually("the conversion ends", SETTLED, || {
+    eventually("the conversion ends", WAIT_TIMEOUT, || {
         equals(operate(&lab, 0, "join-token --finish").code, Some(0))
     });
     assert_eq!(
-        v2_document(&agents[1], "overview").unwrap()["encrypted"],
+        get_v2_json(&agents[1], "overview").unwrap()["encrypted"],
         true
     );
 }
@@ -267,7 +268,7 @@ fn expelled_host_does_not_join_a_seed_that_has_lost_its_state() {
     let token = join_token(&lab, lab.host(0), "").token();
     let mut agents = [0, 1, 2].map(|host| private(&lab, host, &token).start());
     await_members(&agents, &names);
-    operate(&lab, 1, "expel out").prints(0, &["is expelled"]);
+    operate(&lab, 1, "expel out").assert_prints(0, &["is expelled"]);
     await_problem(&agents[0], &["SIDECAR_JOIN is no longer valid"]);
     await_problem(&agents[2], &["member expelled this host"]);
     await_not_admitted(&agents[2]);
@@ -278,8 +279,8 @@ fn expelled_host_does_not_join_a_seed_that_has_lost_its_state() {
     fs::remove_dir_all(state_directory(&lab, 0)).unwrap();
     agents[0].restart();
     agents[2].restart();
-    eventually("the expelled host has tried its seed", SETTLED, || {
-        let seeds = &v2_document(&agents[2], "local")?["cluster"]["seeds"];
+    eventually("the expelled host has tried its seed", WAIT_TIMEOUT, || {
+        let seeds = &get_v2_json(&agents[2], "local")?["cluster"]["seeds"];
         contains(&seeds.to_string(), &["member expelled this host"])
     });
     await_not_admitted(&agents[2]);
@@ -291,12 +292,12 @@ fn expelled_host_does_not_join_a_seed_that_has_lost_its_state() {
 fn join_warns_of_members_whose_own_addresses_are_unreachable() {
     let lab = Lab::new(&["first", "second", "third"]);
     let _agents = [0, 1, 2].map(|host| fresh(&lab, host).start());
-    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).prints(0, &["first"]);
+    operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).assert_prints(0, &["first"]);
     let second = lab.host(1).ip.to_string();
     lab.host(2)
         .output(&["ip", "route", "add", "unreachable", &second]);
     let line = invite(&lab, 0, &format!("--via {}", lab.host(0).ip));
-    let joined = operate(&lab, 2, &format!("join {line}")).prints(0, &["second"]);
+    let joined = operate(&lab, 2, &format!("join {line}")).assert_prints(0, &["second"]);
     let member = format!("cannot connect to second at {second}:{GOSSIP_PORT},");
     assert_contains(&joined.stderr, &[&member, "SIDECAR_ADVERTISE_IP"]);
 }

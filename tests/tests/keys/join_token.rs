@@ -9,8 +9,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::{stop_for_restart, v2_document},
-    check::{Check, SETTLED, equals},
+    agent::{get_v2_json, stop_for_restart},
+    check::{Check, WAIT_TIMEOUT, equals},
     cluster::{
         PORT, Run, assert_contains, checked_service, contains, go_sidecar, on_all, post, run,
         service,
@@ -82,7 +82,7 @@ fn join_token_with(lab: &Lab, host: &Host, prefix: &str, flags: &str) -> Outcome
 
 /// Repeats `sidecar join-token` on the first host until it succeeds, and returns the token.
 fn await_token(lab: &Lab, flags: &str) -> String {
-    eventually(flags, SETTLED, || {
+    eventually(flags, WAIT_TIMEOUT, || {
         let outcome = join_token(lab, lab.host(0), flags);
         match outcome.code {
             Some(0) => Ok(outcome.token()),
@@ -94,15 +94,15 @@ fn await_token(lab: &Lab, flags: &str) -> String {
 /// An agent whose cluster is known only from the token.
 pub(crate) fn private<'lab>(lab: &'lab Lab, host: usize, token: &str) -> AgentBuilder<'lab> {
     AgentBuilder::new(lab, host)
-        .without("SIDECAR_SEEDS")
-        .without("SIDECAR_CLUSTER_NAME")
+        .env_remove("SIDECAR_SEEDS")
+        .env_remove("SIDECAR_CLUSTER_NAME")
         .env("SIDECAR_JOIN", token)
 }
 
 /// Restarts an agent with a token, or without for an empty one, while its services keep running.
 fn restart_with(agent: &mut Agent, token: &str) {
     stop_for_restart(agent);
-    agent.set("SIDECAR_JOIN", token);
+    agent.set_env("SIDECAR_JOIN", token);
     agent.restart();
 }
 
@@ -113,7 +113,7 @@ fn await_members(agents: &[Agent], names: &[&str]) {
 }
 
 fn expect_encrypted(agent: &Agent, expected: bool) -> Check {
-    equals(&v2_document(agent, "overview")?["encrypted"], expected)
+    equals(&get_v2_json(agent, "overview")?["encrypted"], expected)
 }
 
 #[test]
@@ -131,10 +131,15 @@ fn one_line_joins_all_hosts_privately_and_stays_secret() {
         agent.expect_members(&["one", "two", "three"])?;
         expect_encrypted(agent, true)?;
         // The API has the environment of the check.
-        contains(&v2_document(agent, "local")?.to_string(), &["PATH="])
+        contains(&get_v2_json(agent, "local")?.to_string(), &["PATH="])
     });
     assert_eq!(plain.expect_members(&["plain"]), Ok(()));
-    assert_eq!(plain.mentions("sidecar join-token"), 1, "{}", plain.log());
+    assert_eq!(
+        plain.count_log_lines("sidecar join-token"),
+        1,
+        "{}",
+        plain.log()
+    );
 
     // The host's other programs must not change the keys.
     let guessed = format!("?proof={:032}", 0);
@@ -144,14 +149,14 @@ fn one_line_joins_all_hosts_privately_and_stays_secret() {
     }
 
     let config = run(host, &format!("SIDECAR_JOIN={token} config"));
-    let mut outputs = config.prints(0, &["SIDECAR_JOIN: (hidden)"]).stdout;
+    let mut outputs = config.assert_prints(0, &["SIDECAR_JOIN: (hidden)"]).stdout;
     let truncated = &token[..token.len() - 3];
     let refused = run(host, &format!("SIDECAR_JOIN={truncated} config"));
     outputs += &(refused.stdout + &refused.stderr);
     assert_contains(&outputs, &["truncated or mistyped"]);
     for agent in &agents {
         for path in ["settings", "local", "overview", "history", "instances"] {
-            outputs += &v2_document(agent, path).unwrap().to_string();
+            outputs += &get_v2_json(agent, path).unwrap().to_string();
         }
         outputs += &agent.log();
         outputs += &fs::read_to_string(format!("/proc/{}/cmdline", agent.pid())).unwrap();
@@ -171,14 +176,14 @@ fn key_rotates_while_a_host_is_away() {
 
     // As a service manager stops it. It leaves the cluster, and may be started again.
     agents[2].signal(Signal::TERM);
-    assert_eq!(agents[2].ends(SETTLED).0, Exit::Code(0));
+    assert_eq!(agents[2].wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(0));
     await_members(&agents[..2], &names[..2]);
     let rotated = join_token(&lab, lab.host(1), "--rotate");
     let newer = rotated.token();
     assert_ne!(newer, token);
     let away = "three is offline: it picks up the change if it returns before --finish";
     assert_contains(&rotated.notes, &[away]);
-    eventually("the change is logged", SETTLED, || {
+    eventually("the change is logged", WAIT_TIMEOUT, || {
         contains(&agents[1].log(), &["gossip keys changed"])
     });
     join_token(&lab, lab.host(0), "--finish").assert_refused(&["three is offline"]);
@@ -192,11 +197,11 @@ fn key_rotates_while_a_host_is_away() {
     }
     await_members(&agents, &names[..3]);
     let mut late = private(&lab, 3, &token).start();
-    eventually("the old line is refused", SETTLED, || {
+    eventually("the old line is refused", WAIT_TIMEOUT, || {
         contains(&late.log(), &["cannot join seed"])
     });
     assert_eq!(late.expect_members(&["late"]), Ok(()));
-    late.set("SIDECAR_JOIN", &newer);
+    late.set_env("SIDECAR_JOIN", &newer);
     late.restart();
     await_members(&[late], &names);
 }
@@ -205,7 +210,7 @@ fn key_rotates_while_a_host_is_away() {
 fn private_line_stays_private_through_a_change_of_the_key() {
     let lab = Lab::new(&["one"]);
     let (host, variable) = (lab.host(0), "SIDECAR_PRIVATE=true");
-    let refused = run(host, &format!("{variable} config")).prints(1, &[]);
+    let refused = run(host, &format!("{variable} config")).assert_prints(1, &[]);
     assert_contains(&format!("{refused:?}"), &["sidecar join-token --private"]);
 
     let token = join_token(&lab, host, "--private").token();
@@ -213,13 +218,13 @@ fn private_line_stays_private_through_a_change_of_the_key() {
     assert_eq!(join_token_with(&lab, host, variable, "").token(), token);
 
     let agent = private(&lab, 0, &token).start();
-    eventually("the agent is ready", SETTLED, || agent.expect_ready());
+    eventually("the agent is ready", WAIT_TIMEOUT, || agent.expect_ready());
     let doctor = run(host, "doctor --addr 127.0.0.1");
     assert_contains(&doctor.stdout, &["running agent are valid"]);
     for flags in ["", "--rotate", "--finish"] {
         let line = join_token(&lab, host, flags).line;
         let setting = "SIDECAR_PRIVATE: true (environment, SIDECAR_JOIN)";
-        run(host, &format!("{line} config")).prints(0, &[setting]);
+        run(host, &format!("{line} config")).assert_prints(0, &[setting]);
     }
 }
 
@@ -234,7 +239,10 @@ fn cluster_turns_private_and_back_without_failed_request() {
         on_all("every host routes to all", agents, |agent| {
             agent.expect_members(&names)?;
             agent.expect_ready()?;
-            equals(agent.host.answers(SERVICE_PORT, 10)?.len(), names.len())
+            equals(
+                agent.host.count_responses(SERVICE_PORT, 10)?.len(),
+                names.len(),
+            )
         });
     };
     let assert_encrypted = |agents: &[Agent], expected| {

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use blackbox::{
-    AgentBuilder, Answer, Engine, Lab, Prometheus, Responder, eventually, project, sidecar,
-    under_load,
+    AgentBuilder, DockerDaemon, Lab, MockResponse, Prometheus, Responder, eventually, project_root,
+    sidecar, under_load,
 };
 
 use crate::{
     fixtures::{
         agent::{stop_for_restart, write_services},
-        check::{Check, SETTLED, equals, serves, wait},
-        cluster::{PORT, checked_service, on_all, run, run_until, service, steadily},
-        dock::{PAGE, SERVE_UNTIL_EXIT},
+        check::{Check, WAIT_TIMEOUT, equals, serves, wait},
+        cluster::{PORT, checked_service, on_all, run, run_until, service, throughout_slowly},
+        docker::{PAGE, SERVE_UNTIL_EXIT},
     },
     upgrade::before,
 };
@@ -36,7 +36,7 @@ fn fire(prometheus: &Prometheus, expected: &[&str]) -> Check {
 fn rules_pass_their_own_cases() {
     let output = std::process::Command::new(blackbox::require("promtool"))
         .args(["test", "rules"])
-        .arg(project().join("tests/vectors/alerts.yml"))
+        .arg(project_root().join("tests/vectors/alerts.yml"))
         .output()
         .unwrap();
     let text = [output.stdout, output.stderr].concat();
@@ -66,8 +66,8 @@ fn dead_host_and_services_that_are_down_raise_one_alert_each_until_they_are_remo
         serves(&agent.host, 9502, "gamma")
     });
     let prometheus = Prometheus::start(&lab, 0, &[0, 1, 2]);
-    servers[1].set("/health", Answer::status(503));
-    lab.cable(2, false);
+    servers[1].set("/health", MockResponse::status(503));
+    lab.set_link_up(2, false);
     let expected = [
         "SidecarAgentDown gamma",
         "SidecarHostDead gamma",
@@ -76,7 +76,7 @@ fn dead_host_and_services_that_are_down_raise_one_alert_each_until_they_are_remo
     ];
     eventually("the alerts fire", FIRES, || fire(&prometheus, &expected));
     write_services(&lab, lab.host(1), &[]);
-    run(lab.host(1), "members --forget gamma").prints(0, &[]);
+    run(lab.host(1), "members --forget gamma").assert_prints(0, &[]);
     wait("only the target is left to remove", || {
         fire(&prometheus, &expected[..1])
     });
@@ -89,13 +89,13 @@ fn service_that_passes_its_check_and_fails_calls_raises_an_alert() {
     let services = [checked_service("web", 9500)];
     let agents = [0, 1].map(|host| AgentBuilder::new(&lab, host).services(&services).start());
     on_all("both instances are reached", &agents, |agent| {
-        equals(agent.host.answers(9500, 4)?.len(), 2)
+        equals(agent.host.count_responses(9500, 4)?.len(), 2)
     });
     let prometheus = Prometheus::start(&lab, 0, &[0, 1]);
     // The proxies avoid one failing instance, so the service fails only when both do.
     let alerts = ["SidecarServiceFailing web", "SidecarInstanceFailing beta"];
     for (server, alert) in servers.iter().zip(alerts).rev() {
-        server.set("/", Answer::status(500));
+        server.set("/", MockResponse::status(500));
         eventually("the alert fires", FIRES, || {
             for host in lab.hosts() {
                 host.route(9500);
@@ -109,14 +109,14 @@ fn service_that_passes_its_check_and_fails_calls_raises_an_alert() {
 #[test]
 fn deploy_and_upgrade_raise_no_alert_unlike_a_crash() {
     let lab = Lab::new(&["alpha", "beta"]);
-    let engine = Engine::start(&lab, lab.host(1), PAGE);
+    let daemon = DockerDaemon::start(&lab, lab.host(1), PAGE);
     let start = |name: &str| {
         let options = "-P -l ServiceName=web -l ServicePort_80=9500 -l HealthCheck=Tcp";
-        engine.run_script(name, options, SERVE_UNTIL_EXIT)[..12].to_owned()
+        daemon.run_script(name, options, SERVE_UNTIL_EXIT)[..12].to_owned()
     };
     let mut agents = [
         AgentBuilder::new(&lab, 0).program(&before()).start(),
-        engine.agent(&lab, 1).program(&before()).start(),
+        daemon.agent(&lab, 1).program(&before()).start(),
     ];
     let old = start("old");
     wait("the service is reached", || serves(lab.host(0), 9500, PAGE));
@@ -124,14 +124,14 @@ fn deploy_and_upgrade_raise_no_alert_unlike_a_crash() {
     let requests = under_load(lab.host(0), &[9500], || {
         let new = start("new");
         run_until(lab.host(1), &format!("wait {new}"), 0, &[]);
-        run(lab.host(1), &format!("drain {old} --wait")).prints(0, &[]);
-        engine.docker(&["stop", "-t", "0", "old"]);
+        run(lab.host(1), &format!("drain {old} --wait")).assert_prints(0, &[]);
+        daemon.docker(&["stop", "-t", "0", "old"]);
         for agent in &mut agents {
             agent.replace_program(&sidecar());
             stop_for_restart(agent);
             // Otherwise a short restart may pass between two scrapes.
             let failed_scrape = format!(r#"up{{instance="{}"}} == 0"#, agent.host.name);
-            eventually("Prometheus misses the agent", SETTLED, || {
+            eventually("Prometheus misses the agent", WAIT_TIMEOUT, || {
                 equals(prometheus.query(&failed_scrape)?.len(), 1)
             });
             agent.restart();
@@ -139,7 +139,7 @@ fn deploy_and_upgrade_raise_no_alert_unlike_a_crash() {
         }
     });
 
-    steadily("no alert fires", Prometheus::scaled(LONGEST_DELAY), || {
+    throughout_slowly("no alert fires", Prometheus::scaled(LONGEST_DELAY), || {
         fire(&prometheus, &[])
     });
     assert!(requests > 25, "only {requests} requests");
@@ -159,7 +159,7 @@ fn deploy_and_upgrade_raise_no_alert_unlike_a_crash() {
     );
 
     // The same Prometheus does notice an outage: the last container crashes.
-    engine.cli("exec -d new /bin/sh -c 'echo 3 > /exit'");
+    daemon.cli("exec -d new /bin/sh -c 'echo 3 > /exit'");
     run_until(lab.host(0), "services", 0, &["down: exited with code 3"]);
     eventually("the crash raises an alert", FIRES, || {
         fire(&prometheus, &["SidecarServiceDown web"])

@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, io::Read as _};
 
 use blackbox::{
-    Agent, AgentBuilder, GOSSIP_PORT, Lab, Line, PROXY_IP, Responder, SETTLED, Shop, Timing,
+    Agent, AgentBuilder, GOSSIP_PORT, Lab, Line, PROXY_IP, Responder, Shop, Timing, WAIT_TIMEOUT,
     caller::SLOW_FACTOR, eventually, haproxy_target, protocols::Protocol, sidecar,
 };
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::{stop_for_restart, v2_document},
+    agent::{get_v2_json, stop_for_restart},
     check::{ensure, equals, serves, wait},
     cluster::{PORT, assert_contains, go_sidecar, items, run, service},
 };
@@ -27,7 +27,7 @@ fn run_json(agent: &Agent, line: &str) -> Result<Value, String> {
 /// Waits until the lines of the map are these: `caller → service: calls, errors, open connections`.
 fn expect_map(agent: &Agent, expected: impl IntoIterator<Item = String>) -> Value {
     let expected = BTreeSet::from_iter(expected);
-    eventually("the map has the real callers", SETTLED, || {
+    eventually("the map has the real callers", WAIT_TIMEOUT, || {
         let summary = run_json(agent, "top --window 1h")?;
         let lines = items(&summary["services"]).flat_map(|service| {
             items(&service["callers"]).map(|caller| {
@@ -85,7 +85,7 @@ fn ten_hosts_report_exactly_the_generated_calls() {
 fn lists_idle_callers_and_hosts_without_figures() {
     let lab = Lab::new(&["server", "client", "go"]);
     let program = env!("CARGO_BIN_EXE_lab-protocols");
-    let _server = lab.program(0, "server", &[program, "server"]);
+    let _server = lab.spawn(0, "server", &[program, "server"]);
     let mut udp = haproxy_target("log", "tcp", Protocol::Udp.port(), 10_001);
     udp["Service"]["Ports"][0]["Type"] = "udp".into();
     let database = haproxy_target("db", "tcp", Protocol::Database.port(), 10_000);
@@ -94,17 +94,17 @@ fn lists_idle_callers_and_hosts_without_figures() {
     let mut client = AgentBuilder::new(&lab, 1).start();
     let _go = go_sidecar(&lab, 2, 0, Timing::GO);
     let host = client.host.clone();
-    eventually("the instances listen and are routed", SETTLED, || {
+    eventually("the instances listen and are routed", WAIT_TIMEOUT, || {
         let direct = host.connect((server.host.ip, Protocol::Database.port()).into());
         direct.map_err(|error| error.to_string())?;
-        let proxy = v2_document(&client, "proxy")?.to_string();
+        let proxy = get_v2_json(&client, "proxy")?.to_string();
         let ready = [r#""listening":true"#, r#""avoided""#].map(|key| proxy.matches(key).count());
         ensure(ready == [3, 3], proxy)
     });
 
     let mut pooled = host.connect((PROXY_IP, 10_000).into()).expect("a proxy");
     pooled.read_exact(&mut [0]).expect("a greeting");
-    let socket = host.datagrams(([0, 0, 0, 0], 0).into());
+    let socket = host.bind_udp(([0, 0, 0, 0], 0).into());
     for _ in 0..2 {
         socket
             .send_to(b"line", (PROXY_IP, 10_001))
@@ -124,7 +124,7 @@ fn lists_idle_callers_and_hosts_without_figures() {
     // The hour of a restarted agent is empty, but its proxy knows the open connections.
     stop_for_restart(&mut client);
     client.restart();
-    eventually("the pool is a caller", SETTLED, || {
+    eventually("the pool is a caller", WAIT_TIMEOUT, || {
         let explanation = run_json(&server, "explain db")?;
         let callers = &explanation["traffic"]["services"][0]["callers"];
         let pool = json!([{"kind": "host", "name": "client", "total": 0, "per_second": 0.0, "errors": 0, "open": 1}]);

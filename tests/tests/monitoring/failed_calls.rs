@@ -2,10 +2,10 @@
 
 use std::{io::ErrorKind, net::Shutdown, thread, time::Duration};
 
-use blackbox::{Agent, AgentBuilder, Answer, Host, Lab, Responder};
+use blackbox::{Agent, AgentBuilder, Host, Lab, MockResponse, Responder};
 use serde_json::{Value, json};
 
-use crate::fixtures::{agent::document, check::*, plane::*};
+use crate::fixtures::{agent::get_json, check::*, plane::*};
 
 /// Ports of the instances.
 const OLD: u16 = 8300;
@@ -16,7 +16,7 @@ const DB: u16 = 10_001;
 
 /// Traffic of a service in the last hour, from a question with this query.
 fn traffic_with(agent: &Agent, service: &str, query: &str) -> Check<Value> {
-    let document = document(agent, &format!("/api/v2/traffic?window=1h{query}"))?;
+    let document = get_json(agent, &format!("/api/v2/traffic?window=1h{query}"))?;
     let mut services = document["services"].as_array().into_iter().flatten();
     let traffic = services.find(|traffic| traffic["name"] == service).cloned();
     traffic.ok_or_else(|| format!("no {service} in {document}"))
@@ -55,7 +55,7 @@ fn errors(agent: &Agent, service: &str) -> u64 {
 /// Sends a request that gets no response, and gives up after a while.
 fn give_up(host: &Host, instance: &Responder) {
     let earlier = instance.request_times("/hang").len();
-    let client = host.stalled(proxied(WEB), "/hang").unwrap();
+    let client = host.send_without_reading(proxied(WEB), "/hang").unwrap();
     wait("the request has arrived", || {
         equals(instance.request_times("/hang").len(), earlier + 1)
     });
@@ -171,7 +171,7 @@ fn failing_version_is_named_with_the_calls_of_all_hosts() {
     let lab = Lab::new(&["server", "client", "other"]);
     let _old = Responder::start(lab.host(0), any(OLD));
     let new = Responder::start(lab.host(0), any(NEW));
-    new.set("/cart", Answer::status(500));
+    new.set("/cart", MockResponse::status(500));
     let instance = |port, image| with(target("web", "http", port, WEB), "Image", image);
     let both = [instance(OLD, "web:1"), instance(NEW, "web:2")];
     let start = |host, services: &[Value]| {
@@ -181,7 +181,7 @@ fn failing_version_is_named_with_the_calls_of_all_hosts() {
     let mut agents = [start(0, &both), start(1, &[]), start(2, &[])];
     for agent in &agents {
         wait("both are routed", || {
-            let proxy = document(agent, "/api/v2/proxy")?.to_string();
+            let proxy = get_json(agent, "/api/v2/proxy")?.to_string();
             let ready =
                 [r#""listening":true"#, r#""avoided""#].map(|key| proxy.matches(key).count());
             equals(ready, [1, 2])

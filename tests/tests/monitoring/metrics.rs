@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::fixtures::{
     agent::write_services,
-    check::{SETTLED, equals, metric, serves},
+    check::{WAIT_TIMEOUT, equals, metric, serves},
     cluster::{PORT, assert_contains, service},
 };
 
@@ -29,7 +29,7 @@ impl Statsd {
     fn start(lab: &Lab) -> Self {
         let socket = lab
             .host(0)
-            .datagrams((Ipv4Addr::LOCALHOST, STATSD_PORT).into());
+            .bind_udp((Ipv4Addr::LOCALHOST, STATSD_PORT).into());
         socket.set_nonblocking(true).expect("the socket is open");
         let values = BTreeMap::new();
         Self { socket, values }
@@ -60,7 +60,7 @@ impl Statsd {
 
     /// Waits for lines with these names and types, each after the prefix `sidecar.`.
     fn expect(&mut self, names: &[&str]) {
-        eventually("all names arrive", SETTLED, || {
+        eventually("all names arrive", WAIT_TIMEOUT, || {
             self.receive();
             let is_missing = |name: &&&str| !self.values.contains_key(&format!("sidecar.{name}"));
             equals(names.iter().find(is_missing), None)
@@ -112,15 +112,18 @@ fn statsd_receives_go_sidecar_metric_names() {
 
     // The loss and the return of a receiver are logged once each.
     drop(statsd);
-    eventually("the loss is logged", SETTLED, || {
-        equals(agent.mentions("cannot send metrics to statsd"), 1)
+    eventually("the loss is logged", WAIT_TIMEOUT, || {
+        equals(agent.count_log_lines("cannot send metrics to statsd"), 1)
     });
     let mut statsd = Statsd::start(&lab);
     statsd.expect(&["node-a.runtime.sys_bytes|g"]);
-    eventually("the return is logged", SETTLED, || {
-        equals(agent.mentions("resolved: cannot send metrics"), 1)
+    eventually("the return is logged", WAIT_TIMEOUT, || {
+        equals(agent.count_log_lines("resolved: cannot send metrics"), 1)
     });
-    assert_eq!(agent.mentions("msg=\"cannot send metrics to statsd"), 1);
+    assert_eq!(
+        agent.count_log_lines("msg=\"cannot send metrics to statsd"),
+        1
+    );
 }
 
 /// Metric families of an exposition, by name, with their type. Checks the syntax of each line.
@@ -158,7 +161,7 @@ fn serves_prometheus_metrics_health_and_readiness() {
     let health = agent.api("/health").unwrap();
     assert_eq!((health.status, &*health.body), (200, r#"{"status":"ok"}"#));
     let alive = r#"sidecar_catalog_instances{status="Alive"}"#;
-    eventually("both services are alive", SETTLED, || {
+    eventually("both services are alive", WAIT_TIMEOUT, || {
         agent.expect_ready()?;
         equals(metric(&agent, alive)?, 2.0)
     });
@@ -204,7 +207,7 @@ fn profile_merges_agent_and_proxy() {
         .program(&program)
         .env("SIDECAR_PROFILER", "true");
     let agent = agent.services(&[service("web", 9500)]).start();
-    eventually("the proxy runs", SETTLED, || {
+    eventually("the proxy runs", WAIT_TIMEOUT, || {
         serves(lab.host(0), 9500, "alpha")
     });
     let url = "http://127.0.0.1:7777/debug/pprof/profile?seconds=2";

@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, thread};
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Engine, Host, IMAGE, Lab, PROXY_IP, Responder, Status,
+    Agent, AgentBuilder, DockerDaemon, Host, IMAGE, Lab, MockResponse, PROXY_IP, Responder, Status,
 };
 use serde_json::{Value, json};
 
-use crate::fixtures::{agent::document, check::*, plane::*};
+use crate::fixtures::{agent::get_json, check::*, plane::*};
 
 /// Ports of the instances: one that answers, and one that refuses connections.
 const OPEN: u16 = 8300;
@@ -24,14 +24,14 @@ const SHOP: u16 = 10_006;
 /// Sends requests, each on a connection of its own.
 fn call(host: &Host, port: u16, path: &str, status: u16, times: usize) {
     for _ in 0..times {
-        let response = host.get_patiently(proxied(port), path, SETTLED);
+        let response = host.get_with_timeout(proxied(port), path, WAIT_TIMEOUT);
         assert_eq!(response.unwrap().status, status);
     }
 }
 
 /// Traffic of a service in the last hour.
 fn traffic(agent: &Agent, service: &str) -> Check<Value> {
-    let document = document(agent, "/api/v2/traffic?window=1h")?;
+    let document = get_json(agent, "/api/v2/traffic?window=1h")?;
     let mut services = document["services"].as_array().into_iter().flatten();
     let traffic = services.find(|traffic| traffic["name"] == service).cloned();
     traffic.ok_or_else(|| format!("no {service} in {document}"))
@@ -84,7 +84,7 @@ fn start(lab: &Lab, agent: AgentBuilder<'_>, services: &[Value]) -> Agent {
 /// Calls services in all conditions through a proxy. Returns the agent and the instance of the services.
 fn proxy_counts_each_call_once(lab: &Lab, proxy: &Proxy<'_>) -> (Agent, Responder) {
     let (host, responder) = (lab.host(0), Responder::start(lab.host(0), any(OPEN)));
-    responder.set("/fail", Answer::status(500));
+    responder.set("/fail", MockResponse::status(500));
     let failing = format!("http://127.0.0.1:{OPEN}/fail");
     let services = [
         target("web", "http", OPEN, WEB),
@@ -99,7 +99,7 @@ fn proxy_counts_each_call_once(lab: &Lab, proxy: &Proxy<'_>) -> (Agent, Responde
     thread::scope(|scope| {
         scope.spawn(|| call(host, BROKEN_WEB, "/", 503, 1));
         scope.spawn(|| {
-            host.get_patiently(proxied(BROKEN_DB), "/", SETTLED)
+            host.get_with_timeout(proxied(BROKEN_DB), "/", WAIT_TIMEOUT)
                 .unwrap_err()
         });
         call(host, WEB, "/", 200, 20);
@@ -166,7 +166,7 @@ fn envoy_counts_each_call_once_with_its_time() {
 fn kernel_counts_each_call_once_through_an_agent_restart() {
     let lab = Lab::new(&["solo"]);
     let (host, agent) = (lab.host(0), AgentBuilder::new(&lab, 0).kernel());
-    let _servers = (Responder::start(host, any(OPEN)), host.datagrams(any(OPEN)));
+    let _servers = (Responder::start(host, any(OPEN)), host.bind_udp(any(OPEN)));
     let services = [
         target("web", "http", OPEN, WEB),
         target("db", "tcp", OPEN, DB),
@@ -182,7 +182,7 @@ fn kernel_counts_each_call_once_through_an_agent_restart() {
     call(host, DB, "/", 200, 10);
     // The built-in proxy serves HTTP.
     call(host, WEB, "/", 200, 4);
-    let sender = host.datagrams(any(0));
+    let sender = host.bind_udp(any(0));
     for _ in 0..5 {
         sender.send_to(b"line", proxied(DB)).unwrap();
     }
@@ -201,12 +201,12 @@ fn kernel_counts_each_call_once_through_an_agent_restart() {
 /// Calls `db` from containers and from the host, and waits for their names. The kernel connects `by_kernel` of the calls.
 fn containers_are_named(lab: &Lab, agent: AgentBuilder<'_>, by_kernel: f64) {
     let (host, _responder) = (lab.host(0), Responder::start(lab.host(0), any(OPEN)));
-    let engine = Engine::start(lab, host, "");
+    let daemon = DockerDaemon::start(lab, host, "");
     let services = [target("db", "tcp", OPEN, DB)];
     let agent = agent
         .services(&services)
         .env("SIDECAR_DISCOVERY", "docker,static")
-        .env("DOCKER_URL", &engine.url());
+        .env("DOCKER_URL", &daemon.url());
     let agent = start(lab, agent, &services);
     let mut expected = BTreeMap::new();
     let mut expect_callers = |callers: &[(&str, &str, u64)]| {
@@ -226,13 +226,13 @@ fn containers_are_named(lab: &Lab, agent: AgentBuilder<'_>, by_kernel: f64) {
             "run -d --name {name} --network {network} -l ServiceName={name} -l SidecarDiscover=false {IMAGE} \
              /bin/busybox sleep 600"
         );
-        engine.docker(&Vec::from_iter(options.split(' ')));
+        daemon.docker(&Vec::from_iter(options.split(' ')));
         let address = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
-        engine.docker(&["inspect", "-f", address, name])
+        daemon.docker(&["inspect", "-f", address, name])
     };
     let call_from = |name: &str, times: usize| {
         let script = format!("/bin/busybox wget -qO- http://{}/;", proxied(DB)).repeat(times);
-        engine.docker(&["exec", name, "/bin/busybox", "sh", "-ec", &script]);
+        daemon.docker(&["exec", name, "/bin/busybox", "sh", "-ec", &script]);
     };
     run("cron", "host");
     let address = run("job", "bridge");
@@ -240,7 +240,7 @@ fn containers_are_named(lab: &Lab, agent: AgentBuilder<'_>, by_kernel: f64) {
     expect_callers(&[("service", "job", 1)]);
     call_from("job", 1);
     // The successor makes no call yet: those of its address stay with the container that has ended.
-    engine.docker(&["rm", "-f", "job"]);
+    daemon.docker(&["rm", "-f", "job"]);
     assert_eq!(run("worker", "bridge"), address);
     expect_callers(&[("service", "job", 2)]);
     call_from("worker", 3);
@@ -256,14 +256,14 @@ fn containers_are_named(lab: &Lab, agent: AgentBuilder<'_>, by_kernel: f64) {
             "run -d --name {name} -l ServiceName={service} -p 80 -l HealthCheck=AlwaysSuccessful {IMAGE} \
              /bin/busybox sleep 600"
         );
-        let id = engine.docker(&Vec::from_iter(job.split(' ')));
+        let id = daemon.docker(&Vec::from_iter(job.split(' ')));
         call_from(&name, 1);
         // A container that ends before the agent has listed it counts as the host.
         wait("the agent has listed the job", || {
-            let catalog = document(&agent, "/api/services.json")?.to_string();
+            let catalog = get_json(&agent, "/api/services.json")?.to_string();
             ensure(catalog.contains(&id[..12]), catalog)
         });
-        engine.docker(&["rm", "-f", &name]);
+        daemon.docker(&["rm", "-f", &name]);
     }
     expect_callers(&[("service", "dump", 2), ("service", "upload", 2)]);
     wait("the kernel counts its connections", || {
@@ -285,7 +285,7 @@ fn builtin_proxy_names_callers_in_bridge_and_host_networks() {
 fn kernel_names_callers_in_bridge_and_host_networks() {
     let lab = Lab::new(&["dock"]);
     // The programs of the host stay with the built-in proxy.
-    let group = Engine::control_group(&lab);
+    let group = DockerDaemon::control_group(&lab);
     let agent = AgentBuilder::new(&lab, 0)
         .env("SIDECAR_PROXY", "kernel")
         .env("SIDECAR_CGROUP", &group.display().to_string());

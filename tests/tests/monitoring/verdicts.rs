@@ -4,11 +4,11 @@ use blackbox::{AgentBuilder, Lab, Route};
 use rustix::process::Signal;
 
 use crate::fixtures::{
-    agent::{cli, stop, succeeds, write_services},
+    agent::{cli, cli_ok, stop, write_services},
     check::*,
     plane::*,
     source::{assert_parts, has_parts},
-    status::{await_named, status},
+    status::{await_reported_outage, status},
 };
 
 const INSTANCE: u16 = 8300;
@@ -36,7 +36,7 @@ fn loser_of_a_port_is_down_until_it_has_another() {
 
     let reason = "not routed, because port 10000 belongs to hello";
     let screen = wait("the loser is down", || {
-        let screen = succeeds(host, "status");
+        let screen = cli_ok(host, "status");
         has_parts(
             &screen,
             &format!("1 up, 1 down … ✗ billing is down: {reason}"),
@@ -44,8 +44,8 @@ fn loser_of_a_port_is_down_until_it_has_another() {
         .map(|()| screen)
     });
     assert_eq!(screen.matches("not routed").count(), 1, "{screen}");
-    assert_parts(succeeds(host, "services"), reason);
-    assert_parts(succeeds(host, "services billing"), "not routed … hello");
+    assert_parts(cli_ok(host, "services"), reason);
+    assert_parts(cli_ok(host, "services billing"), "not routed … hello");
     assert!(!cli(host, "explain billing").0);
     let series = r#"sidecar_service_cause{service="billing",cause="not-routed"}"#;
     assert_eq!(metric(&agent, series), Ok(1.0));
@@ -56,7 +56,7 @@ fn loser_of_a_port_is_down_until_it_has_another() {
         &[hello, target("billing", "http", 8301, WEB + 1)],
     );
     wait_served(host, WEB + 1, "billing");
-    wait("both are up", || status(host)?.judge_quiet());
+    wait("both are up", || status(host)?.check_quiet());
 }
 
 #[test]
@@ -78,18 +78,15 @@ fn outage_of_one_quiet_host_is_named_and_ends_with_its_errors() {
              tcp dport {INSTANCE} reject with tcp reset; }}; }}"
         );
         quiet.output(&["nft", &rules]);
-        await_named(quiet, "web", WEB);
-        assert_parts(
-            succeeds(quiet, "status"),
-            "web is failing … clients on quiet",
-        );
+        await_reported_outage(quiet, "web", WEB);
+        assert_parts(cli_ok(quiet, "status"), "web is failing … clients on quiet");
         wait("the other host agrees", || {
             has_parts(cli(busy, "services").1, "clients on quiet")
         });
         quiet.output(&["nft", "delete table inet lab"]);
         wait("no failure remains", || {
             serves(quiet, WEB, "web")?;
-            status(quiet)?.judge_served()
+            status(quiet)?.check_served()
         });
     });
 }
@@ -116,13 +113,13 @@ fn host_that_leaves_is_a_failure_only_while_its_service_is_called() {
         wait("all hosts are members", || {
             laptop.expect_members(&["alpha", "beta", "laptop"])
         });
-        succeeds(&laptop.host, "wait reports");
+        cli_ok(&laptop.host, "wait reports");
         stop(laptop, Signal::TERM);
     };
 
     leave(&mut laptop);
     shown("! the agent of laptop has stopped or left … sidecar members --forget laptop");
-    succeeds(lab.host(0), "members --forget laptop");
+    cli_ok(lab.host(0), "members --forget laptop");
     shown("no problems found");
 
     laptop.restart();

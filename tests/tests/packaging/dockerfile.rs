@@ -6,9 +6,9 @@ use std::{
     time::Duration,
 };
 
-use blackbox::{Engine, IMAGE, Lab, Page, Request, project, require, sidecar, stripped};
+use blackbox::{DockerDaemon, IMAGE, Lab, Page, Request, project_root, require, sidecar, stripped};
 
-use super::site::{Site, localhost};
+use super::site::{DockerHost, localhost};
 use crate::{
     commands::demo::await_samples,
     fixtures::{plane::while_probing, source::assert_parts},
@@ -20,9 +20,9 @@ const TOOLS: &str =
 const CERTIFICATES: &str = "/etc/ssl/certs/ca-certificates.crt";
 
 /// A host whose daemon has a substitute for the Dockerfile's default base image.
-fn with_base_image(lab: &Lab) -> Site<'_> {
+fn with_base_image(lab: &Lab) -> DockerHost<'_> {
     let host = lab.host(0);
-    let engine = Engine::start(lab, host, "page");
+    let daemon = DockerDaemon::start(lab, host, "page");
     let tools = TOOLS
         .split(' ')
         .map(|name| (require(name), format!("bin/{name}")));
@@ -37,48 +37,48 @@ fn with_base_image(lab: &Lab) -> Site<'_> {
             .iter()
             .map(|(path, place)| (Path::new(path), &**place)),
     );
-    engine.import_files(
+    daemon.import_files(
         lab,
         "rust:1-bookworm",
         &files,
         &["ENV SIDECAR_BIN=/tmp/sidecar"],
     );
-    Site { host, engine }
+    DockerHost { host, daemon }
 }
 
 /// The settings of the image `sidecar`, and the names, modes and contents of its files.
-fn describe_image(lab: &Lab, site: &Site<'_>) -> String {
+fn describe_image(lab: &Lab, docker_host: &DockerHost<'_>) -> String {
     let settings = "{{.Config.Entrypoint}} {{.Config.Cmd}} {{.Config.Env}} {{.Config.WorkingDir}} {{.Config.Labels}} {{.Config.User}}";
     let script = format!(
         "export DOCKER_HOST={}; cd $(mktemp -d -p {})
         docker image inspect --format '{settings}' sidecar
         docker export $(docker create sidecar) | tar -x
         find . -printf '%p %m %U\\n' | sort; find . -type f | sort | xargs sha256sum",
-        site.engine.url(),
+        docker_host.daemon.url(),
         lab.dir().display()
     );
-    site.host.output(&["sh", "-ec", &script])
+    docker_host.host.output(&["sh", "-ec", &script])
 }
 
 #[test]
 fn dockerfile_builds_the_packed_image() {
     let lab = Lab::new(&["solo"]);
-    let site = with_base_image(&lab);
-    site.build(&lab);
-    let packed = describe_image(&lab, &site);
+    let docker_host = with_base_image(&lab);
+    docker_host.build(&lab);
+    let packed = describe_image(&lab, &docker_host);
     assert_parts(&packed, "./usr/local/bin/sidecar 755 0");
     assert_parts(&packed, "./usr/share/doc/sidecar/copyright 644 0");
-    site.engine.cli("image rm --force sidecar");
-    site.run("docker build --quiet --tag sidecar ..", &[]);
-    assert_eq!(describe_image(&lab, &site), packed);
+    docker_host.daemon.cli("image rm --force sidecar");
+    docker_host.run("docker build --quiet --tag sidecar ..", &[]);
+    assert_eq!(describe_image(&lab, &docker_host), packed);
 }
 
 #[test]
 fn readme_reaches_a_service_with_docker_alone() {
     let lab = Lab::new(&["solo"]);
-    let site = with_base_image(&lab);
-    site.engine.docker(&["tag", IMAGE, "nginx"]);
-    let [_package, container, labels] = &Page::read("README.md").part("## One host")[..] else {
+    let docker_host = with_base_image(&lab);
+    docker_host.daemon.docker(&["tag", IMAGE, "nginx"]);
+    let [_package, container, labels] = &Page::read("README.md").section("## One host")[..] else {
         panic!("expected three blocks");
     };
     let script = format!(
@@ -86,12 +86,12 @@ fn readme_reaches_a_service_with_docker_alone() {
         export DOCKER_HOST={} PATH=/usr/local/bin:/usr/bin:/bin
         mount -t tmpfs none /usr/local/bin; cd {}
         {}{}"#,
-        site.engine.url(),
-        project().display(),
+        docker_host.daemon.url(),
+        project_root().display(),
         container.text,
         labels.text
     );
-    let output = site
+    let output = docker_host
         .host
         .output(&["unshare", "--mount", "sh", "-ec", &script]);
     assert!(output.ends_with("\npage"), "{output}");
@@ -101,32 +101,35 @@ fn readme_reaches_a_service_with_docker_alone() {
 #[test]
 fn playground_builds_its_image_and_follows_failed_checks_and_restarts() {
     let lab = Lab::new(&["solo"]);
-    let site = with_base_image(&lab);
-    let compose = |command| site.compose(&["compose.playground.yaml"], command, "");
+    let docker_host = with_base_image(&lab);
+    let compose = |command| docker_host.compose(&["compose.playground.yaml"], command, "");
     let service_ports = [9500, 9501, 9502].map(localhost);
     let all = ["host1", "host2", "host3"];
     compose("up --detach");
-    await_samples(site.host, service_ports, &all);
-    assert!(site.browse("/ui/").contains("<html"));
+    await_samples(docker_host.host, service_ports, &all);
+    assert!(docker_host.browse("/ui/").contains("<html"));
 
     for change in ["restart hello2", "up --detach --force-recreate"] {
         compose(change);
-        await_samples(site.host, service_ports, &all);
+        await_samples(docker_host.host, service_ports, &all);
     }
     // The clients of the first host notice neither the restart of another agent nor a failed check.
-    let client = site.host;
+    let client = docker_host.host;
     let request = || assert_eq!(client.get(service_ports[0], "/").unwrap().status, 200);
     while_probing(Duration::from_millis(20), request, || {
         compose("restart host2");
-        await_samples(site.host, service_ports, &all);
+        await_samples(docker_host.host, service_ports, &all);
         let fail = Request::post("/health?status=500");
-        let response = site.host.request(localhost(8082), &fail);
+        let response = docker_host.host.request(localhost(8082), &fail);
         response.expect("the sample responds");
-        await_samples(site.host, service_ports, &["host1", "host3"]);
+        await_samples(docker_host.host, service_ports, &["host1", "host3"]);
     });
 
     compose("down");
     for port in service_ports {
-        assert!(site.host.connect(port).is_err(), "{port} is still open");
+        assert!(
+            docker_host.host.connect(port).is_err(),
+            "{port} is still open"
+        );
     }
 }

@@ -12,8 +12,8 @@ use std::{
 };
 
 use blackbox::{
-    AgentBuilder, Lab, PROXY_IP, Responder, SETTLED, ServiceManager, Status, echo, eventually,
-    haproxy_target, project, require, sidecar, stripped,
+    AgentBuilder, Lab, PROXY_IP, Responder, ServiceManager, Status, WAIT_TIMEOUT, echo, eventually,
+    haproxy_target, project_root, require, sidecar, stripped,
 };
 use serde_json::{Value, json};
 
@@ -37,7 +37,7 @@ pub(crate) fn pack(lab: &Lab) {
         require("readelf");
         let program = format!("SIDECAR_BIN={}", stripped(lab, &sidecar()));
         let directory = format!("DIST={}", lab.dir().display());
-        let pack = project().join("packaging/pack").display().to_string();
+        let pack = project_root().join("packaging/pack").display().to_string();
         let command = [
             "env",
             &program,
@@ -118,7 +118,7 @@ impl<'lab> System<'lab> {
     }
 
     fn await_route(&self, host: usize) {
-        eventually("the service is reached", SETTLED, || {
+        eventually("the service is reached", WAIT_TIMEOUT, || {
             serves(self.lab.host(host), SERVICE_PORT, "packaged")
         });
     }
@@ -184,13 +184,13 @@ fn package_installs_a_running_agent_and_purge_leaves_nothing() {
     let reads = || system.run("journalctl --unit sidecar | grep -c 'static file read'");
     let before = reads();
     system.run("test ! -e /bin/kill; systemctl reload sidecar");
-    eventually("the file is read again", SETTLED, || {
+    eventually("the file is read again", WAIT_TIMEOUT, || {
         ensure(reads() != before, &before)
     });
 
     // The proxy would outlive the agent for this connection.
     let at = (PROXY_IP, SERVICE_PORT + 1).into();
-    let _connection = eventually("a connection is open", SETTLED, || {
+    let _connection = eventually("a connection is open", WAIT_TIMEOUT, || {
         let opened = host.connect(at).and_then(|mut connection| {
             connection.write_all(b"ping")?;
             connection.read_exact(&mut [0; 4])?;
@@ -200,7 +200,7 @@ fn package_installs_a_running_agent_and_purge_leaves_nothing() {
     });
     system.apt("remove sidecar");
     assert_eq!(host.processes("proxy-worker"), [0; 0]);
-    eventually("the host has left", SETTLED, || {
+    eventually("the host has left", WAIT_TIMEOUT, || {
         other.expect_instances("web", &[("packaged", Status::Tombstone)])
     });
 
@@ -257,18 +257,18 @@ fn example_unit_serves_after_start_and_drains_on_stop() {
         systemctl daemon-reload
         systemctl restart sidecar",
     );
-    let other = AgentBuilder::new(&lab, 1).without("SIDECAR_CLUSTER_NAME");
+    let other = AgentBuilder::new(&lab, 1).env_remove("SIDECAR_CLUSTER_NAME");
     let other = other.start();
     for _ in 0..2 {
         system.run("systemctl start orders");
-        eventually("it is served", SETTLED, || {
+        eventually("it is served", WAIT_TIMEOUT, || {
             serves(&other.host, 9510, "orders")
         });
         system.run("systemctl stop orders");
         let result = system.run("systemctl show --value --property Result orders");
         assert_eq!(result, "success");
     }
-    eventually("each stop began with a drain", SETTLED, || {
+    eventually("each stop began with a drain", WAIT_TIMEOUT, || {
         let history = system.run("sidecar history orders --json");
         let drains = history.matches(r#""status":"Draining""#).count();
         ensure(drains >= 2, history)

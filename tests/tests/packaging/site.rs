@@ -7,7 +7,8 @@ use std::{
 };
 
 use blackbox::{
-    API_PORT, Engine, Host, Lab, Request, project, require, sidecar, stable_compose, stripped,
+    API_PORT, DockerDaemon, Host, Lab, Request, project_root, require, sidecar, stable_compose,
+    stripped,
 };
 
 use crate::fixtures::check::{ensure, wait};
@@ -20,18 +21,18 @@ pub(super) fn localhost(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-pub(crate) struct Site<'lab> {
+pub(crate) struct DockerHost<'lab> {
     pub(crate) host: &'lab Host,
-    pub(crate) engine: Engine,
+    pub(crate) daemon: DockerDaemon,
 }
 
-impl<'lab> Site<'lab> {
+impl<'lab> DockerHost<'lab> {
     /// Starts a daemon that has no images.
     pub(super) fn start(lab: &'lab Lab, number: usize) -> Self {
         let host = lab.host(number);
-        let engine = Engine::launch(lab, host, &[]);
-        engine.wait();
-        Self { host, engine }
+        let daemon = DockerDaemon::launch(lab, host, &[]);
+        daemon.wait();
+        Self { host, daemon }
     }
 
     /// Builds the image `sidecar`.
@@ -49,7 +50,7 @@ impl<'lab> Site<'lab> {
             (&users, "etc/passwd"),
             (&groups, "etc/group"),
         ];
-        self.engine.import_files(lab, "haproxy-files", &files, &[]);
+        self.daemon.import_files(lab, "haproxy-files", &files, &[]);
         let dockerfile = r#"FROM haproxy-files
             ENV PATH=/usr/local/sbin:/usr/local/bin:/bin
             STOPSIGNAL SIGUSR1
@@ -72,9 +73,9 @@ impl<'lab> Site<'lab> {
     pub(super) fn run(&self, line: &str, variables: &[(&str, &str)]) {
         let output = Command::new("sh")
             .args(["-c", line])
-            .current_dir(project().join("docker"))
-            .env("DOCKER_HOST", self.engine.url())
-            .env("DOCKER_SOCKET", self.engine.socket())
+            .current_dir(project_root().join("docker"))
+            .env("DOCKER_HOST", self.daemon.url())
+            .env("DOCKER_SOCKET", self.daemon.socket())
             .env("CONTROL_GROUPS", self.host.control_group())
             .envs(variables.iter().copied())
             .output()
@@ -93,7 +94,7 @@ impl<'lab> Site<'lab> {
     /// Waits until the service of `compose.hello.yaml` responds from this many instances.
     pub(super) fn await_hello(&self, instances: usize) {
         wait("the sample service is reached", || {
-            let pages = self.host.answers(HELLO_PORT, 12)?;
+            let pages = self.host.count_responses(HELLO_PORT, 12)?;
             ensure(pages.len() == instances, pages)
         });
     }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use blackbox::{
-    API_PORT, AgentBuilder, Lab, Responder, Route, SETTLED, ServiceManager, Status, eventually,
-    project, under_load,
+    API_PORT, AgentBuilder, Lab, Responder, Route, ServiceManager, Status, WAIT_TIMEOUT,
+    eventually, project_root, under_load,
 };
 use serde_json::json;
 
@@ -38,14 +38,14 @@ fn unit_starts_restarts_revives_and_stops_the_agent() {
     // `systemctl start` returns when the agent routes.
     systemctl(&["start", "sidecar"]);
     assert_eq!(lab.host(0).route(SERVICE_PORT), served);
-    eventually("systemd has the status", SETTLED, || {
+    eventually("systemd has the status", WAIT_TIMEOUT, || {
         let status = property("StatusText");
         ensure(
             status == "ready: joined the cluster, listed and checked all services",
             status,
         )
     });
-    eventually("the other host reaches it", SETTLED, || {
+    eventually("the other host reaches it", WAIT_TIMEOUT, || {
         lab.host(1).expect_route(SERVICE_PORT, &served)
     });
 
@@ -67,7 +67,7 @@ fn unit_starts_restarts_revives_and_stops_the_agent() {
     // The watchdog detects a frozen agent and restarts it.
     let before = property("MainPID");
     systemctl(&["kill", "--kill-who=main", "--signal=STOP", "sidecar"]);
-    eventually("another agent runs", SETTLED, || {
+    eventually("another agent runs", WAIT_TIMEOUT, || {
         // Read the PID first: once the old process is gone, only the new one can be active.
         let now = property("MainPID");
         let state = property("ActiveState");
@@ -109,7 +109,10 @@ fn kernel_drop_in_attaches_programs_and_its_removal_detaches_or_reports_them() {
     };
     let pins = || run("find /sys/fs/bpf -maxdepth 1 -name 'sidecar-*'");
     let file = "/run/systemd/system/sidecar.service.d/kernel.conf";
-    let add = format!("cp {}/packaging/kernel.conf {file}", project().display());
+    let add = format!(
+        "cp {}/packaging/kernel.conf {file}",
+        project_root().display()
+    );
 
     // The first proxy has no right to detach programs.
     restart("mount -t bpf bpf /sys/fs/bpf");
@@ -122,11 +125,11 @@ fn kernel_drop_in_attaches_programs_and_its_removal_detaches_or_reports_them() {
     run(&format!("rm {file}; systemctl daemon-reload"));
     restart("systemctl kill --signal KILL sidecar");
     let remedy = format!("rm -r {}", pins());
-    eventually("the programs are a problem", SETTLED, || {
+    eventually("the programs are a problem", WAIT_TIMEOUT, || {
         ensure(local().contains(&remedy), local())
     });
     run(&remedy);
-    eventually("the problem ends", SETTLED, || {
+    eventually("the problem ends", WAIT_TIMEOUT, || {
         ensure(!local().contains(&remedy), local())
     });
 }

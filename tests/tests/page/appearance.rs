@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::Site;
+use super::WebUiFixture;
 use crate::fixtures::cluster::service;
 
 /// Mean of the channels of the page's background, from 0 to 255.
@@ -31,12 +31,12 @@ const TOO_FAINT: &str = "
     return [...faint];
 ";
 
-pub(super) fn theme_follows_system_until_chosen(site: &Site) {
-    let browser = &site.browser;
-    let brightness = || site.eval(BRIGHTNESS).as_f64().expect("a number");
-    site.open_cluster("");
+pub(super) fn theme_follows_system_until_chosen(fixture: &WebUiFixture) {
+    let browser = &fixture.browser;
+    let brightness = || fixture.eval(BRIGHTNESS).as_f64().expect("a number");
+    fixture.open_cluster("");
     assert!(brightness() > 200.0);
-    browser.prefer_colours("dark");
+    browser.set_colour_scheme("dark");
     assert!(brightness() < 60.0);
     // Auto, light, dark, auto.
     browser.click("#theme");
@@ -44,13 +44,13 @@ pub(super) fn theme_follows_system_until_chosen(site: &Site) {
     browser.reload();
     assert!(brightness() > 200.0, "the choice is stored");
     browser.click("#theme");
-    browser.prefer_colours("light");
+    browser.set_colour_scheme("light");
     assert!(brightness() < 60.0);
     browser.click("#theme");
     assert!(brightness() > 200.0, "the system decides again");
 }
 
-pub(super) fn sections_are_readable(site: &Site) {
+pub(super) fn sections_are_readable(fixture: &WebUiFixture) {
     for section in [
         "#overview",
         "#services?open=shared&open=only-alpha",
@@ -59,19 +59,24 @@ pub(super) fn sections_are_readable(site: &Site) {
         "#changes",
         "#map",
     ] {
-        assert_readable(site, || site.open_cluster(section));
+        assert_readable(fixture, || fixture.open_cluster(section));
     }
 }
 
 /// Checks the width and the contrast of the page that `open` shows: on a phone, and in both colour schemes.
-pub(super) fn assert_readable(site: &Site, open: impl Fn()) {
+pub(super) fn assert_readable(fixture: &WebUiFixture, open: impl Fn()) {
     for (width, scheme) in [(360, "light"), (1280, "light"), (1280, "dark")] {
-        site.browser.resize(width, 740);
-        site.browser.prefer_colours(scheme);
+        fixture.browser.resize(width, 740);
+        fixture.browser.set_colour_scheme(scheme);
         open();
-        site.assert_fits_window();
-        let faint = site.browser.run(TOO_FAINT, &[]);
-        assert_eq!(faint, json!([]), "{scheme} {}", site.eval("location.hash"));
+        fixture.assert_fits_window();
+        let faint = fixture.browser.run(TOO_FAINT, &[]);
+        assert_eq!(
+            faint,
+            json!([]),
+            "{scheme} {}",
+            fixture.eval("location.hash")
+        );
     }
 }
 
@@ -81,7 +86,7 @@ fn cluster_texts_are_never_markup() {
     let quotes = "\"'><script>window.harmed=1</script>";
     let names = [image, quotes, &"n".repeat(300), "__proto__"];
     let hosts = ["javascript:window.harmed=1", image, quotes, "constructor"];
-    let site = Site::single(&Vec::from_iter(names.iter().zip(hosts).map(
+    let fixture = WebUiFixture::single(&Vec::from_iter(names.iter().zip(hosts).map(
         |(name, host)| {
             let mut entry = service(name, 9600);
             entry["Service"]["Image"] = json!(format!("{image}:{quotes}"));
@@ -91,20 +96,20 @@ fn cluster_texts_are_never_markup() {
             entry
         },
     )));
-    site.browser.resize(360, 740);
-    site.open("#services");
+    fixture.browser.resize(360, 740);
+    fixture.open("#services");
     let mut sorted = names;
     sorted.sort_unstable();
-    site.until_eq(
+    fixture.until_eq(
         "all('#services .opener').map(name => name.textContent).sort()",
         sorted,
     );
     for opener in 0..names.len() {
-        site.eval(&format!("all('#services .opener')[{opener}].click()"));
+        fixture.eval(&format!("all('#services .opener')[{opener}].click()"));
     }
-    site.until("all('#services .instances .id').length === 4");
-    site.eval("one('#services .instances .id').click()");
-    site.until("one('.detail dl') !== null");
+    fixture.until("all('#services .instances .id').length === 4");
+    fixture.eval("one('#services .instances .id').click()");
+    fixture.until("one('.detail dl') !== null");
     // A filter from a link is untrusted text, too.
     let filter = "#services?q=%3Cimg%20src%3Dx%20onerror%3Dwindow.harmed%3D1%3E";
     for section in [
@@ -115,15 +120,15 @@ fn cluster_texts_are_never_markup() {
         "#services",
         filter,
     ] {
-        site.eval(&format!("location.hash = '{section}'"));
+        fixture.eval(&format!("location.hash = '{section}'"));
         let id = section.split('?').next().unwrap_or(section);
-        site.until(&format!("visibleText('{id}').length > 20"));
+        fixture.until(&format!("visibleText('{id}').length > 20"));
         let injected = "[window.harmed ?? null, all('img, body script, iframe').length,
             all('a').filter(link => !['http:', 'https:'].includes(link.protocol)).length]";
-        assert_eq!(site.eval(injected), json!([null, 0, 0]), "{section}");
-        site.assert_fits_window();
+        assert_eq!(fixture.eval(injected), json!([null, 0, 0]), "{section}");
+        fixture.assert_fits_window();
     }
-    site.until("one('#filter').value.startsWith('<img')");
-    assert_eq!(site.eval("window.harmed ?? null"), json!(null));
-    site.assert_no_errors();
+    fixture.until("one('#filter').value.startsWith('<img')");
+    assert_eq!(fixture.eval("window.harmed ?? null"), json!(null));
+    fixture.assert_no_errors();
 }

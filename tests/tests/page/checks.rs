@@ -1,8 +1,8 @@
 //! A failing health check on another host.
 
-use blackbox::{AgentBuilder, Answer, Key, Release};
+use blackbox::{AgentBuilder, Key, MockResponse, Release};
 
-use super::{Site, appearance::assert_readable, services};
+use super::{WebUiFixture, appearance::assert_readable, services};
 
 const TOKEN: &str = "a-token-for-the-page-of-this-test";
 /// The body of the failing response, which only operators may see.
@@ -12,73 +12,74 @@ const CELL: &str = "text('[data-key=shared] .instances .of-check .why')";
 const REASON: &str = "text('#changes .timeline .of-reason')";
 
 /// Opens the page of beta, for which the browser is a remote client, and makes the checks of alpha fail.
-fn fail_check(site: &Site) {
-    site.browser
+fn fail_check(fixture: &WebUiFixture) {
+    fixture
+        .browser
         .open("http://10.88.0.2:7777/ui/#services?open=shared");
-    site.until("all('.instances .alive.status').length === 2");
-    let failure = Answer {
+    fixture.until("all('.instances .alive.status').length === 2");
+    let failure = MockResponse {
         body: OUTPUT.into(),
-        ..Answer::status(503)
+        ..MockResponse::status(503)
     };
-    site.responders[0].set("/health", failure);
+    fixture.responders[0].set("/health", failure);
 }
 
 /// Checks that the page lacks the check's output, and then enters the token.
-fn sign_in(site: &Site) {
+fn sign_in(fixture: &WebUiFixture) {
     let has_output = format!("text('body').includes('{OUTPUT}')");
-    assert_eq!(site.eval(&has_output), false);
-    site.browser.click("#sign-in");
-    site.until("document.activeElement.id === 'token'");
-    site.browser.type_text(TOKEN);
-    site.browser.press(&[Key::Enter]);
+    assert_eq!(fixture.eval(&has_output), false);
+    fixture.browser.click("#sign-in");
+    fixture.until("document.activeElement.id === 'token'");
+    fixture.browser.type_text(TOKEN);
+    fixture.browser.press(&[Key::Enter]);
 }
 
 #[test]
 fn failing_check_of_another_host_shows_its_cause() {
-    let site = Site::start(2, |lab, host| {
+    let fixture = WebUiFixture::start(2, |lab, host| {
         let agent = AgentBuilder::new(lab, host).services(&services(host));
         agent.env("SIDECAR_API_TOKEN", TOKEN)
     });
-    let browser = &site.browser;
-    fail_check(&site);
+    let browser = &fixture.browser;
+    fail_check(&fixture);
 
-    site.until_eq(CELL, "status 503");
-    site.until_eq(
+    fixture.until_eq(CELL, "status 503");
+    fixture.until_eq(
         "text('[data-key=shared] .cause')",
         "The service is degraded: 1 unhealthy on alpha: status 503",
     );
     browser.click("[data-key=shared] .instances .id");
-    site.until("text('.detail .explanation').includes('status 503')");
+    fixture.until("text('.detail .explanation').includes('status 503')");
     let passed =
         "all('.detail [data-state=ok]').map(step => step.firstChild.lastChild.textContent)";
-    assert_eq!(site.eval(&format!("{passed}.includes('check')")), false);
-    assert_readable(&site, || {});
+    assert_eq!(fixture.eval(&format!("{passed}.includes('check')")), false);
+    assert_readable(&fixture, || {});
     browser.click("#tabs a[href^='#changes']");
-    site.until_eq(REASON, "status 503");
+    fixture.until_eq(REASON, "status 503");
 
-    sign_in(&site);
-    site.until(&format!("{REASON}.includes('{OUTPUT}')"));
-    site.eval("location.hash = '#services?open=shared'");
-    site.until(&format!("{CELL}.includes('{OUTPUT}')"));
-    site.assert_no_errors();
+    sign_in(&fixture);
+    fixture.until(&format!("{REASON}.includes('{OUTPUT}')"));
+    fixture.eval("location.hash = '#services?open=shared'");
+    fixture.until(&format!("{CELL}.includes('{OUTPUT}')"));
+    fixture.assert_no_errors();
 }
 
 #[test]
 fn failing_check_of_a_release_needs_the_token() {
     // It sends the whole output, even if asked for the short result.
     let program = Release::up_to("0.8.0").program();
-    let site = Site::start(2, |lab, host| {
+    let fixture = WebUiFixture::start(2, |lab, host| {
         let agent = AgentBuilder::new(lab, host).services(&services(host));
         match host {
             0 => agent.program(&program),
             _ => agent.env("SIDECAR_API_TOKEN", TOKEN),
         }
     });
-    fail_check(&site);
+    fail_check(&fixture);
     let hidden = "(hidden without the API token)";
-    site.until_eq(CELL, hidden);
-    site.browser.click("#tabs a[href^='#changes']");
-    site.until_eq(REASON, hidden);
-    sign_in(&site);
-    site.until(&format!("{REASON}.includes('{OUTPUT}')"));
+    fixture.until_eq(CELL, hidden);
+    fixture.browser.click("#tabs a[href^='#changes']");
+    fixture.until_eq(REASON, hidden);
+    sign_in(&fixture);
+    fixture.until(&format!("{REASON}.includes('{OUTPUT}')"));
 }

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Site, appearance::assert_readable};
+use super::{WebUiFixture, appearance::assert_readable};
 
 /// Reconnects the page to a scripted cluster with the rows of the table. Only the condition tells the kinds apart.
 const SCRIPTED: &str = r#"
@@ -26,7 +26,7 @@ const SCRIPTED: &str = r#"
     dispatchEvent(new PageTransitionEvent('pageshow', { persisted: true }));
 "#;
 
-pub(super) fn services_are_down_as_the_table_says(site: &Site) {
+pub(super) fn services_are_down_as_the_table_says(fixture: &WebUiFixture) {
     let table = include_str!("../../../crates/app/api/tests/vectors/conditions.txt");
     let lines = table.lines().filter(|line| !line.starts_with('#'));
     let rows = Vec::from_iter(lines.map(|line| Vec::from_iter(line.split_whitespace())));
@@ -36,19 +36,19 @@ pub(super) fn services_are_down_as_the_table_says(site: &Site) {
         names.sort_unstable();
         names
     };
-    site.open_cluster("#overview");
-    site.browser.run(SCRIPTED, &[json!(rows)]);
+    fixture.open_cluster("#overview");
+    fixture.browser.run(SCRIPTED, &[json!(rows)]);
     let [up, degraded, down] = ["up", "degraded", "down"].map(|word| having(word).len());
-    site.until_eq(
+    fixture.until_eq(
         "all('[aria-label=Services] .count').map(count => count.textContent).join()",
         format!("{up} healthy,{degraded} degraded,{down} down"),
     );
-    site.until_eq(
+    fixture.until_eq(
         "all('.attention li').filter(line => /service is down: a cause/.test(line.textContent)).map(line => line.children[1].textContent)",
         having("down"),
     );
-    site.eval("location.hash = '#services'");
-    site.until_eq(
+    fixture.eval("location.hash = '#services'");
+    fixture.until_eq(
         "all('#services .failing').map(row => row.dataset.key)",
         having("down"),
     );
@@ -75,12 +75,12 @@ const VERDICT: &str = r#"
     };
 "#;
 
-pub(super) fn page_shows_the_verdict_whatever_the_instances_are(site: &Site) {
+pub(super) fn page_shows_the_verdict_whatever_the_instances_are(fixture: &WebUiFixture) {
     // The page of the previous scenario still has its script.
-    site.browser.reload();
-    site.open_cluster("#overview");
-    site.browser.run(VERDICT, &[]);
-    site.until_eq(
+    fixture.browser.reload();
+    fixture.open_cluster("#overview");
+    fixture.browser.run(VERDICT, &[]);
+    fixture.until_eq(
         "attention().map(line => line.trim().replace(/\\s+/g, ' '))",
         [
             "alpha the companion is gone → start it docker start haproxy",
@@ -88,19 +88,19 @@ pub(super) fn page_shows_the_verdict_whatever_the_instances_are(site: &Site) {
             "only-beta service is degraded: it responds late",
         ],
     );
-    site.until_eq("text('.verdict')", "1 service down");
+    fixture.until_eq("text('.verdict')", "1 service down");
 
     // A phone shows the problems without scrolling.
-    site.browser.resize(360, 740);
-    site.assert_fits_window();
+    fixture.browser.resize(360, 740);
+    fixture.assert_fits_window();
     let is_first = "one('[aria-label=\"Needs attention\"]').getBoundingClientRect().bottom
         <= Math.min(innerHeight, ...all('.cards .card').map(card => card.getBoundingClientRect().top))";
-    assert_eq!(site.eval(is_first), true);
+    assert_eq!(fixture.eval(is_first), true);
 
-    site.eval("location.hash = '#services'");
+    fixture.eval("location.hash = '#services'");
     let rows = "all('#services .fold').map(row => [row.dataset.key, row.querySelector('.health b')?.className,
         row.querySelector('.health b')?.textContent, row.querySelector('.cause')?.innerText].join('|'))";
-    site.until_eq(
+    fixture.until_eq(
         rows,
         [
             "only-alpha|unhealthy|1/1|The service is down: another service has its port",
@@ -109,9 +109,9 @@ pub(super) fn page_shows_the_verdict_whatever_the_instances_are(site: &Site) {
             "shared|alive|3/3|",
         ],
     );
-    assert_readable(site, || {});
+    assert_readable(fixture, || {});
 
     // A problem of this host alone is a failure, too.
-    site.eval("(window.isWell = true, location.hash = '#overview')");
-    site.until_eq("text('.verdict .unhealthy')", "1 problem");
+    fixture.eval("(window.isWell = true, location.hash = '#overview')");
+    fixture.until_eq("text('.verdict .unhealthy')", "1 problem");
 }

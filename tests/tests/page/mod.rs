@@ -39,14 +39,14 @@ const PRELUDE: &str = "
 ";
 
 /// Agents with their services, and a browser on the first host.
-struct Site {
+struct WebUiFixture {
     browser: Browser,
     agents: Vec<Agent>,
     responders: Vec<Responder>,
     lab: Lab,
 }
 
-impl Site {
+impl WebUiFixture {
     /// Starts an agent on each of the first hosts.
     fn start(hosts: usize, agent: impl Fn(&Lab, usize) -> AgentBuilder<'_>) -> Self {
         let lab = Lab::new(&NAMES[..hosts]);
@@ -134,7 +134,7 @@ fn services(host: usize) -> Vec<Value> {
 
 #[test]
 fn page_is_themed_readable_and_navigable() {
-    let site = Site::cluster();
+    let fixture = WebUiFixture::cluster();
     for scenario in [
         appearance::theme_follows_system_until_chosen,
         appearance::sections_are_readable,
@@ -143,8 +143,8 @@ fn page_is_themed_readable_and_navigable() {
         conditions::services_are_down_as_the_table_says,
         conditions::page_shows_the_verdict_whatever_the_instances_are,
     ] {
-        site.browser.resize(1280, 900);
-        site.browser.prefer_colours("light");
-        scenario(&site);
+        fixture.browser.resize(1280, 900);
+        fixture.browser.set_colour_scheme("light");
+        scenario(&fixture);
     }
 }

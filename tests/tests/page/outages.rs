@@ -14,15 +14,15 @@ use std::{
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Browser, Engine, Host, Lab, PROXY_IP, Prometheus, Responder,
-    eventually,
+    Agent, AgentBuilder, Browser, DockerDaemon, Host, Lab, MockResponse, PROXY_IP, Prometheus,
+    Responder, eventually,
 };
 
-use super::{RENDERED, Site};
+use super::{RENDERED, WebUiFixture};
 use crate::fixtures::{
     check::{Check, ensure, serves},
     cluster::{PORT, checked_service, on_all, run},
-    dock::{PAGE, SERVE_UNTIL_EXIT},
+    docker::{PAGE, SERVE_UNTIL_EXIT},
 };
 
 /// The host of the operator, the clients and Prometheus.
@@ -30,7 +30,7 @@ const DESK: &str = "desk";
 const FIRST_SERVICE_PORT: u16 = 9601;
 /// Time after which a client gives up; far below the proxy's own timeout. At 2 s, the interval of the figures, each reading
 /// could meet a request in its first second.
-const CLIENT_PATIENCE: Duration = Duration::from_millis(2500);
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(2500);
 const CLIENT_PAUSE: Duration = Duration::from_millis(100);
 /// Three of ten requests of the clients ask for this path.
 const CHECKOUT: &str = "/checkout";
@@ -105,8 +105,8 @@ impl Outage {
 /// The operator's views, from the first host.
 struct Desk {
     prometheus: Prometheus,
-    engines: Vec<Engine>,
-    site: Site,
+    daemons: Vec<DockerDaemon>,
+    site: WebUiFixture,
 }
 
 impl Desk {
@@ -114,7 +114,7 @@ impl Desk {
         let names = [&[DESK], &OUTAGES.map(|(_, host, _)| host)[..]].concat();
         let lab = Lab::new(&names);
         let responders = Responder::on_each(&lab, PORT);
-        let engine = Engine::start(&lab, lab.host(host_of(Outage::Crash)), PAGE);
+        let daemon = DockerDaemon::start(&lab, lab.host(host_of(Outage::Crash)), PAGE);
         let mut agents = vec![AgentBuilder::new(&lab, 0).start()];
         for (outage, _, service) in OUTAGES {
             let (host, port) = (host_of(outage), address_of(outage).port());
@@ -122,8 +122,8 @@ impl Desk {
                 let labels = format!(
                     "-P -l ServiceName={service} -l ServicePort_80={port} -l HealthCheck=Tcp"
                 );
-                engine.run_script(service, &labels, SERVE_UNTIL_EXIT);
-                engine.agent(&lab, host)
+                daemon.run_script(service, &labels, SERVE_UNTIL_EXIT);
+                daemon.agent(&lab, host)
             } else {
                 AgentBuilder::new(&lab, host).services(&[checked_service(service, port)])
             };
@@ -138,7 +138,7 @@ impl Desk {
                 serves(lab.host(0), address_of(outage).port(), body)
             });
         }
-        Self::watch(lab, agents, responders, vec![engine])
+        Self::watch(lab, agents, responders, vec![daemon])
     }
 
     /// Starts Prometheus and the page.
@@ -146,39 +146,41 @@ impl Desk {
         lab: Lab,
         agents: Vec<Agent>,
         responders: Vec<Responder>,
-        engines: Vec<Engine>,
+        daemons: Vec<DockerDaemon>,
     ) -> Self {
         let hosts = agents.len();
         let prometheus = Prometheus::start(&lab, 0, &Vec::from_iter(0..hosts));
-        let site = Site {
+        let fixture = WebUiFixture {
             browser: Browser::start(&lab, 0),
             agents,
             responders,
             lab,
         };
-        site.open("");
-        site.until(&format!(
+        fixture.open("");
+        fixture.until(&format!(
             "text('#overview .coverage').includes('from {hosts} of {hosts} hosts')"
         ));
         Self {
             prometheus,
-            engines,
-            site,
+            daemons,
+            site: fixture,
         }
     }
 
     fn stage(&mut self, outage: Outage, service: &str) {
-        let (site, host) = (&mut self.site, host_of(outage));
+        let (fixture, host) = (&mut self.site, host_of(outage));
         match outage {
             // The checks of these two go on passing.
             Outage::Hang => {
-                site.responders[host].set_raw("/", "");
-                site.responders[host].set_raw(CHECKOUT, "");
+                fixture.responders[host].set_raw("/", "");
+                fixture.responders[host].set_raw(CHECKOUT, "");
             }
-            Outage::FailingCalls => site.responders[host].set(CHECKOUT, Answer::status(500)),
+            Outage::FailingCalls => {
+                fixture.responders[host].set(CHECKOUT, MockResponse::status(500))
+            }
             Outage::Crash => {
                 let exit = format!("exec -d {service} /bin/sh -c 'echo 3 > /exit'");
-                self.engines[0].cli(&exit);
+                self.daemons[0].cli(&exit);
             }
             _ => self.lose_host(outage, host),
         }
@@ -281,7 +283,7 @@ fn client(host: &Arc<Host>, to: SocketAddr) -> Sender<()> {
         for number in (0..10).cycle() {
             let path = if number < 3 { CHECKOUT } else { "/" };
             // The views are judged, not the answers.
-            drop(host.get_patiently(to, path, CLIENT_PATIENCE));
+            drop(host.get_with_timeout(to, path, CLIENT_TIMEOUT));
             if running_rx.recv_timeout(CLIENT_PAUSE) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
@@ -311,7 +313,7 @@ fn every_view_shows_each_of_six_outages() {
     // On the host of the dead agent, no command shows old or empty figures.
     let silent = desk.site.lab.host(host_of(Outage::DeadAgent));
     for line in ["top", "services", "members", "explain stock"] {
-        run(silent, line).fails(3, &["agent"]);
+        run(silent, line).assert_fails(3, &["agent"]);
     }
     desk.site.assert_no_errors();
 }

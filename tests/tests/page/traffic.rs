@@ -1,9 +1,9 @@
 //! The traffic of the cluster in the list of services and on the map.
 
-use blackbox::{AgentBuilder, Answer, GOSSIP_PORT, Key, PROXY_IP, Traffic};
+use blackbox::{AgentBuilder, GOSSIP_PORT, Key, MockResponse, PROXY_IP, Traffic};
 use serde_json::{Value, json};
 
-use super::{Site, appearance::assert_readable};
+use super::{WebUiFixture, appearance::assert_readable};
 use crate::fixtures::cluster::{checked_service, run, service};
 
 /// Expression for the names in the list of services.
@@ -15,29 +15,29 @@ const LINES: &str = "all('.graph .call') \
 const REQUESTS: &str =
     "performance.getEntriesByType('resource').filter(entry => entry.name.includes('/v2/traffic'))";
 
-fn enter(site: &Site, selector: &str) {
-    site.eval(&format!("one({selector:?}).focus()"));
-    site.browser.press(&[Key::Enter]);
+fn enter(fixture: &WebUiFixture, selector: &str) {
+    fixture.eval(&format!("one({selector:?}).focus()"));
+    fixture.browser.press(&[Key::Enter]);
 }
 
 #[test]
 fn list_and_map_show_the_calls_of_all_hosts() {
-    let site = Site::cluster();
-    let browser = &site.browser;
-    site.open_cluster("#services?window=10s&open=shared");
-    site.until("text('#services .coverage p').includes('10 s from 3 of 3 hosts')");
+    let fixture = WebUiFixture::cluster();
+    let browser = &fixture.browser;
+    fixture.open_cluster("#services?window=10s&open=shared");
+    fixture.until("text('#services .coverage p').includes('10 s from 3 of 3 hosts')");
     let _clients = [(0, 9601, 10), (1, 9601, 30), (1, 9603, 5)].map(|(host, port, rate)| {
-        Traffic::start(site.lab.host(host), (PROXY_IP, port).into(), rate)
+        Traffic::start(fixture.lab.host(host), (PROXY_IP, port).into(), rate)
     });
-    site.responders[2].set("/", Answer::status(500));
+    fixture.responders[2].set("/", MockResponse::status(500));
 
-    site.until("Math.abs(parseFloat(text('#services [data-key=only-alpha] .rate')) - 40) < 4");
-    site.until("parseFloat(text('#services [data-key=only-gamma] .errors')) > 50");
-    site.until("/^[\\d.]+ m?s$/.test(text('#services [data-key=only-alpha] .p50'))");
-    site.until("/^[\\d.]+ m?s$/.test(text('#services [data-key=only-alpha] .p99'))");
-    site.until_eq("text('#services [data-key=only-beta] .rate')", "0/s");
+    fixture.until("Math.abs(parseFloat(text('#services [data-key=only-alpha] .rate')) - 40) < 4");
+    fixture.until("parseFloat(text('#services [data-key=only-gamma] .errors')) > 50");
+    fixture.until("/^[\\d.]+ m?s$/.test(text('#services [data-key=only-alpha] .p50'))");
+    fixture.until("/^[\\d.]+ m?s$/.test(text('#services [data-key=only-alpha] .p99'))");
+    fixture.until_eq("text('#services [data-key=only-beta] .rate')", "0/s");
     let no_calls = "No calls at service ports in the last 10 s.";
-    site.until_eq("text('#services [data-key=shared] .callers p')", no_calls);
+    fixture.until_eq("text('#services [data-key=shared] .callers p')", no_calls);
 
     // Services without calls have no share of errors: they come last in both directions.
     let alpha_first = "only-alpha,only-gamma,only-beta,shared";
@@ -49,66 +49,66 @@ fn list_and_map_show_the_calls_of_all_hosts() {
         ("errors", "ascending", alpha_first),
         ("hosts-of", "descending", shared_first),
     ] {
-        enter(&site, &format!("#services .heads .{column} button"));
-        site.until(&format!("one('.{column}[aria-sort={direction}]')"));
-        site.until_eq(ORDER, order);
+        enter(&fixture, &format!("#services .heads .{column} button"));
+        fixture.until(&format!("one('.{column}[aria-sort={direction}]')"));
+        fixture.until_eq(ORDER, order);
     }
     browser.reload();
-    site.until_eq(ORDER, shared_first);
+    fixture.until_eq(ORDER, shared_first);
 
-    enter(&site, "#services [data-key=only-alpha] .opener");
+    enter(&fixture, "#services [data-key=only-alpha] .opener");
     let callers = "all('[data-key=only-alpha] .of-caller').map(cell => cell.textContent)";
-    site.until_eq(callers, ["alpha host", "beta host"]);
-    assert_readable(&site, || {});
-    enter(&site, "[data-key=only-alpha] .callers > a");
+    fixture.until_eq(callers, ["alpha host", "beta host"]);
+    assert_readable(&fixture, || {});
+    enter(&fixture, "[data-key=only-alpha] .callers > a");
     let lines = [
         "host:alpha service:only-alpha",
         "host:beta service:only-alpha",
         "host:beta service:only-gamma unhealthy",
     ];
-    site.until_eq(LINES, &lines[..2]);
+    fixture.until_eq(LINES, &lines[..2]);
     browser.press(&[Key::Escape]);
-    site.until_eq(LINES, lines);
-    site.until_eq("all('#map tbody tr').length", 3);
-    assert_readable(&site, || {});
+    fixture.until_eq(LINES, lines);
+    fixture.until_eq("all('#map tbody tr').length", 3);
+    assert_readable(&fixture, || {});
     browser.click(".node[data-node='host:alpha']");
-    site.until_eq(LINES, &lines[..1]);
+    fixture.until_eq(LINES, &lines[..1]);
     browser.click("#map .selected button");
     browser.click("#filter");
     browser.type_text("gamma");
-    site.until_eq(LINES, &lines[2..]);
+    fixture.until_eq(LINES, &lines[2..]);
     browser.press(&[Key::Escape]);
 
     // Gossip over UDP keeps beta alive, but it cannot be asked.
-    let beta = site.lab.host(1).ip;
+    let beta = fixture.lab.host(1).ip;
     let rule = format!("ip rule add to {beta} ipproto tcp dport {GOSSIP_PORT} prohibit");
-    site.lab.host(0).output(&Vec::from_iter(rule.split(' ')));
-    site.until("/from 2 of 3 hosts · missing: beta \\(.+\\)/.test(text('#map summary'))");
-    site.until_eq(LINES, &lines[..1]);
+    fixture.lab.host(0).output(&Vec::from_iter(rule.split(' ')));
+    fixture.until("/from 2 of 3 hosts · missing: beta \\(.+\\)/.test(text('#map summary'))");
+    fixture.until_eq(LINES, &lines[..1]);
     browser.click("#map .windows [value='1h']");
-    site.until("/last 1 h .* part of the window: alpha, gamma/.test(text('#map summary'))");
-    site.assert_no_errors();
+    fixture.until("/last 1 h .* part of the window: alpha, gamma/.test(text('#map summary'))");
+    fixture.assert_no_errors();
 }
 
 #[test]
 fn service_with_a_failing_version_needs_attention() {
-    let site = Site::start(3, |lab, host| {
+    let fixture = WebUiFixture::start(3, |lab, host| {
         let mut shop = checked_service("shop", 9600);
         shop["Service"]["Image"] = ["shop:1.0", "shop:1.0", "shop:1.1"][host].into();
         // Otherwise the errors end within a second.
         let agent = AgentBuilder::new(lab, host).env("SIDECAR_PROXY_AVOID_FAILING", "false");
         agent.services(&[shop, service("archive", 9601)])
     });
-    site.open("#overview?window=10s");
-    site.until_eq("text('.verdict')", "No problems found");
-    let _client = Traffic::start(site.lab.host(1), (PROXY_IP, 9600).into(), 30);
-    site.responders[2].set("/", Answer::status(500));
-    site.until("/shop.*% of its calls failed in the last 10 s, at gamma/.test(text('[aria-label=\"Needs attention\"]'))");
-    site.until(
+    fixture.open("#overview?window=10s");
+    fixture.until_eq("text('.verdict')", "No problems found");
+    let _client = Traffic::start(fixture.lab.host(1), (PROXY_IP, 9600).into(), 30);
+    fixture.responders[2].set("/", MockResponse::status(500));
+    fixture.until("/shop.*% of its calls failed in the last 10 s, at gamma/.test(text('[aria-label=\"Needs attention\"]'))");
+    fixture.until(
         "Math.abs(parseFloat(text('[aria-label=\"Traffic of the cluster\"] .big')) - 30) < 4",
     );
 
-    enter(&site, "[aria-label='Needs attention'] a");
+    enter(&fixture, "[aria-label='Needs attention'] a");
     let rows = "all('[data-key=shop] .breakdown tbody tr')
         .map(row => [row.cells[0].textContent, row.cells[1].firstChild.textContent, Boolean(row.querySelector('.unhealthy'))].join(' '))";
     let expected = [
@@ -119,80 +119,81 @@ fn service_with_a_failing_version_needs_attention() {
         "1.1 its instances true",
         "1.1 gamma true",
     ];
-    site.until_eq(rows, expected);
-    assert_readable(&site, || {});
-    site.eval("location.hash = '#services?window=10s'");
-    site.until_eq(ORDER, "shop,archive");
-    site.until_eq(
+    fixture.until_eq(rows, expected);
+    assert_readable(&fixture, || {});
+    fixture.eval("location.hash = '#services?window=10s'");
+    fixture.until_eq(ORDER, "shop,archive");
+    fixture.until_eq(
         "all('#services .calls-fail').map(mark => !mark.hidden)",
         [true, false],
     );
-    site.eval("location.hash = '#map?window=10s'");
-    site.until_eq("text('.node.failing .facts')", "calls fail");
+    fixture.eval("location.hash = '#map?window=10s'");
+    fixture.until_eq("text('.node.failing .facts')", "calls fail");
 
     // Without figures, the overview does not say that all is well.
-    site.eval("location.hash = '#overview'");
-    site.browser.block(&["*/v2/traffic*"]);
-    site.until("text('[aria-label=\"Needs attention\"]').includes('failing calls may be unseen')");
-    site.until_eq("text('[aria-label=\"Traffic of the cluster\"] .big')", "–");
+    fixture.eval("location.hash = '#overview'");
+    fixture.browser.block(&["*/v2/traffic*"]);
+    fixture
+        .until("text('[aria-label=\"Needs attention\"]').includes('failing calls may be unseen')");
+    fixture.until_eq("text('[aria-label=\"Traffic of the cluster\"] .big')", "–");
 }
 
 #[test]
 fn calls_that_reach_no_instance_are_in_the_breakdown() {
-    let site = Site::single(&[checked_service("shop", 9600)]);
-    site.open("#services?window=10m&open=shop");
-    let _client = Traffic::start(site.lab.host(0), (PROXY_IP, 9600).into(), 30);
+    let fixture = WebUiFixture::single(&[checked_service("shop", 9600)]);
+    fixture.open("#services?window=10m&open=shop");
+    let _client = Traffic::start(fixture.lab.host(0), (PROXY_IP, 9600).into(), 30);
     let errors = "Object.fromEntries(all('.breakdown tbody tr')
         .map(row => [row.cells[1].firstChild.textContent, row.cells[3].textContent]))";
-    site.until_eq(errors, json!({ "all": "0%", "alpha": "0%" }));
+    fixture.until_eq(errors, json!({ "all": "0%", "alpha": "0%" }));
 
-    run(site.lab.host(0), "drain shop").prints(0, &[]);
-    site.until("parseFloat(text('[data-key=shop] .errors')) > 30");
-    site.until(&format!(
+    run(fixture.lab.host(0), "drain shop").assert_prints(0, &[]);
+    fixture.until("parseFloat(text('[data-key=shop] .errors')) > 30");
+    fixture.until(&format!(
         "Math.abs(parseFloat({errors}.all) - parseFloat(text('[data-key=shop] .errors'))) < 10"
     ));
-    site.until(&format!(
+    fixture.until(&format!(
         "{errors}.alpha === '0%' && parseFloat({errors}['none, or unknown']) > 90"
     ));
-    assert_readable(&site, || {});
-    site.assert_no_errors();
+    assert_readable(&fixture, || {});
+    fixture.assert_no_errors();
 }
 
 #[test]
 fn traffic_is_requested_only_while_it_is_visible() {
-    let site = Site::single(&[]);
-    let browser = &site.browser;
+    let fixture = WebUiFixture::single(&[]);
+    let browser = &fixture.browser;
     // No request may start during two periods of refresh.
     let expect_silence = || {
-        let start = site.eval("performance.now()");
-        site.until(&format!("performance.now() > {start} + 5000"));
+        let start = fixture.eval("performance.now()");
+        fixture.until(&format!("performance.now() > {start} + 5000"));
         let late = format!("{REQUESTS}.filter(entry => entry.startTime > {start})");
-        assert_eq!(site.eval(&late), json!([]));
+        assert_eq!(fixture.eval(&late), json!([]));
     };
     let expect_requests = || {
-        let before = site.eval(&format!("{REQUESTS}.length"));
-        site.until(&format!("{REQUESTS}.length >= {before} + 2"));
+        let before = fixture.eval(&format!("{REQUESTS}.length"));
+        fixture.until(&format!("{REQUESTS}.length >= {before} + 2"));
     };
-    site.open("#map");
+    fixture.open("#map");
     expect_requests();
     browser.set_hidden(true);
-    site.until("document.hidden");
+    fixture.until("document.hidden");
     expect_silence();
     browser.set_hidden(false);
     expect_requests();
     browser.type_text("3");
-    site.until("one('#map').hidden");
+    fixture.until("one('#map').hidden");
     expect_silence();
 
     // Figures that cannot be refreshed are removed.
     browser.type_text("6");
     let has_figures = "text('#map .coverage p').includes('from 1 of 1 host')";
-    site.until(has_figures);
+    fixture.until(has_figures);
     browser.block(&["*/v2/traffic*"]);
     let missing = "No traffic figures: the agent cannot be reached";
-    site.until_eq("text('#map .coverage p')", missing);
+    fixture.until_eq("text('#map .coverage p')", missing);
     browser.block(&[]);
-    site.until(has_figures);
+    fixture.until(has_figures);
 }
 
 /// Answers the page's requests for traffic with `window.calls`: lines of caller kind, caller, service and rate.
@@ -213,9 +214,9 @@ const SCRIPTED: &str = "
 
 #[test]
 fn unusual_and_large_traffic_is_drawn_in_place() {
-    let site = Site::single(&[service("a", 9600), service("b", 9601)]);
-    let browser = &site.browser;
-    site.open("#hosts");
+    let fixture = WebUiFixture::single(&[service("a", 9600), service("b", 9601)]);
+    let browser = &fixture.browser;
+    fixture.open("#hosts");
     browser.run(SCRIPTED, &[]);
     let set_calls = |calls: Value| browser.run("window.calls = arguments[0]", &[calls]);
     let calls = |to_a: u32, to_b: u32| {
@@ -234,31 +235,31 @@ fn unusual_and_large_traffic_is_drawn_in_place() {
         "service:b service:a",
         "unknown:<img src=x> service:b idle",
     ];
-    site.until_eq(LINES, lines);
-    site.until_eq("text('.graph .idle text')", "8 open");
-    site.until_eq(
+    fixture.until_eq(LINES, lines);
+    fixture.until_eq("text('.graph .idle text')", "8 open");
+    fixture.until_eq(
         "all('#map .coverage li').map(note => note.textContent.split(':')[0]).join()",
         "Trouble,Counted only part of the window,Latency unknown,Callers unknown",
     );
     let places = "all('.node').map(node => node.getAttribute('transform'))";
-    let before = site.eval(places);
+    let before = fixture.eval(places);
     set_calls(calls(900, 2));
-    site.until_eq("text('[data-node=\"service:a\"] .facts')", "900/s");
-    assert_eq!(site.eval(places), before);
-    enter(&site, ".node[data-kind=unknown]");
-    site.until_eq(LINES, &lines[3..]);
-    assert_eq!(site.eval("document.images.length"), 0);
+    fixture.until_eq("text('[data-node=\"service:a\"] .facts')", "900/s");
+    assert_eq!(fixture.eval(places), before);
+    enter(&fixture, ".node[data-kind=unknown]");
+    fixture.until_eq(LINES, &lines[3..]);
+    assert_eq!(fixture.eval("document.images.length"), 0);
 
     // Sorted rows stay in place while one of them has the focus.
-    site.eval("location.hash = '#services?sort=-rate'");
-    site.until_eq(ORDER, "a,b");
-    enter(&site, "[data-key=b] .opener");
-    site.until("text('.callers p').includes('50% of the requests')");
+    fixture.eval("location.hash = '#services?sort=-rate'");
+    fixture.until_eq(ORDER, "a,b");
+    enter(&fixture, "[data-key=b] .opener");
+    fixture.until("text('.callers p').includes('50% of the requests')");
     set_calls(calls(5, 700));
-    site.until_eq("text('[data-key=b] .rate')", "700/s");
-    assert_eq!(site.eval(ORDER), "a,b");
+    fixture.until_eq("text('[data-key=b] .rate')", "700/s");
+    assert_eq!(fixture.eval(ORDER), "a,b");
     browser.click("#filter");
-    site.until_eq(ORDER, "b,a");
+    fixture.until_eq(ORDER, "b,a");
 
     let many = (0..5000).map(|line| {
         let (host, service) = (line / 50, line % 500);
@@ -270,10 +271,10 @@ fn unusual_and_large_traffic_is_drawn_in_place() {
         ])
     });
     set_calls(many.collect());
-    site.eval("location.hash = '#map'");
-    site.until("/The busiest \\d+ of 5,000 dependencies/.test(text('#map .view-head'))");
-    site.until(&format!(
+    fixture.eval("location.hash = '#map'");
+    fixture.until("/The busiest \\d+ of 5,000 dependencies/.test(text('#map .view-head'))");
+    fixture.until(&format!(
         "{LINES}.includes('host:host-99 service:service-499')"
     ));
-    site.assert_no_errors();
+    fixture.assert_no_errors();
 }

@@ -12,7 +12,7 @@ fn hosts_of_two_architectures_carry_all_protocols_through_tunnels() {
     let foreign = std::env::var_os("SIDECAR_BIN_FOREIGN").map_or_else(sidecar, PathBuf::from);
     let names = ["native", "foreign"];
     let lab = Lab::new(&names);
-    let key = succeeds(lab.host(0), "keygen");
+    let key = cli_ok(lab.host(0), "keygen");
     let _servers = [0, 1].map(|host| serve(&lab, host));
     let _agents = [(0, sidecar()), (1, foreign)].map(|(host, program)| {
         // Only tunnels can pass.

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::{
     fixtures::{
-        agent::{cli, document, stop, succeeds},
+        agent::{cli, cli_ok, get_json, stop},
         check::*,
         plane::*,
     },
@@ -98,7 +98,7 @@ fn other_machines_are_refused_without_net_admin_until_the_setting_names_them() {
     assert_eq!(serves(&container, PRIVATE.web, "web"), Ok(()));
     PRIVATE.wait_served(&container);
     PRIVATE.expect_refused(other, &agent);
-    let logged = || agent.mentions("refuses another machine");
+    let logged = || agent.count_log_lines("refuses another machine");
     wait("each port logs once", || equals(logged(), 3));
     let remedy = format!("{SETTING}={}", other.ip);
     for port in [PRIVATE.web, PRIVATE.echo, PRIVATE.udp] {
@@ -114,14 +114,14 @@ fn other_machines_are_refused_without_net_admin_until_the_setting_names_them() {
     let no_filter = "sysctl -w net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth0.rp_filter=0";
     execute(gateway, no_filter).unwrap();
     ip(other, &format!("addr add {}/32 dev lo", container.ip));
-    let twin = other.datagrams((container.ip, 4000).into());
+    let twin = other.bind_udp((container.ip, 4000).into());
     expect_dropped(&twin, proxied(PRIVATE.udp), &agent);
     ip(other, &format!("addr del {}/32 dev lo", container.ip));
 
     for value in [&other.ip.to_string(), "virbr0,eth*"] {
         let before = workers(gateway);
         stop(&mut agent, Signal::USR1);
-        agent.set(SETTING, value);
+        agent.set_env(SETTING, value);
         start_again(&mut agent);
         wait("another proxy serves", || {
             let now = workers(gateway);
@@ -154,7 +154,7 @@ fn open_connection_of_another_machine_ends_when_its_route_turns_private() {
 
     announce(&lab, &mut vault, &PUBLISHED.targets());
     wait("both routes have a tunnel", || {
-        let proxy = document(&agent, "/api/v2/proxy")?;
+        let proxy = get_json(&agent, "/api/v2/proxy")?;
         contains(port_in(&proxy, PUBLISHED.web), "via")?;
         contains(port_in(&proxy, PUBLISHED.udp), "via")
     });
@@ -176,7 +176,7 @@ fn every_data_plane_refuses_other_machines() {
     let planes = Plane::ALL.into_iter().enumerate();
     let proxies = Vec::from_iter(planes.map(|(host, plane)| plane.on(&lab, host)));
     let start = |proxy: &Proxy<'_>| {
-        let agent: AgentBuilder<'_> = proxy.agent(&[]).without("SIDECAR_CLUSTER_NAME");
+        let agent: AgentBuilder<'_> = proxy.agent(&[]).env_remove("SIDECAR_CLUSTER_NAME");
         agent.env("SIDECAR_JOIN", &token).start()
     };
     for agent in &Vec::from_iter(proxies.iter().map(start)) {
@@ -207,7 +207,7 @@ fn proxy_at_all_addresses_tells_clients_apart_in_both_families() {
         let at = |port| SocketAddr::new(address, port);
         let connect = |client: &Host| ping(&client.connect(at(PRIVATE.echo)).map_err(describe)?);
         let socket = |client: &Host| {
-            let socket = client.datagrams("[::]:0".parse().unwrap());
+            let socket = client.bind_udp("[::]:0".parse().unwrap());
             socket.set_read_timeout(Some(REPLY)).unwrap();
             socket
         };
@@ -246,7 +246,7 @@ fn route_through(machine: &Host, gateway: &Host) {
 
 /// A network namespace behind a bridge of the first host.
 fn container(lab: &Lab) -> Arc<Host> {
-    let container = lab.behind(0);
+    let container = lab.add_network_behind(0);
     for arguments in [
         "addr flush dev behind",
         "link add docker0 type bridge",
@@ -260,7 +260,7 @@ fn container(lab: &Lab) -> Arc<Host> {
 }
 
 fn explain(host: &Host, port: u16) -> String {
-    succeeds(host, &format!("explain service-{port}"))
+    cli_ok(host, &format!("explain service-{port}"))
 }
 
 /// Sends a datagram to an echo service and checks the reply.
@@ -297,7 +297,7 @@ fn expect_refusal(agent: &Agent, port: u16, act: impl FnOnce()) {
     act();
     wait("the refusal is counted", || {
         equals(metric(agent, &series)?, expected)?;
-        let proxy = document(agent, "/api/v2/proxy")?;
+        let proxy = get_json(agent, "/api/v2/proxy")?;
         equals(&port_in(&proxy, port)["refused_total"], expected)
     });
 }

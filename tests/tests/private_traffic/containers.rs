@@ -14,7 +14,7 @@ use blackbox::{
 use rustix::{net::sockopt::set_socket_linger, process::Signal};
 
 use super::*;
-use crate::{fixtures::agent::succeeds, keys::join_token::private, upgrade::replace};
+use crate::{fixtures::agent::cli_ok, keys::join_token::private, upgrade::replace};
 
 const NAMES: [&str; 3] = ["one", "two", "three"];
 /// Host of the database and the other protocols.
@@ -27,23 +27,23 @@ const PER_SECOND: u32 = 30;
 fn unpublished_ports_survive_restarts_rotation_and_host_loss() {
     let lab = Lab::new(&NAMES);
     let hosts = lab.hosts();
-    (0..3).for_each(|host| lab.pass_only(host, GOSSIP_PORT));
-    let recording = lab.record(PLAIN_TEXTS);
-    let mut engines = engines::<3>(&lab);
+    (0..3).for_each(|host| lab.allow_only_port(host, GOSSIP_PORT));
+    let recording = lab.capture_packets(PLAIN_TEXTS);
+    let mut daemons = start_daemons::<3>(&lab);
     let token = join_token(&lab, lab.host(0), "").token();
     let mut agents =
-        [0, 1, 2].map(|host| with_docker(private(&lab, host, &token), &engines[host]).start());
-    run_containers(&engines);
-    succeeds(&hosts[0], "wait hello --count 3 --timeout 60s");
+        [0, 1, 2].map(|host| with_docker(private(&lab, host, &token), &daemons[host]).start());
+    run_containers(&daemons);
+    cli_ok(&hosts[0], "wait hello --count 3 --timeout 60s");
     wait("all hosts use all instances", || served_by(hosts, &NAMES));
     let mut sessions = [0, 1].map(|client| Sessions::start(&hosts[client], SERVER));
 
     instances_get_the_address_of_the_client(&hosts[0]);
     half_close_and_reset_are_forwarded(&hosts[0]);
     large_messages_arrive_unchanged(&hosts[0]);
-    succeeds(&hosts[1], "drain hello --wait");
+    cli_ok(&hosts[1], "drain hello --wait");
     assert_eq!(served_by(hosts, &["one", "three"]), Ok(()));
-    succeeds(&hosts[1], "undrain hello --wait");
+    cli_ok(&hosts[1], "undrain hello --wait");
     Sessions::expect_progress(&mut sessions, "a drain of another service");
 
     let traffic = [0, 1, 2].map(|host| Traffic::start(&hosts[host], proxied(HELLO), PER_SECOND));
@@ -80,9 +80,9 @@ fn unpublished_ports_survive_restarts_rotation_and_host_loss() {
     let [surviving, dying] = sessions;
     dying.finish();
     let mut cut_off = database(&hosts[0], 1);
-    lab.cable(1, false);
+    lab.set_link_up(1, false);
     agents[1].kill();
-    engines[1].kill();
+    daemons[1].kill();
     cut_off.write_all(b"query\n").unwrap();
     requests_avoid_a_dead_host(&hosts[0]);
     let survivors = [hosts[0].clone(), hosts[SERVER].clone()];
@@ -90,38 +90,38 @@ fn unpublished_ports_survive_restarts_rotation_and_host_loss() {
         agents[0].expect_members(&["one", "three"])?;
         served_by(&survivors, &["one", "three"])
     });
-    cut_off.set_read_timeout(Some(SETTLED)).unwrap();
+    cut_off.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let end = cut_off.read(&mut [0]).map_err(|error| error.kind());
     assert_eq!(end, Err(ErrorKind::ConnectionReset));
     surviving.finish();
-    assert_eq!(recording.found(), NO_TEXT);
+    assert_eq!(recording.finish(), NO_TEXT);
 }
 
 #[test]
 fn port_published_on_loopback_is_reached_through_a_tunnel() {
     let lab = Lab::new(&NAMES[..2]);
-    let [engine] = engines(&lab);
+    let [daemon] = start_daemons(&lab);
     let token = join_token(&lab, lab.host(0), "").token();
     let agent = |host| private(&lab, host, &token).env("SIDECAR_PRIVATE", "false");
-    let _agents = [with_docker(agent(0), &engine).start(), agent(1).start()];
+    let _agents = [with_docker(agent(0), &daemon).start(), agent(1).start()];
     let options = format!("-p 127.0.0.1:8080:80 -l ServiceName=hello -l ServicePort_80={HELLO}");
-    run(&engine, "one", &options);
+    run(&daemon, "one", &options);
     wait("both hosts reach it", || served_by(lab.hosts(), &["one"]));
 }
 
 #[test]
 fn host_with_its_own_instance_on_loopback_uses_that_one() {
     let lab = Lab::new(&NAMES);
-    let engines: [Engine; 2] = engines(&lab);
+    let daemons: [DockerDaemon; 2] = start_daemons(&lab);
     let token = join_token(&lab, lab.host(0), "").token();
     let agent = |host| private(&lab, host, &token).env("SIDECAR_PRIVATE", "false");
-    let _agents = [0, 1].map(|host| with_docker(agent(host), &engines[host]).start());
+    let _agents = [0, 1].map(|host| with_docker(agent(host), &daemons[host]).start());
     let _client = agent(2).start();
     let options = format!("-p 127.0.0.1:8080:80 -l ServiceName=hello -l ServicePort_80={HELLO}");
-    for (engine, name) in engines.iter().zip(NAMES) {
-        run(engine, name, &options);
+    for (daemon, name) in daemons.iter().zip(NAMES) {
+        run(daemon, name, &options);
     }
-    succeeds(lab.host(0), "wait hello --count 2 --timeout 60s");
+    cli_ok(lab.host(0), "wait hello --count 2 --timeout 60s");
     for (host, used) in lab
         .hosts()
         .iter()
@@ -130,10 +130,10 @@ fn host_with_its_own_instance_on_loopback_uses_that_one() {
         wait("the host uses them", || balances(host, HELLO, used));
     }
     for subject in ["hello", &HELLO.to_string()] {
-        let explained = succeeds(lab.host(2), &format!("explain {subject}"));
+        let explained = cli_ok(lab.host(2), &format!("explain {subject}"));
         contains(explained, "127.0.0.1 through a tunnel").unwrap();
     }
-    engines[0].docker(&["kill", "one"]);
+    daemons[0].docker(&["kill", "one"]);
     wait("all use the other", || served_by(lab.hosts(), &["two"]));
 }
 
@@ -142,16 +142,16 @@ fn host_with_its_own_instance_on_loopback_uses_that_one() {
 #[test]
 fn connections_end_when_their_container_loses_its_network() {
     let lab = Lab::new(&["server", "client"]);
-    let [engine] = engines(&lab);
+    let [daemon] = start_daemons(&lab);
     let token = join_token(&lab, lab.host(0), "").token();
     let agent = |host| private(&lab, host, &token);
-    let _agents = [with_docker(agent(0), &engine).start(), agent(1).start()];
+    let _agents = [with_docker(agent(0), &daemon).start(), agent(1).start()];
     let port = label(0, Protocol::Database);
-    run(&engine, "db", &format!("-l ProxyMode=tcp {port}"));
+    run(&daemon, "db", &format!("-l ProxyMode=tcp {port}"));
     let connect = |host: &Host| wait_session(host, 0, Protocol::Database).into_stream();
     let (mut sending, mut closing) = (connect(lab.host(0)), connect(lab.host(1)));
 
-    engine.cli("network disconnect bridge db");
+    daemon.cli("network disconnect bridge db");
     sending.write_all(b"ping\n").unwrap();
     closing.shutdown(Shutdown::Write).unwrap();
     for stream in [&mut sending, &mut closing] {
@@ -163,11 +163,11 @@ fn connections_end_when_their_container_loses_its_network() {
     }
 }
 
-fn run_containers(engines: &[Engine; 3]) {
+fn run_containers(daemons: &[DockerDaemon; 3]) {
     let hello = format!("-l ServiceName=hello -l ServicePort_80={HELLO}");
-    for (engine, name) in engines.iter().zip(NAMES) {
-        run(engine, name, &hello);
-        let address = engine.docker(&["inspect", "-f", "{{.NetworkSettings.IPAddress}}", name]);
+    for (daemon, name) in daemons.iter().zip(NAMES) {
+        run(daemon, name, &hello);
+        let address = daemon.docker(&["inspect", "-f", "{{.NetworkSettings.IPAddress}}", name]);
         assert_eq!(address, "172.17.0.2");
     }
     let spare = label(1, Protocol::Database);
@@ -179,7 +179,7 @@ fn run_containers(engines: &[Engine; 3]) {
         (SERVER, "streams", format!("{websocket} {grpc}")),
     ] {
         let options = format!("-l ServiceName={name} {options}");
-        run(&engines[host], name, &options);
+        run(&daemons[host], name, &options);
     }
 }
 
@@ -239,7 +239,7 @@ fn large_messages_arrive_unchanged(client: &Host) {
     });
     assert!(echo == rows.as_bytes(), "the echo differs");
 
-    let socket = udp_socket(client, 0, SETTLED);
+    let socket = udp_socket(client, 0, WAIT_TIMEOUT);
     let to = proxied(service_port(SERVER, Protocol::Udp));
     for length in [0, 1, 1473, 60_000] {
         socket.send_to(&rows.as_bytes()[..length], to).unwrap();
@@ -260,7 +260,9 @@ fn replace_proxy(agent: &mut Agent) {
 /// Requests that meet the dead host, in an open tunnel or not, go to another one.
 fn requests_avoid_a_dead_host(client: &Host) {
     for _ in 0..4 * NAMES.len() {
-        let response = client.get_patiently(proxied(HELLO), "/", SETTLED).unwrap();
+        let response = client
+            .get_with_timeout(proxied(HELLO), "/", WAIT_TIMEOUT)
+            .unwrap();
         assert_eq!(response.status, 200, "{}", response.body);
     }
 }

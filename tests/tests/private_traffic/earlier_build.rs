@@ -10,17 +10,17 @@ use crate::upgrade::{before, replace};
 #[test]
 fn earlier_build_routes_published_and_relays_private_ports() {
     let lab = Lab::new(&["dock", "earlier", "late"]);
-    let (dock, late) = (lab.host(0), lab.host(2));
-    let [engine] = engines(&lab);
-    let key = succeeds(dock, "keygen");
+    let (docker, late) = (lab.host(0), lab.host(2));
+    let [daemon] = start_daemons(&lab);
+    let key = cli_ok(docker, "keygen");
     let agent = |host, seed| {
         AgentBuilder::new(&lab, host)
             .env("SIDECAR_GOSSIP_KEY", key.trim())
             .env("SIDECAR_SEEDS", &lab.host(seed).ip.to_string())
     };
-    let _dock = with_docker(agent(0, 1), &engine).start();
+    let _dock = with_docker(agent(0, 1), &daemon).start();
     let mut earlier = agent(1, 0).program(&before()).start();
-    run_with_both_kinds_of_port(&engine);
+    run_with_both_kinds_of_port(&daemon);
     wait("the published port is routed", || {
         served_by(&lab.hosts()[..2], &["both"])
     });
@@ -34,13 +34,13 @@ fn earlier_build_routes_published_and_relays_private_ports() {
     // The late host can get the record only from the earlier build.
     let apart = format!(
         "table inet apart {{ chain input {{ type filter hook input priority 0; ip saddr {} drop; }}; }}",
-        dock.ip
+        docker.ip
     );
     late.output(&["nft", &apart]);
     let joined = agent(2, 1).start();
     wait("the late host knows the unpublished port", || {
         contains(
-            document(&joined, "/api/services/both.json")?,
+            get_json(&joined, "/api/services/both.json")?,
             "PrivatePorts",
         )
     });
@@ -58,7 +58,7 @@ fn earlier_build_routes_published_and_relays_private_ports() {
 #[test]
 fn clients_of_a_published_number_survive_upgrade_and_downgrade() {
     let lab = Lab::new(&["dock"]);
-    let ([engine], host) = (engines(&lab), lab.host(0));
+    let ([daemon], host) = (start_daemons(&lab), lab.host(0));
     let [tcp, udp] = [Protocol::Database, Protocol::Udp];
     let ports = format!(
         "-p {}:{} {} -p {}:{}/udp {}",
@@ -70,11 +70,11 @@ fn clients_of_a_published_number_survive_upgrade_and_downgrade() {
         label(0, udp)
     );
     run(
-        &engine,
+        &daemon,
         "both",
         &format!("-l ServiceName=both -l ProxyMode=tcp {ports}"),
     );
-    let mut agent = with_docker(AgentBuilder::new(&lab, 0), &engine)
+    let mut agent = with_docker(AgentBuilder::new(&lab, 0), &daemon)
         .program(&before())
         .start();
     wait_ready(&agent);
@@ -95,7 +95,7 @@ fn clients_of_a_published_number_survive_upgrade_and_downgrade() {
     }
     wait("the sender uses the proxy", || {
         sender.exchange()?;
-        let ports = &document(&agent, "/api/v2/proxy")?["udp_ports"];
+        let ports = &get_json(&agent, "/api/v2/proxy")?["udp_ports"];
         ensure(ports[0]["to_clients_bytes"].as_u64() > Some(0), ports)
     });
 }

@@ -28,15 +28,15 @@ fn published_ports_use_tunnels_if_either_host_is_private() {
         private(&lab, 1, &token).services(&targets(1)).start(),
         private(&lab, 2, &token).start(),
     ];
-    let recording = lab.record(PLAIN_TEXTS);
+    let recording = lab.capture_packets(PLAIN_TEXTS);
     use_all_protocols(lab.host(0), 1);
     use_all_protocols(lab.host(1), 0);
-    assert_eq!(recording.found(), NO_TEXT);
+    assert_eq!(recording.finish(), NO_TEXT);
 
     // The control: between the other hosts, a recording finds every text.
-    let recording = lab.record(PLAIN_TEXTS);
+    let recording = lab.capture_packets(PLAIN_TEXTS);
     use_all_protocols(lab.host(2), 1);
-    let plain = recording.found();
+    let plain = recording.finish();
     assert_eq!(plain.len(), PLAIN_TEXTS.len(), "{plain:?}");
 }
 
@@ -68,7 +68,7 @@ fn strangers_and_expelled_hosts_get_no_connection() {
     let _servers = [0, 2].map(|host| serve(&lab, host));
     let token = join_token(&lab, lab.host(0), "--private").token();
     let mut agents = [0, 1, 2].map(|host| {
-        lab.pass_only(host, GOSSIP_PORT);
+        lab.allow_only_port(host, GOSSIP_PORT);
         private(&lab, host, &token).services(&targets(host)).start()
     });
     let mut sessions = [Sessions::start(stays, 0)];
@@ -107,26 +107,26 @@ fn strangers_and_expelled_hosts_get_no_connection() {
 #[test]
 fn unpublished_port_serves_only_its_own_host_without_a_key() {
     let lab = Lab::new(&["dock", "other", "go"]);
-    let (dock, other) = (lab.host(0), lab.host(1));
-    let [engine] = engines(&lab);
+    let (docker, other) = (lab.host(0), lab.host(1));
+    let [daemon] = start_daemons(&lab);
     let agents = [
-        with_docker(AgentBuilder::new(&lab, 0), &engine).start(),
+        with_docker(AgentBuilder::new(&lab, 0), &daemon).start(),
         AgentBuilder::new(&lab, 1).start(),
     ];
     let go = LegacyPeer::start(lab.host(2).clone(), "lab", Timing::GO);
     wait("Go Sidecar joins", || {
-        go.join((dock.ip, GOSSIP_PORT).into())
+        go.join((docker.ip, GOSSIP_PORT).into())
     });
-    run_with_both_kinds_of_port(&engine);
+    run_with_both_kinds_of_port(&daemon);
 
-    let recording = lab.record(PLAIN_TEXTS);
+    let recording = lab.capture_packets(PLAIN_TEXTS);
     wait("the published port is routed", || {
         served_by(&lab.hosts()[..2], &["both"])
     });
-    wait_session(dock, 0, Protocol::Database);
+    wait_session(docker, 0, Protocol::Database);
     let unpublished = service_port(0, Protocol::Database);
     assert_eq!(other.route(unpublished), Route::Closed);
-    assert_eq!(recording.found(), [HTTP_TEXT]);
+    assert_eq!(recording.finish(), [HTTP_TEXT]);
     wait("explain names the remedy", || {
         let (_, explanation) = cli(other, &format!("explain {unpublished}"));
         contains(explanation, "sidecar join-token")
@@ -138,6 +138,6 @@ fn unpublished_port_serves_only_its_own_host_without_a_key() {
     });
     let ports = record.ports.into_iter().flatten();
     let ports = Vec::from_iter(ports.map(|port| (port.ip, port.port, port.service_port)));
-    let published = engine.published_port("both").into();
-    assert_eq!(ports, [(dock.ip.to_string(), published, HELLO.into())]);
+    let published = daemon.published_port("both").into();
+    assert_eq!(ports, [(docker.ip.to_string(), published, HELLO.into())]);
 }

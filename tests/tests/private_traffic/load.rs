@@ -51,13 +51,13 @@ fn short_connections_and_lookups_leave_ports_to_the_host() {
     for host in [client, server] {
         host.within(|| {
             for port in CLIENT_PORTS_FROM..CLIENT_PORTS_FROM + 2 * PORTS {
-                let socket = udp_socket(host, port, blackbox::PATIENCE);
+                let socket = udp_socket(host, port, blackbox::CONNECT_TIMEOUT);
                 socket.send_to(b"lookup", service).unwrap();
                 receive(&socket).unwrap();
             }
         });
     }
-    let own = Vec::from_iter((0..PORTS / 4).map(|_| server.datagrams(any(0))));
+    let own = Vec::from_iter((0..PORTS / 4).map(|_| server.bind_udp(any(0))));
     assert_eq!(own.len(), usize::from(PORTS / 4));
 }
 

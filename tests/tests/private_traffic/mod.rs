@@ -20,14 +20,14 @@ use std::{
 };
 
 use blackbox::{
-    AgentBuilder, Engine, Host, Lab, POLL, Process,
+    AgentBuilder, DockerDaemon, Host, Lab, POLL, Process,
     protocols::{self, HTTP_PORT, Protocol, Session},
 };
 use serde_json::Value;
 
 use crate::{
     fixtures::{
-        agent::{cli, document, stop, succeeds},
+        agent::{cli, cli_ok, get_json, stop},
         check::*,
         plane::*,
     },
@@ -59,7 +59,7 @@ fn service_port(host: usize, protocol: Protocol) -> u16 {
 /// Starts the server of all protocols on a host.
 fn serve(lab: &Lab, host: usize) -> Process {
     let name = &lab.host(host).name;
-    lab.program(host, &format!("server-{name}"), &[SERVER, name])
+    lab.spawn(host, &format!("server-{name}"), &[SERVER, name])
 }
 
 /// Entry of a static file for the web service.
@@ -82,26 +82,26 @@ fn targets(host: usize) -> Vec<Value> {
 }
 
 /// Starts a daemon on each of the first hosts, with [`IMAGE`].
-fn engines<const N: usize>(lab: &Lab) -> [Engine; N] {
-    let engines = std::array::from_fn(|host| Engine::launch(lab, lab.host(host), &[]));
+fn start_daemons<const N: usize>(lab: &Lab) -> [DockerDaemon; N] {
+    let daemons = std::array::from_fn(|host| DockerDaemon::launch(lab, lab.host(host), &[]));
     let entry = r#"ENTRYPOINT ["/server"]"#;
-    for engine in &engines {
-        engine.wait();
-        engine.import_files(lab, IMAGE, &[(Path::new(SERVER), "server")], &[entry]);
+    for daemon in &daemons {
+        daemon.wait();
+        daemon.import_files(lab, IMAGE, &[(Path::new(SERVER), "server")], &[entry]);
     }
-    engines
+    daemons
 }
 
 /// Starts a container of [`IMAGE`] that responds with `name`. The options are separated by blanks.
-fn run(engine: &Engine, name: &str, options: &str) {
+fn run(daemon: &DockerDaemon, name: &str, options: &str) {
     let command = format!("run -d --name {name} -l HealthCheck=Tcp {options} {IMAGE} {name}");
-    engine.docker(&command.split_whitespace().collect::<Vec<_>>());
+    daemon.docker(&command.split_whitespace().collect::<Vec<_>>());
 }
 
-fn with_docker<'lab>(agent: AgentBuilder<'lab>, engine: &Engine) -> AgentBuilder<'lab> {
+fn with_docker<'lab>(agent: AgentBuilder<'lab>, daemon: &DockerDaemon) -> AgentBuilder<'lab> {
     agent
         .env("SIDECAR_DISCOVERY", "docker")
-        .env("DOCKER_URL", &engine.url())
+        .env("DOCKER_URL", &daemon.url())
 }
 
 /// Label that gives a protocol the service port of this host.
@@ -111,13 +111,13 @@ fn label(host: usize, protocol: Protocol) -> String {
 }
 
 /// Starts a container on the first host whose web server has a published port, and whose database has none.
-fn run_with_both_kinds_of_port(engine: &Engine) {
+fn run_with_both_kinds_of_port(daemon: &DockerDaemon) {
     let ports = format!(
         "-p 80 -l ServicePort_80={HELLO} {}",
         label(0, Protocol::Database)
     );
     let options = format!("-l ServiceName=both -l ProxyMode=tcp {ports}");
-    run(engine, "both", &options);
+    run(daemon, "both", &options);
 }
 
 /// Runs `sidecar join-token` until all hosts have followed the change.
@@ -149,7 +149,7 @@ fn connections_open_at_once(client: &Host, server: usize, count: usize) {
     let streams = Vec::from_iter((0..count).map(|_| client.connect(to).unwrap()));
     for (number, mut stream) in streams.iter().enumerate() {
         let mut greeting = [0; protocols::GREETING.len()];
-        stream.set_read_timeout(Some(SETTLED)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let received = stream.read_exact(&mut greeting);
         received.unwrap_or_else(|error| panic!("connection {number} of {count}: {error}"));
         assert_eq!(greeting, protocols::GREETING.as_bytes());

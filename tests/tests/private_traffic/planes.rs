@@ -1,12 +1,12 @@
 //! Tunnels with every data plane.
 
-use blackbox::{Agent, Bootstrap, Envoy, GOSSIP_PORT, Haproxy, Lab, eventually, under_load_of};
+use blackbox::{Agent, Bootstrap, Envoy, GOSSIP_PORT, Haproxy, Lab, eventually, under_load_from};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{
-    HELLO, NO_TEXT, PLAIN_TEXTS, SETTLED, Sessions, cli, connections_open_at_once, contains, hello,
-    serve, served_by, start_again, stop, succeeds, targets,
+    HELLO, NO_TEXT, PLAIN_TEXTS, Sessions, WAIT_TIMEOUT, cli, cli_ok, connections_open_at_once,
+    contains, hello, serve, served_by, start_again, stop, targets,
 };
 use crate::keys::join_token::{join_token, private};
 
@@ -20,7 +20,7 @@ fn every_data_plane_changes_to_tunnels_and_keeps_them_through_restarts() {
     let lab = Lab::new(&PLANES);
     let clients = &lab.hosts()[..NONE];
     let (runtime, classic) = (Haproxy::new(&lab, "run"), Haproxy::new(&lab, "classic"));
-    let _envoy = Envoy::start(&lab, 4, &Bootstrap::ours());
+    let _envoy = Envoy::start(&lab, 4, &Bootstrap::delta());
     let _servers: Vec<_> = (0..PLANES.len()).map(|host| serve(&lab, host)).collect();
     let token = join_token(&lab, lab.host(0), "").token();
     let with_hello = |host| [targets(host), vec![hello()]].concat();
@@ -39,19 +39,19 @@ fn every_data_plane_changes_to_tunnels_and_keeps_them_through_restarts() {
         .start()
     };
     let mut agents: Vec<Agent> = PLANES.into_iter().enumerate().map(start).collect();
-    eventually("all hosts route directly", SETTLED, || {
+    eventually("all hosts route directly", WAIT_TIMEOUT, || {
         served_by(clients, &PLANES[..NONE])
     });
 
     // An instance on a private host moves the route to the built-in proxy. It stays there after the instance's end.
-    under_load_of(clients, &[HELLO], || {
+    under_load_from(clients, &[HELLO], || {
         for (services, instances) in [
             (with_hello(NONE), &PLANES[..]),
             (targets(NONE), &PLANES[..NONE]),
             (with_hello(NONE), &PLANES[..]),
         ] {
             lab.write("static-none.json", &Value::from(services).to_string());
-            eventually("the routes follow", SETTLED, || {
+            eventually("the routes follow", WAIT_TIMEOUT, || {
                 served_by(clients, instances)
             });
             for client in clients {
@@ -61,17 +61,17 @@ fn every_data_plane_changes_to_tunnels_and_keeps_them_through_restarts() {
         }
         for agent in &mut agents[..NONE] {
             stop(agent, Signal::USR1);
-            agent.set("SIDECAR_PRIVATE", "true");
+            agent.set_env("SIDECAR_PRIVATE", "true");
             start_again(agent);
         }
     });
-    succeeds(&clients[0], "wait hello --count 6 --timeout 60s");
-    (0..PLANES.len()).for_each(|host| lab.pass_only(host, GOSSIP_PORT));
-    eventually("all hosts use tunnels", SETTLED, || {
+    cli_ok(&clients[0], "wait hello --count 6 --timeout 60s");
+    (0..PLANES.len()).for_each(|host| lab.allow_only_port(host, GOSSIP_PORT));
+    eventually("all hosts use tunnels", WAIT_TIMEOUT, || {
         served_by(clients, &PLANES)
     });
 
-    let recording = lab.record(PLAIN_TEXTS);
+    let recording = lab.capture_packets(PLAIN_TEXTS);
     // Each plane sends to the next one, and the last one to the first.
     let pairs = (0..NONE)
         .map(|host| (host, host + 1))
@@ -79,7 +79,7 @@ fn every_data_plane_changes_to_tunnels_and_keeps_them_through_restarts() {
     let mut sessions: Vec<_> = pairs
         .map(|(client, server)| Sessions::start(&clients[client], server))
         .collect();
-    under_load_of(clients, &[HELLO], || {
+    under_load_from(clients, &[HELLO], || {
         for (host, (agent, plane)) in agents.iter_mut().zip(PLANES).enumerate() {
             stop(agent, Signal::KILL);
             // They need more tunnels than the client's host has.
@@ -87,14 +87,14 @@ fn every_data_plane_changes_to_tunnels_and_keeps_them_through_restarts() {
             start_again(agent);
             Sessions::expect_progress(&mut sessions, &format!("a restart beside {plane}"));
         }
-        succeeds(lab.host(NONE), "drain hello --wait");
+        cli_ok(lab.host(NONE), "drain hello --wait");
         for client in clients {
-            let counts = client.answers(HELLO, 4 * PLANES.len()).unwrap();
+            let counts = client.count_responses(HELLO, 4 * PLANES.len()).unwrap();
             assert!(!counts.contains_key(PLANES[NONE]), "{counts:?}");
         }
     });
     // Under load, the other client may take all turns of an instance.
     assert_eq!(served_by(clients, &PLANES[..NONE]), Ok(()));
     sessions.into_iter().for_each(Sessions::finish);
-    assert_eq!(recording.found(), NO_TEXT);
+    assert_eq!(recording.finish(), NO_TEXT);
 }

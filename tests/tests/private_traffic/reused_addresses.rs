@@ -13,18 +13,18 @@ const ADDRESS: &str = "172.17.0.2";
 /// Two hosts, of which the first has the container `shop` with a web server and a UDP port.
 struct Shop {
     agents: [Agent; 2],
-    engine: Engine,
+    daemon: DockerDaemon,
     lab: Lab,
 }
 
 impl Shop {
     fn start() -> Self {
         let lab = Lab::new(&["server", "client"]);
-        let [engine] = engines(&lab);
+        let [daemon] = start_daemons(&lab);
         let token = join_token(&lab, lab.host(SERVER), "").token();
         let agent = |host| crate::keys::join_token::private(&lab, host, &token);
         let agents = [
-            with_docker(agent(SERVER), &engine).start(),
+            with_docker(agent(SERVER), &daemon).start(),
             agent(1).start(),
         ];
         let udp = format!(
@@ -33,24 +33,24 @@ impl Shop {
             label(SERVER, Protocol::Udp)
         );
         run(
-            &engine,
+            &daemon,
             "shop",
             &format!("-l ServiceName=shop -l ServicePort_80={HELLO} {udp}"),
         );
         wait("shop is served", || served_by(lab.hosts(), &["shop"]));
         Self {
             agents,
-            engine,
+            daemon,
             lab,
         }
     }
 
     /// Replaces the container by one of no service, which answers at the same address and ports.
     fn reuse_address(&self) {
-        self.engine.cli("rm -f shop");
-        run(&self.engine, "admin", "-l SidecarDiscover=false");
+        self.daemon.cli("rm -f shop");
+        run(&self.daemon, "admin", "-l SidecarDiscover=false");
         let address = self
-            .engine
+            .daemon
             .cli("inspect -f {{.NetworkSettings.IPAddress}} admin");
         assert_eq!(address, ADDRESS);
         let server = self.lab.host(SERVER);
@@ -110,16 +110,19 @@ fn agent_without_an_engine_serves_a_container_until_it_has_gone() {
     let socket = shop.lab.dir().join("absent.sock");
     let agent = &mut shop.agents[SERVER];
     stop(agent, Signal::USR1);
-    agent.set("DOCKER_URL", &format!("unix://{}", socket.display()));
+    agent.set_env("DOCKER_URL", &format!("unix://{}", socket.display()));
     agent.restart();
     wait("the new agent routes", || {
-        ensure(agent.mentions("with incomplete data") > 0, "it waits")
+        ensure(
+            agent.count_log_lines("with incomplete data") > 0,
+            "it waits",
+        )
     });
     wait("shop is served", || served_by(shop.lab.hosts(), &["shop"]));
 
     shop.reuse_address();
     shop.assert_no_answer();
-    symlink(shop.engine.socket(), socket).unwrap();
+    symlink(shop.daemon.socket(), socket).unwrap();
     wait("shop has ended", || {
         shop.agents[1].expect_instances("shop", &[("server", Status::Tombstone)])
     });
@@ -131,10 +134,10 @@ fn container_that_ends_while_its_engine_hangs_is_withdrawn() {
     let server = shop.lab.host(SERVER);
     let ports = server.output(&["ip", "-brief", "link", "show", "master", "docker0"]);
     let (port, _) = ports.split_once('@').expect("a veth pair");
-    shop.engine.signal(Signal::STOP);
+    shop.daemon.signal(Signal::STOP);
     server.output(&["ip", "link", "delete", port]);
-    blackbox::eventually("shop has ended", 2 * SETTLED, || {
+    blackbox::eventually("shop has ended", 2 * WAIT_TIMEOUT, || {
         shop.agents[1].expect_instances("shop", &[("server", Status::Tombstone)])
     });
-    shop.engine.signal(Signal::CONT);
+    shop.daemon.signal(Signal::CONT);
 }

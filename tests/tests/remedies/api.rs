@@ -5,7 +5,7 @@ use blackbox::{API_PORT, Lab, Profile, eventually};
 use super::Shell;
 use crate::{
     fixtures::{
-        check::{SETTLED, equals},
+        check::{WAIT_TIMEOUT, equals},
         cluster::assert_contains,
     },
     keys::{
@@ -24,12 +24,12 @@ fn open_api_at_a_public_address() {
     let shell = Shell::new(&lab, 0);
     let address = (lab.host(0).ip, API_PORT).into();
     let await_status = |expected: Option<u16>| {
-        eventually("the laptop gets this status", SETTLED, || {
+        eventually("the laptop gets this status", WAIT_TIMEOUT, || {
             let response = lab.host(1).get(address, "/api/state.json");
             equals(response.ok().map(|response| response.status), expected)
         });
     };
-    let invite = || operate(&lab, 0, "invite").prints(0, &[]).stderr;
+    let invite = || operate(&lab, 0, "invite").assert_prints(0, &[]).stderr;
     await_status(Some(200));
     assert_contains(&invite(), &[WARNING]);
     assert_eq!(
@@ -49,7 +49,7 @@ fn open_api_at_a_public_address() {
     await_status(Some(403));
     assert!(!invite().contains(WARNING));
     shell.expect_gone("doctor", WARNING);
-    let refused = Shell::new(&lab, 1).run("sidecar services --addr 203.0.113.1");
+    let refused = Shell::new(&lab, 1).output("sidecar services --addr 203.0.113.1");
     assert_eq!(refused.status.code(), Some(4));
     assert_contains(&String::from_utf8_lossy(&refused.stderr), &["--token-file"]);
 }

@@ -2,79 +2,81 @@
 
 use std::io::{Read as _, Write as _};
 
-use blackbox::{AgentBuilder, Answer, Lab, Responder, eventually};
+use blackbox::{AgentBuilder, Lab, MockResponse, Responder, eventually};
 use serde_json::json;
 
-use super::{SETTLED, Shell};
+use super::{Shell, WAIT_TIMEOUT};
 use crate::fixtures::{
     check::ensure,
-    dock::{Dock, WEB},
+    docker::{DockerFixture, WEB},
     plane::{Plane, announce, proxied, respond, target, wait_served},
-    source::{assert_parts, eventually_by_command, has_parts, local},
+    source::{assert_parts, eventually_by_command, has_parts, local_status},
 };
 
 const EXPLAIN: &str = "explain web";
 
 #[test]
 fn drained_stopped_paused_or_misnamed_instance() {
-    let dock = Dock::alone();
-    let shell = Shell::beside(&dock);
+    let docker = DockerFixture::alone();
+    let shell = Shell::beside(&docker);
     let await_routed = || {
-        dock.await_served(9500);
-        shell.retries("sidecar explain web");
+        docker.await_served(9500);
+        shell.retry("sidecar explain web");
     };
-    dock.engine.run("frontend-1", WEB);
+    docker.daemon.run("frontend-1", WEB);
     await_routed();
     for (mistake, problem) in [
         ("sidecar drain web", "drained"),
         ("docker stop -t 0 frontend-1", "it is not running"),
         ("docker pause frontend-1", "it is paused"),
     ] {
-        shell.types(mistake);
+        shell.run(mistake);
         shell.corrects(EXPLAIN, problem);
         await_routed();
     }
     let remedy = shell.remedy("explain webb", "did you mean");
-    assert_parts(shell.types(&remedy), ": routed on dock");
+    assert_parts(shell.run(&remedy), ": routed on dock");
 }
 
 #[test]
 fn wrong_label_has_one_fix_with_its_own_service_port() {
-    let dock = Dock::with_consumer();
-    let (own, other) = (Shell::beside(&dock), Shell::new(&dock.lab, 1));
+    let docker = DockerFixture::with_consumer();
+    let (own, other) = (Shell::beside(&docker), Shell::new(&docker.lab, 1));
     let check = "-l HealthCheck=HttpGet -l 'HealthCheckArgs=http://{{ host }}:{{ tcp 9601 }}/'";
     let labels = format!("-p 80 -l ServiceName=web -l ServicePort_8080=9601 {check}");
-    dock.engine.run("web", &labels);
+    docker.daemon.run("web", &labels);
     let line = own.remedy("explain 9601", "has no effect");
     assert!(
         other
             .advice(EXPLAIN, "no service port")
             .contains("run on dock")
     );
-    let output = own.run(&other.remedy(EXPLAIN, "no service port")).stdout;
+    let output = own.output(&other.remedy(EXPLAIN, "no service port")).stdout;
     let output = String::from_utf8_lossy(&output);
     assert!(!output.contains("10080"), "{output}");
     let commands = output.lines().filter(|text| text.contains("docker run"));
     assert_eq!(Vec::from_iter(commands), [format!("    {line}")]);
-    own.types(&line);
-    dock.await_served(9601);
+    own.run(&line);
+    docker.await_served(9601);
 }
 
 #[test]
 fn weight_of_zero_points_to_drain() {
-    let dock = Dock::alone();
-    let shell = Shell::beside(&dock);
-    dock.engine.run("web-1", &format!("{WEB} -l Weight=0"));
+    let docker = DockerFixture::alone();
+    let shell = Shell::beside(&docker);
+    docker.daemon.run("web-1", &format!("{WEB} -l Weight=0"));
     let line = shell.remedy("doctor", "Weight");
-    let output = shell.types("sidecar doctor");
+    let output = shell.run("sidecar doctor");
     let drain = output
         .split('`')
         .find(|part| part.starts_with("sidecar drain"));
-    shell.types(&line);
+    shell.run(&line);
     shell.expect_gone("doctor", "Weight");
-    dock.await_served(9500);
-    shell.types(drain.expect(&output));
-    eventually("the port is closed", SETTLED, || dock.closed(9500));
+    docker.await_served(9500);
+    shell.run(drain.expect(&output));
+    eventually("the port is closed", WAIT_TIMEOUT, || {
+        docker.check_closed(9500)
+    });
 }
 
 #[test]
@@ -87,9 +89,9 @@ fn flapping_instance_is_explained_by_the_routes_in_effect() {
     let mut agents = [0, 1].map(|host| AgentBuilder::new(&lab, host).services(&services).start());
     let shells = [0, 1].map(|host| Shell::new(&lab, host));
     let set_health = |host: usize, code| {
-        servers[host].set("/health", Answer::status(code));
-        eventually("the check has the result", SETTLED, || {
-            let summary = &local(&agents[host])["checks"];
+        servers[host].set("/health", MockResponse::status(code));
+        eventually("the check has the result", WAIT_TIMEOUT, || {
+            let summary = &local_status(&agents[host])["checks"];
             has_parts(summary, &format!("\"healthy\":{}", code == 200))
         });
     };
@@ -100,7 +102,7 @@ fn flapping_instance_is_explained_by_the_routes_in_effect() {
     let expect = |parts: [&str; 2]| {
         for (shell, parts) in shells.iter().zip(parts) {
             let output = eventually_by_command(parts, || {
-                let output = shell.run("sidecar explain web");
+                let output = shell.output("sidecar explain web");
                 ensure(output.status.success(), &output)?;
                 let output = String::from_utf8_lossy(&output.stdout).into_owned();
                 has_parts(&output, parts).map(|()| output)
@@ -135,7 +137,7 @@ fn text_protocol_or_forward_proxy_in_mode_http() {
     let mut agent = Plane::Builtin.on(&lab, 0).agent(&services("http")).start();
     wait_served(host, 10003, "web");
     for (name, port, request, status) in mistakes {
-        shell.retries(&format!("sidecar explain {name}"));
+        shell.retry(&format!("sidecar explain {name}"));
         let (mut client, mut response) = (host.connect(proxied(port)).unwrap(), String::new());
         client.write_all(request.as_bytes()).unwrap();
         client.read_to_string(&mut response).unwrap();
@@ -145,7 +147,7 @@ fn text_protocol_or_forward_proxy_in_mode_http() {
             shell.advice(&command, "has rejected"),
             r#""ProxyMode": "tcp" … static file"#,
         );
-        shell.types(&format!("sidecar {command}"));
+        shell.run(&format!("sidecar {command}"));
     }
     announce(&lab, &mut agent, &services("tcp"));
     for (name, port, ..) in mistakes {
@@ -156,9 +158,9 @@ fn text_protocol_or_forward_proxy_in_mode_http() {
 
 #[test]
 fn unpublished_port_without_a_gossip_key() {
-    let mut dock = Dock::with_consumer();
-    let shells = [Shell::beside(&dock), Shell::new(&dock.lab, 1)];
-    dock.engine.run(
+    let mut docker = DockerFixture::with_consumer();
+    let shells = [Shell::beside(&docker), Shell::new(&docker.lab, 1)];
+    docker.daemon.run(
         "web",
         "-l ServiceName=web -l ServicePort_80=9500 -l HealthCheck=Tcp",
     );
@@ -166,23 +168,20 @@ fn unpublished_port_without_a_gossip_key() {
     let [own, other] = shells.each_ref().map(|shell| shell.remedy(EXPLAIN, cause));
     assert_eq!(own, other);
     for shell in &shells {
-        let output = shell.run("sidecar wait web --timeout 1s");
+        let output = shell.output("sidecar wait web --timeout 1s");
         assert_parts(format!("{output:?}"), cause);
     }
 
-    let line = shells[0].types(&own);
-    for (shell, agent) in shells.iter().zip(&mut dock.agents) {
+    let line = shells[0].run(&own);
+    for (shell, agent) in shells.iter().zip(&mut docker.agents) {
         shell.restart_with(agent, line.trim());
     }
-    shells[0].retries("sidecar join-token --finish");
-    dock.await_served(9500);
+    shells[0].retry("sidecar join-token --finish");
+    docker.await_served(9500);
     for shell in &shells {
         shell.expect_gone(EXPLAIN, cause);
     }
-    assert_parts(
-        shells[1].types("sidecar explain web"),
-        "through a tunnel to",
-    );
-    shells[1].types("sidecar wait web && sidecar services web | grep private");
-    shells[0].types("sidecar drain web --wait");
+    assert_parts(shells[1].run("sidecar explain web"), "through a tunnel to");
+    shells[1].run("sidecar wait web && sidecar services web | grep private");
+    shells[0].run("sidecar drain web --wait");
 }

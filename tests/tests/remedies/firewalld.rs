@@ -5,12 +5,12 @@ use std::{net::SocketAddr, time::Duration};
 use blackbox::{AgentBuilder, Firewalld, GOSSIP_PORT, Lab, Page, eventually};
 
 use super::{
-    SETTLED, Shell, mentions,
+    Shell, WAIT_TIMEOUT, mentions,
     networks::{SHOP, request_from},
 };
 use crate::fixtures::{
     check::{ensure, wait},
-    dock::Dock,
+    docker::DockerFixture,
 };
 
 const BLOCKS: &str = "firewalld blocks port 7946/tcp and 7946/udp";
@@ -25,8 +25,8 @@ fn admits_tcp(lab: &Lab) -> bool {
 /// Whether a datagram of the second host arrives at the gossip port of the first, which has no agent yet.
 fn admits_udp(lab: &Lab) -> bool {
     let [to, from] = [0, 1].map(|host| SocketAddr::new(lab.host(host).address, GOSSIP_PORT));
-    let receiver = lab.host(0).datagrams(to);
-    let sender = lab.host(1).datagrams(SocketAddr::new(from.ip(), 0));
+    let receiver = lab.host(0).bind_udp(to);
+    let sender = lab.host(1).bind_udp(SocketAddr::new(from.ip(), 0));
     let timeout = receiver.set_read_timeout(Some(Duration::from_secs(1)));
     timeout
         .and_then(|()| sender.send_to(b"?", to))
@@ -41,7 +41,7 @@ fn expect_no_firewall_problem(shell: &Shell) -> String {
         problems.iter().all(|problem| problem["step"] != "firewall"),
         "{problems:#?}"
     );
-    shell.types("sidecar doctor")
+    shell.run("sidecar doctor")
 }
 
 #[test]
@@ -50,23 +50,25 @@ fn printed_commands_open_the_gossip_port_in_the_zone_of_its_interface() {
     let firewalld = Firewalld::start(&lab, lab.host(0));
     firewalld.run(&["--permanent", "--zone=work", "--add-interface=eth0"]);
     firewalld.run(&["--reload"]);
-    let one = AgentBuilder::new(&lab, 0).without("SIDECAR_SEEDS").start();
+    let one = AgentBuilder::new(&lab, 0)
+        .env_remove("SIDECAR_SEEDS")
+        .start();
     let shell = Shell::new(&lab, 0);
     // A single host works, so the exit code is 0.
-    shell.retries("sidecar doctor");
+    shell.retry("sidecar doctor");
     let line = shell.remedy("doctor", BLOCKS);
 
     // Neither iptables nor the default zone opens the port.
-    shell.types(&Page::read("docs/start/install.md").part("## Firewall")[0].text);
+    shell.run(&Page::read("docs/start/install.md").section("## Firewall")[0].text);
     firewalld.run(&["--add-port=7946/tcp", "--add-port=7946/udp"]);
     assert!(!admits_tcp(&lab));
     assert_eq!(shell.remedy("doctor", BLOCKS), line);
 
-    shell.types(&line);
+    shell.run(&line);
     assert!(admits_tcp(&lab));
     firewalld.run(&["--reload"]);
     let _two = AgentBuilder::new(&lab, 1).start();
-    eventually("the hosts meet", SETTLED, || {
+    eventually("the hosts meet", WAIT_TIMEOUT, || {
         one.expect_members(&["one", "two"])
     });
     assert!(expect_no_firewall_problem(&shell).contains(IS_OPEN));
@@ -74,7 +76,7 @@ fn printed_commands_open_the_gossip_port_in_the_zone_of_its_interface() {
     // The other host finds the same `firewall-cmd`, but has no firewalld in its network.
     assert!(
         !Shell::new(&lab, 1)
-            .types("sidecar doctor")
+            .run("sidecar doctor")
             .contains("firewalld")
     );
 }
@@ -93,11 +95,13 @@ fn commands_of_the_manual_open_the_gossip_port_before_the_first_start() {
     let mut lines = manual
         .iter()
         .filter(|line| line.starts_with("sudo firewall-cmd"));
-    shell.types(lines.next().expect("the manual has the commands"));
-    lines.for_each(|line| drop(shell.types(line)));
+    shell.run(lines.next().expect("the manual has the commands"));
+    lines.for_each(|line| drop(shell.run(line)));
     assert!(admits_udp(&lab));
     firewalld.run(&["--reload"]);
-    let _one = AgentBuilder::new(&lab, 0).without("SIDECAR_SEEDS").start();
+    let _one = AgentBuilder::new(&lab, 0)
+        .env_remove("SIDECAR_SEEDS")
+        .start();
     wait("the port is open", || ensure(admits_tcp(&lab), "closed"));
     shell.expect_gone("doctor", "firewalld");
 }
@@ -106,9 +110,11 @@ fn commands_of_the_manual_open_the_gossip_port_before_the_first_start() {
 fn port_that_is_open_in_another_way_is_no_problem() {
     let lab = Lab::new(&["one", "two"]);
     let firewalld = Firewalld::start(&lab, lab.host(0));
-    let _one = AgentBuilder::new(&lab, 0).without("SIDECAR_SEEDS").start();
+    let _one = AgentBuilder::new(&lab, 0)
+        .env_remove("SIDECAR_SEEDS")
+        .start();
     let shell = Shell::new(&lab, 0);
-    shell.retries("sidecar doctor");
+    shell.retry("sidecar doctor");
     for options in [
         "--add-port=1025-65535/tcp --add-port=1025-65535/udp",
         "--add-service=docker-swarm",
@@ -116,7 +122,7 @@ fn port_that_is_open_in_another_way_is_no_problem() {
         "--zone=trusted --add-source=10.88.0.0/24",
         "--add-rich-rule='rule family=ipv4 source address=10.88.0.2 service name=docker-swarm accept'",
     ] {
-        shell.types(&format!("firewall-cmd {options}"));
+        shell.run(&format!("firewall-cmd {options}"));
         assert!(admits_tcp(&lab), "{options}");
         expect_no_firewall_problem(&shell);
         firewalld.run(&["--reload"]);
@@ -127,37 +133,37 @@ fn port_that_is_open_in_another_way_is_no_problem() {
 
 #[test]
 fn containers_get_a_rule_unless_docker_has_its_own_zone() {
-    let dock = Dock::alone();
-    let (engine, shell) = (&dock.engine, Shell::beside(&dock));
-    engine.run("shop", SHOP);
-    engine.run("client", "-l SidecarDiscover=false");
-    dock.await_served(9500);
+    let docker = DockerFixture::alone();
+    let (daemon, shell) = (&docker.daemon, Shell::beside(&docker));
+    daemon.run("shop", SHOP);
+    daemon.run("client", "-l SidecarDiscover=false");
+    docker.await_served(9500);
     // This daemon does not see the D-Bus, so its bridge is in the default zone.
-    let firewalld = Firewalld::start(&dock.lab, dock.lab.host(0));
-    assert!(!shell.run(&request_from("client")).status.success());
+    let firewalld = Firewalld::start(&docker.lab, docker.lab.host(0));
+    assert!(!shell.output(&request_from("client")).status.success());
     let line = shell.remedy("doctor", "drops their packets");
-    shell.types(&line);
+    shell.run(&line);
     firewalld.run(&["--reload"]);
-    shell.retries(&request_from("client"));
+    shell.retry(&request_from("client"));
     shell.expect_gone("doctor", "drops their packets");
     // The rule for containers does not hide the closed gossip port.
     shell.remedy("doctor", BLOCKS);
 
-    shell.types(&line.replace("--add-rich-rule", "--remove-rich-rule"));
+    shell.run(&line.replace("--add-rich-rule", "--remove-rich-rule"));
     let bus = firewalld.bus().display();
-    engine.shell(&format!(
+    daemon.shell(&format!(
         "mkdir /run/dbus && ln -s '{bus}' /run/dbus/system_bus_socket"
     ));
-    engine.cli("rm -f shop client");
-    engine.stop();
-    engine.start_again();
-    engine.run("shop", SHOP);
-    engine.run("client", "-l SidecarDiscover=false");
+    daemon.cli("rm -f shop client");
+    daemon.stop();
+    daemon.start_again();
+    daemon.run("shop", SHOP);
+    daemon.run("client", "-l SidecarDiscover=false");
     assert_eq!(
         firewalld.run(&["--get-zone-of-interface=docker0"]),
         "docker\n"
     );
-    shell.retries(&request_from("client"));
+    shell.retry(&request_from("client"));
     let problems = shell.problems("doctor").expect("doctor prints JSON");
     assert!(
         !problems

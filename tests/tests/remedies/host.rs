@@ -7,11 +7,11 @@ use blackbox::{
     haproxy_target,
 };
 
-use super::{SETTLED, Shell, without_capabilities};
+use super::{Shell, WAIT_TIMEOUT, without_capabilities};
 use crate::fixtures::{
-    agent::document,
+    agent::get_json,
     plane::{self, NO_BPF},
-    source::{assert_parts, local},
+    source::{assert_parts, local_status},
 };
 
 const PORT: u16 = 8300;
@@ -23,8 +23,8 @@ fn with_service(lab: &Lab) -> AgentBuilder<'_> {
 
 fn expect_served(lab: &Lab) {
     let _responders = Responder::on_each(lab, PORT);
-    eventually("the service responds", SETTLED, || {
-        lab.host(0).answers(SERVICE_PORT, 1)
+    eventually("the service responds", WAIT_TIMEOUT, || {
+        lab.host(0).count_responses(SERVICE_PORT, 1)
     });
 }
 
@@ -39,7 +39,7 @@ fn removed_bind_address_is_added_again_also_by_the_next_agent() {
     let _responder = plane::respond(lab.host(0), PORT, "web");
     let remove_and_recover = |agent: &blackbox::Agent| {
         plane::wait_ready(agent);
-        shell.types(&format!("ip address del {PROXY_IP}/32 dev lo"));
+        shell.run(&format!("ip address del {PROXY_IP}/32 dev lo"));
         plane::wait_served(lab.host(0), SERVICE_PORT, "web");
     };
     remove_and_recover(&agent);
@@ -52,29 +52,35 @@ fn removed_bind_address_is_added_again_also_by_the_next_agent() {
 fn removed_bind_address_has_one_text_everywhere() {
     let lab = Lab::new(&["solo"]);
     let shell = Shell::new(&lab, 0);
-    shell.types(&format!("ip address add {PROXY_IP}/32 dev lo"));
+    shell.run(&format!("ip address add {PROXY_IP}/32 dev lo"));
     // With the privilege, the agent would restore the address.
     let agent = plane::without_capabilities(&lab, with_service(&lab), "-net_admin").start();
     expect_served(&lab);
-    shell.types(&format!("ip address del {PROXY_IP}/32 dev lo"));
+    shell.run(&format!("ip address del {PROXY_IP}/32 dev lo"));
     let message = format!("no interface has the bind address {PROXY_IP}");
     let command = shell.remedy("doctor", &message);
 
-    let problem = &local(&agent)["problems"][0];
+    let problem = &local_status(&agent)["problems"][0];
     assert_eq!(
         [&problem["what"], &problem["command"]],
         [&message, &command]
     );
-    let overview = document(&agent, "/api/v2/overview").unwrap();
+    let overview = get_json(&agent, "/api/v2/overview").unwrap();
     assert_parts(&overview["trouble"], &format!("{message} … {command}"));
-    assert_eq!([agent.mentions(&message), agent.mentions(&command)], [1, 1]);
+    assert_eq!(
+        [
+            agent.count_log_lines(&message),
+            agent.count_log_lines(&command)
+        ],
+        [1, 1]
+    );
     let samples = || agent.metrics("sidecar_problems").expect("the API responds");
     let series: String = samples().into_keys().collect();
     assert_parts(series, r#"part="bind-ip",severity="failed""#);
 
     shell.corrects("doctor", &message);
     assert!(samples().is_empty());
-    assert_eq!(agent.mentions(&format!("resolved: {message}")), 1);
+    assert_eq!(agent.count_log_lines(&format!("resolved: {message}")), 1);
     expect_served(&lab);
 }
 
@@ -84,7 +90,7 @@ fn agent_without_the_privilege_to_add_the_bind_address() {
     let web = haproxy_target("web", "http", PORT, SERVICE_PORT);
     let mut agent = without_capabilities(&lab, "-all").services(&[web]).start();
     let shell = Shell::new(&lab, 0);
-    shell.types(&shell.remedy("doctor", "it cannot be added"));
+    shell.run(&shell.remedy("doctor", "it cannot be added"));
     shell.restart_with(&mut agent, "SIDECAR_CLUSTER_NAME=lab");
     shell.expect_gone("doctor", "bind address");
     expect_served(&lab);
@@ -101,21 +107,21 @@ fn service_port_of_another_program() {
          print('bound', flush=True)\n\
          time.sleep(3600)"
     );
-    let mut bystander = lab.program(0, "bystander", &["python3", "-c", &script]);
-    eventually("the bystander has its port", SETTLED, || {
+    let mut bystander = lab.spawn(0, "bystander", &["python3", "-c", &script]);
+    eventually("the bystander has its port", WAIT_TIMEOUT, || {
         plane::contains(bystander.log(), "bound")
     });
     let address = anywhere(SERVICE_PORT).to_string();
     let backend = env!("CARGO_BIN_EXE_lab-backend");
-    let _other = lab.program(0, "other", &[backend, &address, "other"]);
-    eventually("the other program listens", SETTLED, || {
+    let _other = lab.spawn(0, "other", &[backend, &address, "other"]);
+    eventually("the other program listens", WAIT_TIMEOUT, || {
         let connection = lab.host(0).connect((lab.host(0).ip, SERVICE_PORT).into());
         connection.map_err(|error| error.to_string())
     });
     let _agent = plane::without_capabilities(&lab, with_service(&lab), NO_BPF).start();
     Shell::new(&lab, 0).corrects("doctor", "the proxy cannot listen");
     expect_served(&lab);
-    assert_eq!(bystander.exit(), None);
+    assert_eq!(bystander.exit_status(), None);
 }
 
 #[test]
@@ -131,7 +137,7 @@ fn gossip_and_api_ports_of_other_programs() {
     }
     let _agent = builder.launch();
     expect_served(&lab);
-    Shell::new(&lab, 0).retries("sidecar doctor");
+    Shell::new(&lab, 0).retry("sidecar doctor");
 }
 
 #[test]
@@ -153,7 +159,7 @@ fn dns_and_xds_ports_of_other_programs() {
     let shell = Shell::new(&lab, 0);
     shell.corrects_setting(&mut agent, "DNS port");
     shell.corrects_setting(&mut agent, "xDS port");
-    let local = local(&agent);
+    let local = local_status(&agent);
     assert!(local["dns"]["listening"].is_string() && local["envoy"]["listening"].is_string());
 }
 
@@ -162,7 +168,7 @@ fn key_file_that_others_can_read() {
     let lab = Lab::new(&["solo"]);
     let shell = Shell::new(&lab, 0);
     let file = lab.dir().join("gossip keys").display().to_string();
-    shell.types(&format!("umask 022; sidecar keygen > '{file}'"));
+    shell.run(&format!("umask 022; sidecar keygen > '{file}'"));
     let _agent = with_service(&lab)
         .env("SIDECAR_GOSSIP_KEY_FILE", &file)
         .start();
@@ -178,7 +184,7 @@ fn envoy_without_xds_and_without_a_process() {
     shell.corrects_setting(&mut agent, "xDS for Envoy is disabled");
     let command = shell.remedy("doctor", "no Envoy has connected");
     let line = format!("cd '{}' && {command}", lab.dir().display());
-    let _envoy = lab.program(0, "envoy", &["env", &shell.variables[0], "sh", "-c", &line]);
+    let _envoy = lab.spawn(0, "envoy", &["env", &shell.variables[0], "sh", "-c", &line]);
     shell.expect_gone("doctor", "no Envoy has connected");
     expect_served(&lab);
 }
@@ -199,7 +205,7 @@ fn wrong_path_of_haproxy() {
 fn proxy_process_that_hangs() {
     let lab = Lab::new(&["solo"]);
     let agent = with_service(&lab).start();
-    let worker = eventually("the proxy runs", SETTLED, || {
+    let worker = eventually("the proxy runs", WAIT_TIMEOUT, || {
         agent.expect_ready()?;
         let workers = plane::workers(&agent.host);
         workers

@@ -8,9 +8,9 @@ use rustix::process::Signal;
 use super::Shell;
 use crate::fixtures::{
     agent::{stop_for_restart, write_services},
-    check::{SETTLED, ensure, serves, wait},
+    check::{WAIT_TIMEOUT, ensure, serves, wait},
     cluster::{PORT, expect_endpoints, on_all, run, run_until, service},
-    dock::Dock,
+    docker::DockerFixture,
 };
 
 const DRAINED: &str = "this host is drained";
@@ -37,8 +37,8 @@ fn host_stays_drained_through_a_reboot_until_the_remedy_is_typed() {
         serves(lab.host(1), 9501, "a")
     });
 
-    run(host, "drain --host").fails(1, &["a is not drained", "instance of db;", "--force"]);
-    run(host, "drain --host b").fails(1, &["must go to b", "sidecar drain --host --addr"]);
+    run(host, "drain --host").assert_fails(1, &["a is not drained", "instance of db;", "--force"]);
+    run(host, "drain --host b").assert_fails(1, &["must go to b", "sidecar drain --host --addr"]);
     agents[1]
         .expect_instances("db", &[("a", Status::Alive)])
         .unwrap();
@@ -48,11 +48,11 @@ fn host_stays_drained_through_a_reboot_until_the_remedy_is_typed() {
         "without a healthy instance: db",
         "even after a reboot",
     ];
-    run(host, "drain --host --force").prints(0, &outcome);
+    run(host, "drain --host --force").assert_prints(0, &outcome);
     expect_endpoints(&agents[1], "web", &["b"]).unwrap();
     // The second host now has the last instance.
-    run(lab.host(1), "drain --host").fails(1, &["instance of web;"]);
-    run(host, "undrain web").prints(0, &["is Draining", "sidecar undrain --host"]);
+    run(lab.host(1), "drain --host").assert_fails(1, &["instance of web;"]);
+    run(host, "undrain web").assert_prints(0, &["is Draining", "sidecar undrain --host"]);
 
     stop_for_restart(&mut agents[0]);
     write_services(&lab, lab.host(0), &[web, db, service("later", 9502)]);
@@ -70,7 +70,7 @@ fn host_stays_drained_through_a_reboot_until_the_remedy_is_typed() {
     agents[1].signal(Signal::STOP);
     let silent = run(host, "drain --host --force --wait=1s");
     agents[1].signal(Signal::CONT);
-    silent.prints(5, &["not confirmed within 1s by b"]);
+    silent.assert_prints(5, &["not confirmed within 1s by b"]);
 }
 
 #[test]
@@ -85,13 +85,13 @@ fn drain_of_the_only_host_with_one_of_the_ports_is_refused() {
     on_all("both instances are known", &agents, |agent| {
         agent.expect_instances("web", &both)
     });
-    run(lab.host(0), "drain --host").fails(1, &["instance of web;", "same ServicePorts"]);
-    run(lab.host(1), "drain --host").prints(0, &["b is drained"]);
+    run(lab.host(0), "drain --host").assert_fails(1, &["instance of web;", "same ServicePorts"]);
+    run(lab.host(1), "drain --host").assert_prints(0, &["b is drained"]);
 }
 
 /// Sends the beginning of a request, which keeps the connection to the instance open.
-fn begin_request(dock: &Dock, host: usize, port: u16) -> TcpStream {
-    let mut connection = dock
+fn begin_request(docker: &DockerFixture, host: usize, port: u16) -> TcpStream {
+    let mut connection = docker
         .lab
         .host(host)
         .connect((PROXY_IP, port).into())
@@ -102,31 +102,34 @@ fn begin_request(dock: &Dock, host: usize, port: u16) -> TcpStream {
 
 #[test]
 fn drain_of_a_host_waits_for_the_requests_in_its_containers() {
-    let dock = Dock::with_consumer();
+    let docker = DockerFixture::with_consumer();
     let (host, labels) = (
-        dock.lab.host(0),
+        docker.lab.host(0),
         "-l ProxyMode=tcp -l HealthCheck=AlwaysSuccessful",
     );
-    dock.engine.run(
+    docker.daemon.run(
         "public",
         &format!("-P {labels} -l ServiceName=public -l ServicePort_80=9500"),
     );
-    dock.engine.run(
+    docker.daemon.run(
         "private",
         &format!("{labels} -l ServiceName=private -l ServicePort_80=9501"),
     );
-    dock.await_served(9500);
+    docker.await_served(9500);
     wait("the private port is served", || {
-        serves(host, 9501, crate::fixtures::dock::PAGE)
+        serves(host, 9501, crate::fixtures::docker::PAGE)
     });
-    let requests = [begin_request(&dock, 1, 9500), begin_request(&dock, 0, 9501)];
+    let requests = [
+        begin_request(&docker, 1, 9500),
+        begin_request(&docker, 0, 9501),
+    ];
     // A later request has passed each proxy, so the earlier one has its connection.
-    dock.await_served(9500);
-    serves(host, 9501, crate::fixtures::dock::PAGE).unwrap();
+    docker.await_served(9500);
+    serves(host, 9501, crate::fixtures::docker::PAGE).unwrap();
 
     let public = format!(
         "of public still has 1 open connection after 1s, from {}",
-        dock.lab.host(1).ip
+        docker.lab.host(1).ip
     );
     let parts = [&*public, "of private still has 1 open connection"];
     run_until(host, "drain --host --force --wait=1s", 6, &parts);
@@ -135,15 +138,16 @@ fn drain_of_a_host_waits_for_the_requests_in_its_containers() {
         run_until(host, "drain --host --force --wait=1s", 6, &parts);
         assert!(!draining.is_finished());
         drop(requests);
-        blackbox::eventually("the command ends", SETTLED, || {
+        blackbox::eventually("the command ends", WAIT_TIMEOUT, || {
             ensure(draining.is_finished(), "it waits")
         });
         let idle = [
             "of public has no open connection",
             "of private has no open connection",
         ];
-        draining.join().unwrap().prints(0, &idle);
+        draining.join().unwrap().assert_prints(0, &idle);
     });
-    run(host, "undrain --host").prints(0, &["of public is Alive", "confirmed by consumer, dock"]);
-    dock.served(9500).unwrap();
+    run(host, "undrain --host")
+        .assert_prints(0, &["of public is Alive", "confirmed by consumer, dock"]);
+    docker.check_served(9500).unwrap();
 }

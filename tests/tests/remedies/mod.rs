@@ -23,8 +23,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::fixtures::{
-    check::{SETTLED, ensure},
-    dock::Dock,
+    check::{WAIT_TIMEOUT, ensure},
+    docker::DockerFixture,
     source::{COMMAND_POLL, eventually_by_command},
 };
 
@@ -47,9 +47,9 @@ impl Shell {
     }
 
     /// A shell on the host of the daemon.
-    fn beside(dock: &Dock) -> Self {
-        let url = dock.engine.url();
-        Self::new(&dock.lab, 0)
+    fn beside(docker: &DockerFixture) -> Self {
+        let url = docker.daemon.url();
+        Self::new(&docker.lab, 0)
             .with("DOCKER_HOST", &url)
             .with("DOCKER_URL", &url)
     }
@@ -60,7 +60,7 @@ impl Shell {
         self
     }
 
-    fn run(&self, line: &str) -> Output {
+    fn output(&self, line: &str) -> Output {
         let variables = self.variables.iter().map(String::as_str);
         let command = ["env"].into_iter().chain(variables);
         let command: Vec<&str> = command.chain(["sh", "-c", line]).collect();
@@ -68,23 +68,23 @@ impl Shell {
     }
 
     /// Runs a line that must succeed, and returns its output.
-    fn types(&self, line: &str) -> String {
-        let output = self.run(line);
+    fn run(&self, line: &str) -> String {
+        let output = self.output(line);
         assert!(output.status.success(), "{line}: {output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Runs a line until it succeeds.
-    fn retries(&self, line: &str) {
+    fn retry(&self, line: &str) {
         eventually_by_command(line, || {
-            let output = self.run(line);
+            let output = self.output(line);
             ensure(output.status.success(), format!("{output:?}"))
         });
     }
 
     /// Returns the warnings and failures of `sidecar doctor` or `sidecar explain NAME`.
     fn problems(&self, command: &str) -> Result<Vec<Value>, String> {
-        let output = self.run(&format!("sidecar {command} --json"));
+        let output = self.output(&format!("sidecar {command} --json"));
         let document: Value =
             serde_json::from_slice(&output.stdout).map_err(|_| format!("{output:?}"))?;
         let parts = document["parts"].as_array().into_iter().flatten();
@@ -132,7 +132,7 @@ impl Shell {
 
     /// Runs the remedy for the problem with this fragment, and expects that the problem is gone.
     fn corrects(&self, command: &str, fragment: &str) {
-        self.types(&self.remedy(command, fragment));
+        self.run(&self.remedy(command, fragment));
         self.expect_gone(command, fragment);
     }
 
@@ -144,14 +144,14 @@ impl Shell {
 
     /// Restarts an agent with settings in the syntax of a shell: `NAME=value NAME='other value'`.
     fn restart_with(&self, agent: &mut Agent, settings: &str) {
-        for setting in self.types(&format!("printf '%s\\n' {settings}")).lines() {
+        for setting in self.run(&format!("printf '%s\\n' {settings}")).lines() {
             let (name, value) = setting.split_once('=').expect("a setting");
-            agent.set(name, value);
+            agent.set_env(name, value);
         }
         agent.signal(Signal::USR1);
-        agent.ends(SETTLED);
+        agent.wait_for_exit(WAIT_TIMEOUT);
         agent.restart();
-        eventually("the agent is ready", SETTLED, || agent.expect_ready());
+        eventually("the agent is ready", WAIT_TIMEOUT, || agent.expect_ready());
     }
 }
 

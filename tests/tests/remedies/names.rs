@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use blackbox::{Engine, Lab, PROXY_IP, require};
+use blackbox::{DockerDaemon, Lab, PROXY_IP, require};
 
 use super::Shell;
-use crate::fixtures::dock::PAGE;
+use crate::fixtures::docker::PAGE;
 
 /// A program that succeeds if all its arguments have an address.
 const LOOKUP: &str = "#include <netdb.h>
@@ -20,45 +20,45 @@ int main(int count, char **names) {
 fn containers_with_glibc_and_musl_find_services_and_other_names() {
     let lab = Lab::new(&["dock", "names"]);
     let dnsmasq = "dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --local=/#/ --host-record=files.lab,10.9.9.9";
-    let _dnsmasq = lab.program(1, "dnsmasq", &Vec::from_iter(dnsmasq.split(' ')));
+    let _dnsmasq = lab.spawn(1, "dnsmasq", &Vec::from_iter(dnsmasq.split(' ')));
     // With systemd-resolved, Docker gives containers the upstream server of the host in the same way.
     let upstream = lab.host(1).ip.to_string();
-    let engine = Engine::start_with(&lab, lab.host(0), PAGE, &["--dns", &upstream]);
-    let builder = engine.agent(&lab, 0).without("SIDECAR_SEEDS");
+    let daemon = DockerDaemon::start_with(&lab, lab.host(0), PAGE, &["--dns", &upstream]);
+    let builder = daemon.agent(&lab, 0).env_remove("SIDECAR_SEEDS");
     let _agent = builder
         .env("SIDECAR_DNS_BIND", &format!("{PROXY_IP}:53"))
         .start();
-    let shell = Shell::new(&lab, 0).with("DOCKER_HOST", &engine.url());
+    let shell = Shell::new(&lab, 0).with("DOCKER_HOST", &daemon.url());
     let source = lab.write("lookup.c", LOOKUP);
     let loader = format!("/lib/ld-musl-{}.so.1", std::env::consts::ARCH);
     for (name, compiler, option) in [("glibc", "cc", ""), ("musl", "musl-gcc", "-static")] {
         let (program, busybox) = (lab.dir().join(name), require("busybox"));
-        shell.types(&format!(
+        shell.run(&format!(
             "{:?} {option} -o {program:?} {source:?}",
             require(compiler)
         ));
         let mut files = vec![(&*program, "lookup"), (&*busybox, "busybox")];
         // Alpine has this file.
         files.extend((name == "musl").then(|| (Path::new(&loader), &loader[1..])));
-        engine.import_files(
+        daemon.import_files(
             &lab,
             name,
             &files,
             &[r#"CMD ["/busybox", "sleep", "3600"]"#],
         );
-        engine.cli(&format!("run -d --name {name} {name}"));
+        daemon.cli(&format!("run -d --name {name} {name}"));
         let lookup = format!("docker exec {name} /lookup files.lab");
-        shell.retries(&lookup);
+        shell.retry(&lookup);
         let lookup = format!("{lookup} services.sidecar");
-        assert!(!shell.run(&lookup).status.success());
+        assert!(!shell.output(&lookup).status.success());
 
         shell.corrects("doctor", "service names do not resolve");
-        shell.types(&lookup);
+        shell.run(&lookup);
         assert!(
             shell
-                .types("sidecar doctor")
+                .run("sidecar doctor")
                 .contains("can resolve service names")
         );
-        engine.cli(&format!("rm -f {name}"));
+        daemon.cli(&format!("rm -f {name}"));
     }
 }

@@ -23,7 +23,7 @@ fn rotation_is_never_finished() {
     let state = lab.dir().join("state-web-01").display().to_string();
     let shells = [0, 1].map(|host| Shell::new(&lab, host));
     let address = lab.host(0).ip;
-    let line = shells[0].types(&format!(
+    let line = shells[0].run(&format!(
         "SIDECAR_STATE_DIR={state} SIDECAR_ADVERTISE_IP={address} sidecar join-token"
     ));
     let token = line.trim().trim_start_matches("SIDECAR_JOIN=");
@@ -31,9 +31,9 @@ fn rotation_is_never_finished() {
     on_all("all have joined", &agents, |agent| {
         agent.expect_members(&["db-01", "web-01", "web-02"])
     });
-    assert_eq!(agents[0].mentions(OLD_KEY), 0);
+    assert_eq!(agents[0].count_log_lines(OLD_KEY), 0);
 
-    shells[0].types("sidecar join-token --rotate");
+    shells[0].run("sidecar join-token --rotate");
     let warnings = r#"sidecar_problems{part="keys",severity="warning"}"#;
     on_all("every host warns", &agents, |agent| {
         equals(metric(agent, warnings)?, 1.0)
@@ -45,13 +45,13 @@ fn rotation_is_never_finished() {
     wait("the host has left", || {
         agents[0].expect_members(&["web-01", "web-02"])
     });
-    let alive = Run::of(shells[0].run("sidecar join-token --rotate --without web-02"));
+    let alive = Run::of(shells[0].output("sidecar join-token --rotate --without web-02"));
     let warning = "web-02 is not locked out";
     assert!(alive.stderr.contains(warning), "{alive:?}");
-    let mistyped = Run::of(shells[0].run("sidecar join-token --finish --without db-1"));
-    mistyped.fails(1, &["\"db-1\" is not a known host", "did you mean db-01?"]);
+    let mistyped = Run::of(shells[0].output("sidecar join-token --finish --without db-1"));
+    mistyped.assert_fails(1, &["\"db-1\" is not a known host", "did you mean db-01?"]);
     shells[0].remedy("doctor", OLD_KEY);
-    shells[0].types("sidecar join-token --finish --without db-01");
+    shells[0].run("sidecar join-token --finish --without db-01");
     shells[1].expect_gone("doctor", OLD_KEY);
 }
 
@@ -63,7 +63,7 @@ fn conversion_is_never_finished() {
         agent.expect_members(&["a", "b"])
     });
     let shells = [0, 1].map(|host| Shell::new(&lab, host));
-    let line = shells[0].types(&shells[0].remedy("doctor", "gossip is in plain text"));
+    let line = shells[0].run(&shells[0].remedy("doctor", "gossip is in plain text"));
     for (shell, agent) in shells.iter().zip(&mut agents) {
         shell.restart_with(agent, line.trim());
     }
@@ -94,7 +94,7 @@ fn change_is_interrupted() {
             state.display(),
             host.ip
         );
-        let line = shells[number].types(&format!("{variables} sidecar join-token"));
+        let line = shells[number].run(&format!("{variables} sidecar join-token"));
         let file = state.join("gossip-keys.json");
         let mut keys: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         keys[key] = value.into();

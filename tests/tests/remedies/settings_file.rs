@@ -24,12 +24,12 @@ struct System<'lab> {
 impl<'lab> System<'lab> {
     fn start(lab: &'lab Lab) -> Self {
         let agent = AgentBuilder::new(lab, 0)
-            .without("SIDECAR_CLUSTER_NAME")
-            .without("SIDECAR_SEEDS");
+            .env_remove("SIDECAR_CLUSTER_NAME")
+            .env_remove("SIDECAR_SEEDS");
         let manager = ServiceManager::start(lab, 0, agent, "");
         let system = Self { lab, manager };
         // Every user can run the program at this path.
-        system.types(&format!(
+        system.run(&format!(
             "mount -t tmpfs -o mode=755 tmpfs /etc/default; mkdir /run/bin; touch /run/bin/sidecar
              mount --bind '{}' /run/bin/sidecar; printf '#!/bin/sh\\nexec \"$@\"\\n' > /run/bin/sudo; chmod +x /run/bin/sudo",
             sidecar().display()
@@ -37,26 +37,26 @@ impl<'lab> System<'lab> {
         system
     }
 
-    fn run(&self, line: &str) -> Result<String, String> {
+    fn try_run(&self, line: &str) -> Result<String, String> {
         let script = format!("PATH=/run/bin:$PATH; {line}");
         self.manager.run(&["sh", "-e", "-c", &script])
     }
 
     #[track_caller]
-    fn types(&self, line: &str) -> String {
-        self.run(line)
+    fn run(&self, line: &str) -> String {
+        self.try_run(line)
             .unwrap_or_else(|output| panic!("{line}: {output}"))
     }
 
     fn write(&self, content: impl AsRef<[u8]>) {
         let copy = self.lab.dir().join("settings");
         fs::write(&copy, content).unwrap();
-        self.types(&format!("install -m 600 {} {FILE}", copy.display()));
+        self.run(&format!("install -m 600 {} {FILE}", copy.display()));
     }
 
     /// Returns the warnings and failures of `doctor`, which is typed after this prefix.
     fn problems(&self, prefix: &str) -> Vec<Value> {
-        let output = self.types(&format!("{prefix} sidecar doctor --json || true"));
+        let output = self.run(&format!("{prefix} sidecar doctor --json || true"));
         let document: Value = serde_json::from_str(&output).expect(&output);
         let findings = items(&document["findings"]);
         let problems = Vec::from_iter(findings.filter(|step| step["state"] != "ok").cloned());
@@ -68,7 +68,7 @@ impl<'lab> System<'lab> {
     }
 
     fn has_line(&self) -> bool {
-        self.run(&format!("grep -q sidecar1- {FILE}")).is_ok()
+        self.try_run(&format!("grep -q sidecar1- {FILE}")).is_ok()
     }
 
     /// Returns the command of the problem with this fragment.
@@ -98,7 +98,7 @@ impl<'lab> System<'lab> {
 fn join_line_is_ignored_or_not_applied_yet() {
     let lab = Lab::new(&["packaged"]);
     let system = System::start(&lab);
-    let line = system.types("SIDECAR_STATE_DIR=/run/first-host sidecar join-token");
+    let line = system.run("SIDECAR_STATE_DIR=/run/first-host sidecar join-token");
     let token = line.trim_start_matches("SIDECAR_JOIN=");
     for (content, cause) in [
         (format!("export {line}\n"), "does not accept `export`"),
@@ -112,22 +112,22 @@ fn join_line_is_ignored_or_not_applied_yet() {
         (format!("{line}\nSIDECAR_JOIN=\n"), "line 2 sets it again"),
     ] {
         system.write(&content);
-        system.types("systemctl restart sidecar");
+        system.run("systemctl restart sidecar");
         let refusals = ["config", "join-token"]
-            .map(|command| system.run(&format!("sidecar {command}")).unwrap_err());
+            .map(|command| system.try_run(&format!("sidecar {command}")).unwrap_err());
         assert_contains(&refusals[0], &[FILE, "SIDECAR_JOIN is ignored", cause]);
         assert_contains(&refusals[1], &["second cluster"]);
         assert!(!format!("{refusals:?} {:?}", system.problems("")).contains(token));
-        system.types(&system.remedy("", cause));
+        system.run(&system.remedy("", cause));
         system.expect_corrected();
     }
 
     system.write(format!("{line}\nexport SIDECAR_ZONE=a\n"));
-    system.types(&system.remedy("", "line 2: SIDECAR_ZONE is ignored"));
+    system.run(&system.remedy("", "line 2: SIDECAR_ZONE is ignored"));
     system.expect_corrected();
 
     system.write("");
-    system.types("systemctl restart sidecar");
+    system.run("systemctl restart sidecar");
     assert_eq!(
         system.remedy("", "gossip is in plain text"),
         "sudo sidecar invite"
@@ -138,21 +138,21 @@ fn join_line_is_ignored_or_not_applied_yet() {
     assert!(!problems.iter().any(is_warned), "{problems:#?}");
     let as_root = "sudo sidecar doctor";
     assert_contains(
-        &system.types(&format!("{NOBODY} sidecar doctor || true")),
+        &system.run(&format!("{NOBODY} sidecar doctor || true")),
         &["cannot read /etc/default/sidecar", as_root],
     );
     assert_contains(
-        &system.types(&format!("{as_root} || true")),
+        &system.run(&format!("{as_root} || true")),
         &["was not restarted"],
     );
-    let of_shell = system.types(&format!("{NOBODY} sidecar config"));
+    let of_shell = system.run(&format!("{NOBODY} sidecar config"));
     assert_contains(&of_shell, &["cannot read", "sudo sidecar config"]);
     assert_contains(
-        &system.types("sudo sidecar config"),
+        &system.run("sudo sidecar config"),
         &["SIDECAR_JOIN: (hidden) (/etc/default/sidecar, line 2)"],
     );
-    assert_eq!(system.types("sidecar join-token"), line);
-    system.types(&system.remedy("", "SIDECAR_JOIN (/etc/default/sidecar, line 2)"));
+    assert_eq!(system.run("sidecar join-token"), line);
+    system.run(&system.remedy("", "SIDECAR_JOIN (/etc/default/sidecar, line 2)"));
     system.expect_corrected();
 }
 
@@ -161,20 +161,20 @@ fn service_does_not_start_and_an_agent_is_run_by_hand() {
     let lab = Lab::new(&["packaged"]);
     let system = System::start(&lab);
     system.write("# DNS\nSIDECAR_DNS_BIND=true\n");
-    system.run("systemctl start sidecar").unwrap_err();
+    system.try_run("systemctl start sidecar").unwrap_err();
     let invalid = "/etc/default/sidecar, line 2: SIDECAR_DNS_BIND is not usable";
     system.remedy("", invalid);
-    assert_contains(&system.run("sidecar config").unwrap_err(), &[invalid]);
+    assert_contains(&system.try_run("sidecar config").unwrap_err(), &[invalid]);
     // With variables of its own, the command checks these.
     assert_contains(
-        &system.types("SIDECAR_ZONE=a sidecar config"),
+        &system.run("SIDECAR_ZONE=a sidecar config"),
         &["SIDECAR_ZONE: a (environment)"],
     );
 
-    system.types("systemctl stop sidecar; systemctl reset-failed");
+    system.run("systemctl stop sidecar; systemctl reset-failed");
     let by_hand = AgentBuilder::new(&lab, 0).start();
     wait("the agent is ready", || by_hand.expect_ready());
-    let report = system.types("sidecar doctor; sidecar config");
+    let report = system.run("sidecar doctor; sidecar config");
     assert_contains(
         &report,
         &["applies only to sidecar.service, not to the running agent"],
@@ -183,8 +183,8 @@ fn service_does_not_start_and_an_agent_is_run_by_hand() {
 
     // The other agent has the gossip port.
     system.write("");
-    system.run("systemctl start sidecar").unwrap_err();
-    system.types(&system.remedy("", "sidecar.service failed"));
+    system.try_run("systemctl start sidecar").unwrap_err();
+    system.run(&system.remedy("", "sidecar.service failed"));
 }
 
 #[test]
@@ -208,22 +208,21 @@ fn file_is_read_as_by_systemd() {
             value.replace("NAME", name)
         );
         system.write(&content);
-        system.types("systemctl restart sidecar");
-        let environment = system.types(
-            "cat /proc/$(systemctl show --value --property MainPID sidecar)/environ; echo .",
-        );
+        system.run("systemctl restart sidecar");
+        let environment = system
+            .run("cat /proc/$(systemctl show --value --property MainPID sidecar)/environ; echo .");
         let of_systemd = environment
             .split('\0')
             .find_map(|variable| variable.strip_prefix(name)?.strip_prefix('='));
-        let document: Value = serde_json::from_str(&system.types("sidecar config --json")).unwrap();
+        let document: Value = serde_json::from_str(&system.run("sidecar config --json")).unwrap();
         let ours = items(&document["settings"]).find(|setting| setting["name"] == name);
         assert_eq!(ours.unwrap()["value"].as_str(), of_systemd, "{content:?}");
     }
     for content in [&b"SIDECAR_ZONE=a\nX=\xe4\n"[..], b"SIDECAR_ZONE=a\n\0\n"] {
         system.write(content);
-        system.types("systemctl restart sidecar");
+        system.run("systemctl restart sidecar");
         let environment =
-            system.types("cat /proc/$(systemctl show --value --property MainPID sidecar)/environ");
+            system.run("cat /proc/$(systemctl show --value --property MainPID sidecar)/environ");
         ensure(!environment.contains("SIDECAR_ZONE"), content).unwrap();
         system.remedy("", "systemd ignores all of /etc/default/sidecar");
     }

@@ -6,16 +6,17 @@ use std::{
 };
 
 use blackbox::{
-    AgentBuilder, Engine, IMAGE, KubeApi, KubePod, Lab, Status, eventually, project, sidecar,
+    AgentBuilder, DockerDaemon, IMAGE, KubeApi, KubePod, Lab, Status, eventually, project_root,
+    sidecar,
 };
 use serde_json::{Value, json};
 
-use super::{SETTLED, Shell, mentions};
+use super::{Shell, WAIT_TIMEOUT, mentions};
 use crate::fixtures::{
-    agent::document,
+    agent::get_json,
     check::ensure,
-    dock::{Dock, PAGE, SERVE_UNTIL_EXIT, WEB},
-    source::{eventually_by_command, has_parts, local},
+    docker::{DockerFixture, PAGE, SERVE_UNTIL_EXIT, WEB},
+    source::{eventually_by_command, has_parts, local_status},
 };
 
 /// Options of containers with one mistake each, and a part of the problem. Placeholders:
@@ -71,13 +72,13 @@ const MISTAKES: [(&str, &str); 23] = [
 ];
 
 /// Waits until the service responds at its service port.
-pub(super) fn await_service(dock: &Dock, service: &str) {
-    eventually(&format!("{service} responds"), SETTLED, || {
-        let routes = document(dock.agent(), "/api/v2/routes").unwrap();
+pub(super) fn await_service(docker: &DockerFixture, service: &str) {
+    eventually(&format!("{service} responds"), WAIT_TIMEOUT, || {
+        let routes = get_json(docker.agent(), "/api/v2/routes").unwrap();
         let mut routes = routes["routes"].as_array().into_iter().flatten();
         let route = routes.find(|route| route["service"] == service);
         let port = route.and_then(|route| u16::try_from(route["service_port"].as_u64()?).ok());
-        dock.served(port.ok_or("no route")?)
+        docker.check_served(port.ok_or("no route")?)
     });
 }
 
@@ -97,8 +98,8 @@ pub(super) fn expect_no_problems(shell: &Shell) {
 
 #[test]
 fn one_printed_line_corrects_all_labels_of_a_container() {
-    let dock = Dock::alone();
-    let shell = Shell::beside(&dock);
+    let docker = DockerFixture::alone();
+    let shell = Shell::beside(&docker);
     let mut containers = Vec::new();
     for (port, (options, problem)) in (9600..).zip(MISTAKES) {
         let name = format!("web-{port}");
@@ -110,7 +111,7 @@ fn one_printed_line_corrects_all_labels_of_a_container() {
         if !options.to_lowercase().contains("servicenam") {
             options += &format!(" -l ServiceName={name}");
         }
-        dock.engine.run(&name, &options);
+        docker.daemon.run(&name, &options);
         containers.push((name, problem));
     }
     let lines: Vec<String> = eventually_by_command("doctor has a line for each", || {
@@ -130,30 +131,30 @@ fn one_printed_line_corrects_all_labels_of_a_container() {
         containers.iter().map(line).collect()
     });
     for line in &lines {
-        shell.types(line);
+        shell.run(line);
     }
     for (name, _) in &containers {
-        await_service(&dock, name);
+        await_service(&docker, name);
     }
     expect_no_problems(&shell);
-    assert_eq!(dock.agent().mentions("=Unknown"), 0);
+    assert_eq!(docker.agent().count_log_lines("=Unknown"), 0);
 }
 
 #[test]
 fn replacement_keeps_options_and_data_and_shows_no_secret() {
-    let dock = Dock::alone();
-    let (engine, shell) = (&dock.engine, Shell::beside(&dock));
+    let docker = DockerFixture::alone();
+    let (daemon, shell) = (&docker.daemon, Shell::beside(&docker));
     let script = "'/bin/busybox httpd -f -p 80 -h /www # s3cret'";
-    shell.types(&format!(
+    shell.run(&format!(
         "docker network create back && docker run -d --name db --network back --restart unless-stopped \
          -p 18080:80 -v /data -v named:/named:ro -e 'PASSWORD=my s3cret' -w /www --hostname db1 --stop-timeout 0 \
          --cap-drop KILL --health-cmd '/bin/busybox true s3cret' -l 'owner=Sales s3cret' -l ServiceName=db \
          -l ServicePort_9500=80 -l HealthCheck=HttpGet -l HealthCheckHeader_X-Id=s3cret \
          --entrypoint /bin/busybox {IMAGE} sh -c {script}"
     ));
-    engine.docker(&["exec", "db", "/bin/busybox", "touch", "/data/orders"]);
+    daemon.docker(&["exec", "db", "/bin/busybox", "touch", "/data/orders"]);
     let settings = || {
-        let container = engine.inspect("db");
+        let container = daemon.inspect("db");
         let mut settings = json!([container["Config"], container["HostConfig"]]);
         let labels = settings[0]["Labels"].as_object_mut().expect("a map");
         labels.retain(|label, _| !label.starts_with("ServicePort_") && label != "HealthCheckArgs");
@@ -163,13 +164,13 @@ fn replacement_keeps_options_and_data_and_shows_no_secret() {
     };
     let before = settings();
     let line = shell.remedy("doctor", "swapped");
-    let published = format!("{} {}", local(dock.agent()), dock.agent().log());
+    let published = format!("{} {}", local_status(docker.agent()), docker.agent().log());
     assert!(!published.contains("s3cret"), "{published}");
-    shell.types(&line);
-    await_service(&dock, "db");
+    shell.run(&line);
+    await_service(&docker, "db");
     assert_eq!(settings(), before);
-    engine.cli("exec db /bin/busybox ls /data/orders");
-    assert_eq!(engine.containers(true).len(), 1);
+    daemon.cli("exec db /bin/busybox ls /data/orders");
+    assert_eq!(daemon.containers(true).len(), 1);
     expect_no_problems(&shell);
 
     // A line would lose the first container's option, and Compose would undo it for the second.
@@ -178,12 +179,12 @@ fn replacement_keeps_options_and_data_and_shows_no_secret() {
         ("odd", "--tmpfs /scratch", "keep this setting: Tmpfs"),
         ("composed", compose, "in its Compose file"),
     ] {
-        engine.run(name, &format!("{option} -l ServiceNam={name}"));
+        daemon.run(name, &format!("{option} -l ServiceNam={name}"));
         let remedy = format!("{remedy} … ServiceName={name}");
         let problem = eventually_by_command("the remedy is a text", || {
             let mut problems = problems(&shell)?.into_iter();
             let problem = problems.find(|problem| has_parts(&problem["fix"], &remedy).is_ok());
-            problem.ok_or_else(|| dock.agent().log())
+            problem.ok_or_else(|| docker.agent().log())
         });
         assert_eq!(problem["command"], Value::Null);
     }
@@ -191,20 +192,20 @@ fn replacement_keeps_options_and_data_and_shows_no_secret() {
 
 #[test]
 fn service_with_containers_of_two_compose_projects() {
-    let dock = Dock::alone();
-    let (engine, shell) = (&dock.engine, Shell::beside(&dock));
+    let docker = DockerFixture::alone();
+    let (daemon, shell) = (&docker.daemon, Shell::beside(&docker));
     let compose = "-l com.docker.compose.container-number=1 -l com.docker.compose.project";
     for project in ["blue", "green"] {
-        engine.run(project, &format!("{WEB} {compose}={project}"));
+        daemon.run(project, &format!("{WEB} {compose}={project}"));
         // Both projects have a container of one image without labels, which is no service.
         let name = format!("{project}-db");
-        engine.run(&name, &format!("--network none {compose}={project}"));
+        daemon.run(&name, &format!("--network none {compose}={project}"));
     }
-    eventually("all four are announced", SETTLED, || {
-        let source = local(dock.agent())["sources"]["docker"].take();
+    eventually("all four are announced", WAIT_TIMEOUT, || {
+        let source = local_status(docker.agent())["sources"]["docker"].take();
         ensure(source["instances"] == 4, source)
     });
-    dock.await_listed("web", &[Status::Alive; 2]);
+    docker.await_listed("web", &[Status::Alive; 2]);
     for command in ["doctor", "explain web"] {
         let mut problems = shell.problems(command).expect("the agent responds");
         problems.retain(|problem| mentions(problem, "several Compose projects"));
@@ -215,85 +216,85 @@ fn service_with_containers_of_two_compose_projects() {
         }
     }
 
-    engine.cli("rm -f green");
+    daemon.cli("rm -f green");
     let shared = format!("{WEB} {compose}=green -l SidecarProject=blue");
-    let id = engine.run("green", &shared);
-    eventually("the new container is announced", SETTLED, || {
-        has_parts(&local(dock.agent())["checks"], &id[..12])
+    let id = daemon.run("green", &shared);
+    eventually("the new container is announced", WAIT_TIMEOUT, || {
+        has_parts(&local_status(docker.agent())["checks"], &id[..12])
     });
     expect_no_problems(&shell);
 }
 
 #[test]
 fn crashed_paused_or_disconnected_container() {
-    let dock = Dock::alone();
-    let (engine, shell) = (&dock.engine, Shell::beside(&dock));
+    let docker = DockerFixture::alone();
+    let (daemon, shell) = (&docker.daemon, Shell::beside(&docker));
     let corrects = |problem, port| {
         shell.corrects("doctor", problem);
-        dock.await_served(port);
+        docker.await_served(port);
     };
-    engine.run_script(
+    daemon.run_script(
         "web",
         &format!("{WEB} -l HealthCheck=Tcp"),
         SERVE_UNTIL_EXIT,
     );
-    dock.await_served(9500);
-    dock.exit("web", 3);
+    docker.await_served(9500);
+    docker.exit("web", 3);
     corrects("has crashed", 9500);
-    engine.cli("pause web");
+    daemon.cli("pause web");
     corrects("it is paused", 9500);
 
-    engine.run_script(
+    daemon.run_script(
         "vpn",
         "-p 80 --stop-timeout 0 -l SidecarDiscover=false",
         "busybox sleep 3600",
     );
     let labels = "-l ServiceName=app -l ServicePort_80=9501 -l HealthCheck=Tcp";
-    engine.run(
+    daemon.run(
         "app",
         &format!("--stop-timeout 0 --network container:vpn {labels}"),
     );
-    dock.await_served(9501);
-    engine.cli("restart vpn");
+    docker.await_served(9501);
+    daemon.cli("restart vpn");
     corrects("was started after app", 9501);
-    engine.cli("stop vpn");
+    daemon.cli("stop vpn");
     corrects("is not running", 9501);
 }
 
 #[test]
 fn restart_loop_is_one_problem_with_exit_code_and_log() {
-    let dock = Dock::alone();
-    let (engine, agent, shell) = (&dock.engine, dock.agent(), Shell::beside(&dock));
+    let docker = DockerFixture::alone();
+    let (daemon, agent, shell) = (&docker.daemon, docker.agent(), Shell::beside(&docker));
     for (name, code) in [("failing", 3), ("finishing", 0)] {
         let options = format!(
             "--restart always -P -l ServiceName={name} -l ServicePort_80=950{code} -l HealthCheck=Tcp -l Weight=0"
         );
         let script = format!("echo no database; busybox usleep 500000; exit {code}");
-        engine.run_script(name, &options, &script);
+        daemon.run_script(name, &options, &script);
         let command = shell.remedy("doctor", &format!("it exited with code {code}"));
         assert_eq!(command, format!("docker logs {name}"));
-        assert!(shell.types(&command).contains("no database"));
+        assert!(shell.run(&command).contains("no database"));
     }
     let restarts = || {
-        engine.inspect("finishing")["RestartCount"]
+        daemon.inspect("finishing")["RestartCount"]
             .as_u64()
             .expect("a number")
     };
     let await_two_restarts = || {
         let expected = restarts() + 2;
-        eventually("the container restarts", 2 * SETTLED, || {
+        eventually("the container restarts", 2 * WAIT_TIMEOUT, || {
             ensure(restarts() >= expected, "not yet")
         });
     };
     await_two_restarts();
-    let warnings = agent.mentions("level=warn");
+    let warnings = agent.count_log_lines("level=warn");
     await_two_restarts();
-    let lines = ["level=warn", "exits and is restarted"].map(|part| agent.mentions(part));
+    let lines = ["level=warn", "exits and is restarted"].map(|part| agent.count_log_lines(part));
     assert_eq!(lines, [warnings, 2], "{}", agent.log());
     let checks = problems(&shell).expect("doctor responds");
     let checks = checks.iter().filter(|problem| problem["step"] == "check");
     assert_eq!(checks.count(), 2, "{}", agent.log());
-    engine.cli("rm -f failing finishing");
+    daemon.cli("rm -f failing finishing");
     expect_no_problems(&shell);
 }
 
@@ -301,13 +302,13 @@ fn restart_loop_is_one_problem_with_exit_code_and_log() {
 #[test]
 fn agent_without_access_to_the_docker_socket() {
     let lab = Lab::new(&["dock"]);
-    let engine = Engine::start(&lab, lab.host(0), PAGE);
-    let shell = Shell::new(&lab, 0).with("DOCKER_HOST", &engine.url());
-    let shell = shell.with("DOCKER_URL", &engine.url());
-    engine.run("web", WEB);
-    chown(engine.socket(), None, Some(1)).expect("the test runs as root");
+    let daemon = DockerDaemon::start(&lab, lab.host(0), PAGE);
+    let shell = Shell::new(&lab, 0).with("DOCKER_HOST", &daemon.url());
+    let shell = shell.with("DOCKER_URL", &daemon.url());
+    daemon.run("web", WEB);
+    chown(daemon.socket(), None, Some(1)).expect("the test runs as root");
     let dir = lab.dir().display();
-    shell.types(&format!(
+    shell.run(&format!(
         "mkdir {dir}/etc && cp /etc/passwd /etc/group {dir}/etc && cp {} {dir}/agent",
         sidecar().display()
     ));
@@ -315,7 +316,7 @@ fn agent_without_access_to_the_docker_socket() {
     lab.script("usermod", &usermod);
     for directory in [
         lab.dir(),
-        engine.socket().parent().expect("it has a directory"),
+        daemon.socket().parent().expect("it has a directory"),
     ] {
         fs::set_permissions(directory, fs::Permissions::from_mode(0o755))
             .expect("the test runs as root");
@@ -324,16 +325,16 @@ fn agent_without_access_to_the_docker_socket() {
         "exec setpriv --reuid nobody --regid 65534 --groups 65534$(awk -F: '$4 ~ /nobody/ {{ printf \",%s\", $3 }}' \
          {dir}/etc/group) env SIDECAR_STATE_DIR= SIDECAR_ADVERTISE_IP={} DOCKER_URL={} {dir}/agent",
         lab.host(0).ip,
-        engine.url()
+        daemon.url()
     );
-    let mut agent = lab.program(0, "outside", &["sh", "-c", &login]);
+    let mut agent = lab.spawn(0, "outside", &["sh", "-c", &login]);
     let command = shell.remedy("doctor", "Permission denied");
     assert_eq!(command, "sudo usermod -aG daemon nobody");
-    assert_eq!(shell.run("sidecar doctor").status.code(), Some(1));
-    shell.types(&command);
+    assert_eq!(shell.output("sidecar doctor").status.code(), Some(1));
+    shell.run(&command);
     agent.kill();
-    let _agent = lab.program(0, "inside", &["sh", "-c", &login]);
-    shell.retries("sidecar wait web --timeout 5s");
+    let _agent = lab.spawn(0, "inside", &["sh", "-c", &login]);
+    shell.retry("sidecar wait web --timeout 5s");
     shell.expect_gone("doctor", "Permission denied");
 }
 
@@ -341,15 +342,15 @@ fn agent_without_access_to_the_docker_socket() {
 #[test]
 fn stopped_socket_proxy_is_named_and_not_bypassed() {
     let lab = Lab::new(&["dock"]);
-    let engine = Engine::start(&lab, lab.host(0), PAGE);
-    engine.run("web", WEB);
+    let daemon = DockerDaemon::start(&lab, lab.host(0), PAGE);
+    daemon.run("web", WEB);
     let socket = lab.dir().join("filter.sock").display().to_string();
     let url = format!("unix://{socket}");
     let filter =
-        fs::read_to_string(project().join("docker/engine-filter.cfg")).expect("it is shipped");
+        fs::read_to_string(project_root().join("docker/engine-filter.cfg")).expect("it is shipped");
     let filter = filter.replace("/run/engine/docker.sock", &socket).replace(
         "/var/run/docker.sock",
-        &engine.socket().display().to_string(),
+        &daemon.socket().display().to_string(),
     );
     lab.write("filter.cfg", &filter);
     // As in the agent's container, the default path has /dev/null.
@@ -357,7 +358,7 @@ fn stopped_socket_proxy_is_named_and_not_bypassed() {
         "#!/bin/sh\nexec unshare --mount sh -c 'mount -t tmpfs run /run && ln -s /dev/null /run/docker.sock && exec \"$0\"' '{}'\n",
         sidecar().display()
     );
-    let agent = engine
+    let agent = daemon
         .agent(&lab, 0)
         .program(&lab.script("masked", &masked));
     let agent = agent.env("DOCKER_URL", &url).start();
@@ -369,12 +370,17 @@ fn stopped_socket_proxy_is_named_and_not_bypassed() {
             advice.contains(&url) && advice.contains("socket proxy"),
             "{advice}"
         );
-        let mut proxy = lab.program(0, "filter", &["haproxy", "-db", "-f", "filter.cfg"]);
+        let mut proxy = lab.spawn(0, "filter", &["haproxy", "-db", "-f", "filter.cfg"]);
         shell.expect_gone("doctor", "Docker is unreachable");
-        shell.retries("sidecar wait web --timeout 5s");
+        shell.retry("sidecar wait web --timeout 5s");
         proxy.kill();
     }
-    assert_eq!(agent.mentions("/var/run/docker.sock"), 0, "{}", agent.log());
+    assert_eq!(
+        agent.count_log_lines("/var/run/docker.sock"),
+        0,
+        "{}",
+        agent.log()
+    );
 }
 
 /// `kubectl` passes the manifest to the test, which grants it in the lab's API server.
@@ -386,7 +392,7 @@ fn namespace_that_kubernetes_does_not_grant() {
     ] {
         let lab = Lab::new(&["node-a"]);
         let api = KubeApi::start(lab.host(0), 8080);
-        let base = project().join("docs/kubernetes/rbac.yaml");
+        let base = project_root().join("docs/kubernetes/rbac.yaml");
         api.grant(&[&base]);
         api.node("node-a", "10.30.0.4");
         let mut pod = KubePod::new("web-1", "node-a", "web");
@@ -407,9 +413,9 @@ fn namespace_that_kubernetes_does_not_grant() {
             applied.display()
         );
         lab.script("kubectl", &kubectl);
-        shell.types(&format!("cd {} && {command}", project().display()));
+        shell.run(&format!("cd {} && {command}", project_root().display()));
         api.grant(&[&base, &applied]);
-        eventually("the pod is found", SETTLED, || {
+        eventually("the pod is found", WAIT_TIMEOUT, || {
             agent.expect_instances("web", &[("node-a", Status::Alive)])
         });
         shell.expect_gone("doctor", "403");

@@ -30,8 +30,8 @@ fn misspelt_key_is_named_and_fails_doctor_only_if_a_route_is_lost() {
         let wrong = renamed(&web, key, written);
         announce(&lab, &mut agent, std::slice::from_ref(&wrong));
         let advice = shell.advice("doctor", written);
-        assert_eq!(shell.run("sidecar doctor").status.code(), Some(code));
-        let status = shell.run("sidecar status").stdout;
+        assert_eq!(shell.output("sidecar doctor").status.code(), Some(code));
+        let status = shell.output("sidecar status").stdout;
         assert_parts(
             String::from_utf8_lossy(&status),
             &format!("web … {written}"),
@@ -69,7 +69,7 @@ fn entry_without_a_service_port_or_a_check() {
     assert_parts(advice, r#"add "ServicePort" to port 8000 … static file"#);
     let advice = shell.advice("doctor", "404");
     for command in ["status", "doctor", "explain web"] {
-        let output = format!("{:?}", shell.run(&format!("sidecar {command}")));
+        let output = format!("{:?}", shell.output(&format!("sidecar {command}")));
         assert!(
             !output.contains("<h1>") && !output.contains("docker run"),
             "{output}"

@@ -3,12 +3,12 @@
 
 use std::{fs, path::Path};
 
-use blackbox::{Agent, AgentBuilder, Answer, Host, Lab, require, sidecar};
+use blackbox::{Agent, AgentBuilder, Host, Lab, MockResponse, require, sidecar};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::fixtures::{
-    agent::{document, stop, succeeds},
+    agent::{cli_ok, get_json, stop},
     check::*,
     plane::*,
 };
@@ -63,7 +63,7 @@ fn program_reaches_a_service_by_name_and_port_name() {
     // Resolve by the configuration alone, with the port by its name.
     let resolv_conf = lab.write("resolv.conf", &format!("nameserver {SERVICES_IP}\n"));
     let services = lab.dir().join("services");
-    succeeds(host, &format!("services-file {}", services.display()));
+    cli_ok(host, &format!("services-file {}", services.display()));
     let files = [
         (&*resolv_conf, "/etc/resolv.conf"),
         (&services, "/etc/services"),
@@ -84,7 +84,7 @@ fn program_reaches_a_service_by_name_and_port_name() {
     let dig = |name: &str| execute(host, &format!("dig @{SERVICES_IP} {name}"));
     contains(dig("example.com").unwrap(), "status: REFUSED").unwrap();
 
-    server.set("/health", Answer::status(500));
+    server.set("/health", MockResponse::status(500));
     wait("an unhealthy service has no instances", || {
         let instances = dig("awesome-svc.instances.service.sidecar")?;
         contains(instances, "status: NXDOMAIN")
@@ -189,10 +189,10 @@ fn services_file_follows_changes_and_keeps_other_lines() {
 #[test]
 fn port_in_use_is_reported_and_bound_once_free() {
     let lab = Lab::new(&["solo"]);
-    let (host, squatter) = (lab.host(0), lab.host(0).datagrams(any(53)));
+    let (host, squatter) = (lab.host(0), lab.host(0).bind_udp(any(53)));
     let agent = name_server(&lab).start();
     wait("the overview reports the port", || {
-        let trouble = &document(&agent, "/api/v2/overview")?["trouble"];
+        let trouble = &get_json(&agent, "/api/v2/overview")?["trouble"];
         contains(trouble, "dns: DNS port 192.168.168.168:53 is in use")
     });
     let (program, variable) = (
@@ -230,7 +230,7 @@ fn systemd_resolved_finds_services_beside_a_global_name_server() {
          cp {settings:?} /etc/systemd; cp {users:?} /etc; exec {:?}",
         require("systemd-resolved")
     );
-    let resolved = lab.program(0, "resolved", &["unshare", "--mount", "sh", "-ec", &script]);
+    let resolved = lab.spawn(0, "resolved", &["unshare", "--mount", "sh", "-ec", &script]);
     let resolves = |name, address| wait_record(lab.host(0), "127.0.0.53", name, address);
     resolves("files.lab", "10.9.9.9");
 
@@ -243,7 +243,7 @@ fn systemd_resolved_finds_services_beside_a_global_name_server() {
     resolves("web.service.sidecar", SERVICES_IP);
     resolves("files.lab", "10.9.9.9");
 
-    agent.set("SIDECAR_DNS_BIND", "192.168.168.168:8600");
+    agent.set_env("SIDECAR_DNS_BIND", "192.168.168.168:8600");
     agent.restart();
     resolves("cart.service.sidecar", SERVICES_IP);
 

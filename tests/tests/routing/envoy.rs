@@ -7,13 +7,13 @@ use std::{
 };
 
 use blackbox::{
-    AgentBuilder, Answer, Bootstrap, Envoy, GOSSIP_PORT, Lab, LegacyPeer, LegacyPort, Release,
-    Status, Timing, echo, envoy_status, eventually, sidecar, under_load, websocket_echo,
+    AgentBuilder, Bootstrap, Envoy, GOSSIP_PORT, Lab, LegacyPeer, LegacyPort, MockResponse,
+    Release, Status, Timing, echo, envoy_status, eventually, sidecar, under_load, websocket_echo,
 };
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::{cli, stop_for_restart, succeeds, write_services},
+    agent::{cli, cli_ok, stop_for_restart, write_services},
     check::*,
     plane::*,
 };
@@ -27,7 +27,7 @@ const GET: &str = "GET / HTTP/1.1\r\nHost: lab\r\n\r\n";
 const WARMING: &str = "cluster_manager.warming_clusters";
 
 fn agent<'lab>(lab: &'lab Lab, services: &[Value]) -> AgentBuilder<'lab> {
-    let agent = AgentBuilder::new(lab, 0).without("SIDECAR_SEEDS");
+    let agent = AgentBuilder::new(lab, 0).env_remove("SIDECAR_SEEDS");
     agent.services(services).env("SIDECAR_PROXY", "envoy")
 }
 
@@ -42,9 +42,9 @@ fn db() -> Value {
 #[test]
 fn serves_every_mode_with_every_bootstrap() {
     for (bootstrap, protocol) in [
-        (Bootstrap::ours(), "delta"),
-        (Bootstrap::ours_sotw(), "sotw"),
-        (Bootstrap::as_users_have_it(HOST), "sotw"),
+        (Bootstrap::delta(), "delta"),
+        (Bootstrap::sotw(), "sotw"),
+        (Bootstrap::legacy(HOST), "sotw"),
     ] {
         let lab = Lab::new(&[HOST]);
         let host = lab.host(0);
@@ -59,7 +59,7 @@ fn serves_every_mode_with_every_bootstrap() {
             .unwrap();
         let envoy = Envoy::start(&lab, 0, &bootstrap);
         // Even without services, Envoy must start at once instead of waiting 15 s for a first response.
-        eventually("Envoy is up", SETTLED, || {
+        eventually("Envoy is up", WAIT_TIMEOUT, || {
             contains(Envoy::admin(host, "/ready")?, "LIVE")
         });
         let chat = target("chat", "ws", 8003, CHAT);
@@ -97,7 +97,7 @@ fn serves_through_an_agent_restart_and_keeps_unchanged_clusters() {
     let host = lab.host(0);
     let _servers = [respond(host, 8001, "web"), respond(host, 8004, "late")];
     let mut agent = agent(&lab, &[web()]).start();
-    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::delta());
     wait_served(host, WEB, "web");
     let updates = || Envoy::statistic(host, "cluster_manager.cluster_modified").unwrap();
     let before = updates();
@@ -130,11 +130,11 @@ fn ask(mut stream: &TcpStream, request: &str) -> String {
 fn upgrade_and_later_restarts_replace_no_listener() {
     let [older, newer] = ["0.6.0", "0.8.0"].map(|version| Release::up_to(version).program());
     for (first_program, bootstrap) in [
-        (older.clone(), Bootstrap::ours()),
-        (older, Bootstrap::ours_sotw()),
-        (newer.clone(), Bootstrap::ours()),
-        (newer, Bootstrap::ours_sotw()),
-        (sidecar().to_path_buf(), Bootstrap::ours_sotw()),
+        (older.clone(), Bootstrap::delta()),
+        (older, Bootstrap::sotw()),
+        (newer.clone(), Bootstrap::delta()),
+        (newer, Bootstrap::sotw()),
+        (sidecar().to_path_buf(), Bootstrap::sotw()),
     ] {
         let lab = Lab::new(&[HOST]);
         let host = lab.host(0);
@@ -164,7 +164,7 @@ fn kept_connections_go_on_when_their_service_moves_to_the_built_in_proxy() {
     let host = lab.host(0);
     let _server = respond(host, 8001, "web");
     let mut agent = agent(&lab, &[web()]).start();
-    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::delta());
     wait_served(host, WEB, "web");
     let kept = [(); 2].map(|()| host.connect(proxied(WEB)).unwrap());
     for stream in &kept {
@@ -177,12 +177,12 @@ fn kept_connections_go_on_when_their_service_moves_to_the_built_in_proxy() {
             1,
         )
     });
-    succeeds(host, "wait web");
+    cli_ok(host, "wait web");
     // Only the built-in proxy sets the cookie.
     contains(ask(&kept[0], GET), "set-cookie").unwrap();
     stop_for_restart(&mut agent);
     start_again(&mut agent);
-    succeeds(host, "wait web");
+    cli_ok(host, "wait web");
     contains(ask(&kept[1], GET), "set-cookie").unwrap();
 }
 
@@ -211,7 +211,7 @@ fn bad_record_affects_only_its_own_service() {
         });
     }
     let agent = agent(&lab, &[web()]).start();
-    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::delta());
     let seed = (host.ip, GOSSIP_PORT).into();
     wait("the legacy peer joins", || peer.join(seed));
     for (port, body) in [(WEB, "web"), (10006, "odd"), (10007, "odd")] {
@@ -229,7 +229,7 @@ fn bad_record_affects_only_its_own_service() {
     contains(cli(host, "doctor").1, "listener squatted:10077").unwrap();
     let series = "sidecar_envoy_rejected{kind=\"listener\"}";
     assert_eq!(metric(&agent, series), Ok(1.0));
-    assert_eq!(agent.mentions("Envoy rejected a resource"), 1);
+    assert_eq!(agent.count_log_lines("Envoy rejected a resource"), 1);
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn draining_instance_keeps_connections_and_gets_no_new_ones() {
     echo(host, any(8003));
     let other = with(target("db", "tcp", 8003, DB), "Hostname", "elsewhere");
     let agent = agent(&lab, &[db(), other]).start();
-    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::delta());
     wait("the service is routed", || connect_echo(host, DB));
     let connect = || [(); 10].map(|()| connect_echo(host, DB).unwrap());
     let earlier = connect();
@@ -281,7 +281,7 @@ fn service_settings_reach_envoy_and_are_reloaded() {
     let file = write_settings(7001).display().to_string();
     let agent = agent(&lab, &[web(), db()]);
     let agent = agent.env("SIDECAR_ENVOY_SETTINGS_FILE", &file).start();
-    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::delta());
     for connections in [7001, 7002] {
         write_settings(connections);
         wait("Envoy serves with the settings", || {
@@ -301,7 +301,7 @@ fn instance_is_ejected_after_gateway_failures() {
     let lab = Lab::new(&[HOST]);
     let host = lab.host(0);
     let (_web, failing) = (respond(host, 8001, "web"), respond(host, 8004, ""));
-    failing.set("/", Answer::status(503));
+    failing.set("/", MockResponse::status(503));
     let settings = json!({ "web": { "outlier_detection": {
         "consecutive_5xx": 1_000_000, "consecutive_gateway_failure": 3,
         "interval": "1h", "base_ejection_time": "1h", "max_ejection_percent": 50,
@@ -310,9 +310,9 @@ fn instance_is_ejected_after_gateway_failures() {
     let other = with(target("web", "http", 8004, WEB), "Hostname", "elsewhere");
     let agent = agent(&lab, &[web(), other]);
     let agent = agent.env("SIDECAR_ENVOY_SETTINGS_FILE", &file.display().to_string());
-    let (_agent, _envoy) = (agent.start(), Envoy::start(&lab, 0, &Bootstrap::ours()));
+    let (_agent, _envoy) = (agent.start(), Envoy::start(&lab, 0, &Bootstrap::delta()));
     wait("the failing instance gets no more requests", || {
-        host.answers(WEB, 20)?;
+        host.count_responses(WEB, 20)?;
         ensure(failing.request_times("/").len() >= 3, "it was not tried")
     });
 }
@@ -333,7 +333,7 @@ fn lost_syn_only_delays_the_clients_of_a_sole_instance() {
         service
     });
     let _agent = agent(&lab, &services).start();
-    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::delta());
     wait_served(host, WEB, "web");
     wait("tcp is routed", || connect_echo(host, DB));
     let lose_syns = |count: usize| {
@@ -366,17 +366,17 @@ fn refused_request_goes_to_another_instance_but_a_sent_one_is_not_repeated() {
     let lab = Lab::new(&[HOST]);
     let host = lab.host(0);
     let server = respond(host, 8001, "web");
-    server.set("/unavailable", Answer::status(503));
+    server.set("/unavailable", MockResponse::status(503));
     server.set_raw("/garbled", "no response\r\n\r\n");
     let refusing = with(target("web", "http", 8004, WEB), "Hostname", "elsewhere");
     let _agent = agent(&lab, &[web(), refusing]).start();
-    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::delta());
     wait("Envoy has tried both instances", || {
         serves(host, WEB, "web")?;
         let name = format!("cluster.web_{WEB}.upstream_cx_connect_fail");
         ensure(Envoy::statistic(host, &name)? > 0, "no connect has failed")
     });
-    host.answers(WEB, 10).unwrap();
+    host.count_responses(WEB, 10).unwrap();
     for (path, status) in [("/unavailable", 503), ("/garbled", 502)] {
         assert_eq!(host.get(proxied(WEB), path).unwrap().status, status);
         assert_eq!(server.request_times(path).len(), 1, "{path}");
@@ -390,13 +390,13 @@ fn go_sidecar_variables_move_or_disable_the_xds_server() {
     let _web = respond(host, 8001, "web");
     let address = SocketAddr::from(([192, 168, 168, 170], WEB));
     let moved = agent(&lab, &[web()])
-        .without("SIDECAR_PROXY")
+        .env_remove("SIDECAR_PROXY")
         .env("HAPROXY_DISABLE", "true")
         .env("ENVOY_GRPC_PORT", "7790")
         .env("ENVOY_BIND_IP", &address.ip().to_string())
         .env("ENVOY_USE_HOSTNAMES", "true")
         .start();
-    let _envoy = Envoy::start(&lab, 0, &Bootstrap::as_users_have_it(HOST).at_port(7790));
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::legacy(HOST).at_port(7790));
     wait("the service is routed at Envoy's address", || {
         equals(host.get(address, "/").map_err(describe)?.body, "web")
     });

@@ -9,7 +9,7 @@ use std::{
 };
 
 use blackbox::{
-    Agent, Host, Lab, Process, SETTLED,
+    Agent, Host, Lab, Process, WAIT_TIMEOUT,
     protocols::{HTTP_PORT, Protocol, Session},
 };
 
@@ -111,7 +111,9 @@ impl Path {
     fn get_report(self, lab: &Lab, glitch: Glitch, turn: usize) -> Check {
         let (host, to) = self.ends(lab, HTTP_PORT, turn);
         let page = format!("/report/{REPORT_MS}/{}", self.report_title(glitch));
-        let response = host.get_patiently(to, &page, SETTLED).map_err(describe)?;
+        let response = host
+            .get_with_timeout(to, &page, WAIT_TIMEOUT)
+            .map_err(describe)?;
         ensure(response.status == 200, (response.status, response.body))
     }
 
@@ -207,7 +209,7 @@ fn call_during(lab: &Lab, glitch: Glitch, tally: &Tally, act: impl FnOnce()) -> 
 fn traffic_fares_no_worse_than_without_sidecar() {
     let lab = Lab::new(&HOSTS);
     let program = env!("CARGO_BIN_EXE_lab-protocols");
-    let servers = SERVERS.map(|host| lab.program(host, HOSTS[host], &[program, HOSTS[host]]));
+    let servers = SERVERS.map(|host| lab.spawn(host, HOSTS[host], &[program, HOSTS[host]]));
     let ports = PROTOCOLS
         .map(|protocol| protocol.port().to_string())
         .join(", ");
@@ -248,7 +250,10 @@ fn traffic_fares_no_worse_than_without_sidecar() {
         }
         for path in Path::ALL {
             let title = path.report_title(glitch);
-            let computed: usize = servers.iter().map(|server| server.mentions(&title)).sum();
+            let computed: usize = servers
+                .iter()
+                .map(|server| server.count_log_lines(&title))
+                .sum();
             for _ in reports..computed {
                 let error = format!("{reports} reports were computed {computed} times");
                 tally.add(Damage::RepeatedReport, path, Err(error));

@@ -51,7 +51,7 @@ fn every_proxy_serves_grpc_by_content_type() {
 #[test]
 fn envoy_serves_grpc_with_state_of_the_world_xds() {
     let lab = Lab::new(&["solo"]);
-    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours_sotw());
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::sotw());
     let agent = AgentBuilder::new(&lab, 0).env("SIDECAR_PROXY", "envoy");
     serves_grpc(&lab, agent);
 }

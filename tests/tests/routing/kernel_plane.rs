@@ -21,7 +21,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::{document, stop, succeeds},
+    agent::{cli_ok, get_json, stop},
     check::*,
     plane::*,
 };
@@ -51,7 +51,7 @@ fn announcer(lab: &Lab, services: &[Value]) -> Agent {
 
 /// Status of the kernel data plane in the agent's API.
 fn status(agent: &Agent) -> Check<Value> {
-    Ok(document(agent, "/api/v2/local")?["kernel"].take())
+    Ok(get_json(agent, "/api/v2/local")?["kernel"].take())
 }
 
 /// Waits until a field of the status has this value.
@@ -84,7 +84,7 @@ fn table(host: &Host, name: &str) -> Check<String> {
 /// A network behind the first host. It has a process, by which the agent finds it.
 fn container_network(lab: &Lab) -> Arc<Host> {
     lab.host(0).control_group();
-    let behind = lab.behind(0);
+    let behind = lab.add_network_behind(0);
     behind.output(&["sh", "-c", "sleep 120 >/dev/null 2>&1 &"]);
     behind
 }
@@ -200,12 +200,12 @@ fn connections_survive_weight_and_drain_but_not_removal() {
     under_load(host, &[WEB, OTHER], || {
         announce(&lab, &mut agent, &[heavy.clone(), second, other.clone()]);
         wait("turns follow the weights", || {
-            let counts = host.answers(WEB, 32)?;
+            let counts = host.count_responses(WEB, 32)?;
             ensure(matches!(counts.get("second"), Some(7..=9)), counts)
         });
         drain(&agent, "web");
         wait("the drained instance gets no connection", || {
-            equals(host.answers(WEB, 16)?.get("first"), Some(&16))
+            equals(host.count_responses(WEB, 16)?.get("first"), Some(&16))
         });
         all_open(staying.iter().chain(&removed)).unwrap();
         announce(&lab, &mut agent, &[heavy, other]);
@@ -241,7 +241,7 @@ fn aborts_connections_to_removed_instances_and_lost_hosts() {
     let connections = connect();
     wait_count(&near, "dead_endpoints", 0);
     // A dead host sends no tombstones.
-    lab.cable(1, false);
+    lab.set_link_up(1, false);
     wait_count(&near, "dead_endpoints", 1);
     connections.iter().for_each(Connection::wait_aborted);
 }

@@ -14,9 +14,9 @@ use std::{
     thread,
 };
 
-use blackbox::{Agent, Lab, project};
+use blackbox::{Agent, Lab, project_root};
 
-use crate::fixtures::{agent::succeeds, check::*, plane::*};
+use crate::fixtures::{agent::cli_ok, check::*, plane::*};
 
 const ORIGIN: u16 = 8300;
 const PORT: u16 = 10_001;
@@ -104,7 +104,7 @@ const REASONS: &[(&str, &[&str])] = &[
 
 fn assert_documented(reason: &str) {
     const PAGE: &str = "docs/integrations/haproxy-and-envoy.md";
-    let manual = fs::read_to_string(project().join(PAGE)).unwrap();
+    let manual = fs::read_to_string(project_root().join(PAGE)).unwrap();
     assert!(manual.contains(reason), "{PAGE} lacks {reason:?}");
 }
 
@@ -112,8 +112,10 @@ fn assert_documented(reason: &str) {
 fn start(lab: &Lab, host: usize, proxy: &Proxy<'_>) -> (Agent, Receiver<Option<usize>>) {
     let uploads_rx = origin::start(lab.host(host), ORIGIN);
     let agent = proxy.agent(&[target("origin", "http", ORIGIN, PORT)]);
-    let agent = agent.without("SIDECAR_SEEDS").start();
-    wait("the origin is served", || agent.host.answers(PORT, 1));
+    let agent = agent.env_remove("SIDECAR_SEEDS").start();
+    wait("the origin is served", || {
+        agent.host.count_responses(PORT, 1)
+    });
     (agent, uploads_rx)
 }
 
@@ -157,11 +159,11 @@ fn upload_that_stalls_after_it_was_accepted_is_logged_and_arrives_whole() {
         .agent(&[target("origin", "http", ORIGIN, PORT)])
         .start();
     wait_ready(&agent);
-    succeeds(host, "wait origin");
+    cli_ok(host, "wait origin");
 
     let head = format!("PUT / HTTP/1.1\r\nHost: w\r\nContent-Length: {UPLOAD_BYTES}\r\n\r\n");
     let mut client = host.connect(proxied(PORT)).unwrap();
-    client.set_write_timeout(Some(SETTLED)).unwrap();
+    client.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
     client.write_all(head.as_bytes()).unwrap();
     let (mut instance, _) = listener.accept().unwrap();
     instance

@@ -3,7 +3,7 @@
 use blackbox::{Host, Lab, Responder, under_load};
 use serde_json::json;
 
-use crate::fixtures::{agent::document, check::*, plane::*};
+use crate::fixtures::{agent::get_json, check::*, plane::*};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 9500;
@@ -12,7 +12,7 @@ const HOSTS: [&str; 4] = ["a1", "a2", "b1", "b2"];
 fn wait_served_by(client: &Host, instances: &[&str]) {
     wait("exactly these instances respond", || {
         equals(
-            Vec::from_iter(client.answers(SERVICE_PORT, 40)?.keys()),
+            Vec::from_iter(client.count_responses(SERVICE_PORT, 40)?.keys()),
             instances,
         )
     });
@@ -47,7 +47,7 @@ fn requests_stay_in_their_zone_while_it_has_capacity() {
         wait_served_by(client, &HOSTS[number / 2 * 2..][..2]);
     }
     wait("the API has the zones", || {
-        contains(document(&agents[0], "/api/v2/hosts")?, "\"zone\":\"b\"")
+        contains(get_json(&agents[0], "/api/v2/hosts")?, "\"zone\":\"b\"")
     });
 
     // One of two instances fails, and then the whole zone: clients notice neither.

@@ -112,7 +112,7 @@ fn connections_end_with_their_host_on_every_data_plane() {
         Vec::from_iter(opening.map(|client| client.join().unwrap()))
     });
 
-    lab.cable(0, false);
+    lab.set_link_up(0, false);
     runs.kill();
     thread::scope(|scope| {
         for client in &clients {

@@ -25,7 +25,7 @@ use blackbox::{
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    agent::{cli, document},
+    agent::{cli, get_json},
     check::*,
     plane::*,
 };
@@ -40,7 +40,7 @@ fn carries(plane: Plane, agent: &Agent) -> Check {
     match plane {
         Plane::Builtin => ensure(metric(agent, "sidecar_proxy_listening")? > 0.0, plane),
         Plane::Kernel => {
-            let kernel = &document(agent, "/api/v2/local")?["kernel"];
+            let kernel = &get_json(agent, "/api/v2/local")?["kernel"];
             let has_services = kernel["services"].as_u64() >= Some(6);
             ensure(kernel["mechanism"] == "sockets" && has_services, kernel)
         }
@@ -94,7 +94,7 @@ fn expect_port(plane: Plane, host: &Host, port: u16, expected: &Expected) -> Che
 
 /// Routes in the agent's API.
 fn routes(agent: &Agent) -> Check<Value> {
-    let mut routes = document(agent, "/api/v2/routes")?;
+    let mut routes = get_json(agent, "/api/v2/routes")?;
     // The number of changes differs between agents.
     routes["version"].take();
     Ok(routes)
@@ -153,9 +153,9 @@ fn expect_step(plane: Plane, agent: &Agent, step: &Step, previous: &Step) -> Val
 fn expect_traffic(plane: Plane, agent: &Agent, step: &Step) {
     let path = "/api/v2/events?topics=traffic";
     let mut events = agent.host.events(agent.api_address(), path, &[]).unwrap();
-    assert_eq!(events.next(SETTLED).name, "hello");
+    assert_eq!(events.next(WAIT_TIMEOUT).name, "hello");
     wait(&format!("{plane:?} reports its traffic"), || {
-        let event = events.next(SETTLED).json();
+        let event = events.next(WAIT_TIMEOUT).json();
         equals(&event["trouble"], &Value::Null)?;
         let ports = event["ports"].as_array().ok_or("no ports")?;
         let mut lacking = Vec::new();
@@ -201,7 +201,7 @@ fn run(plane: Plane, steps: &[Step; 3]) -> Vec<Value> {
     announce_legacy(&mut peer);
 
     let proxy = plane.on(&lab, 0);
-    let agent = proxy.agent(&steps[0].targets).without("SIDECAR_SEEDS");
+    let agent = proxy.agent(&steps[0].targets).env_remove("SIDECAR_SEEDS");
     let mut agent = agent.env("SIDECAR_HAPROXY_POOLS", "64,64").start();
     let seed = (agent.host.ip, GOSSIP_PORT).into();
     wait("the legacy peer joins", || peer.join(seed));

@@ -6,7 +6,7 @@ use blackbox::{Agent, AgentBuilder, Lab, Responder, Route, echo, sidecar, throug
 use rustix::process::Signal;
 
 use crate::fixtures::{
-    agent::{cli, stop, succeeds},
+    agent::{cli, cli_ok, stop},
     check::*,
     plane::*,
 };
@@ -77,7 +77,7 @@ fn agent_with_a_frozen_proxy_is_unready_and_confirms_nothing() {
     }
     let output = cli(host, "drain web --wait=1s").1;
     contains(output, "not confirmed within 1s by solo").unwrap();
-    succeeds(host, "undrain web");
+    cli_ok(host, "undrain web");
     drop(frozen);
     wait_serving(&agent);
 }
@@ -120,7 +120,7 @@ fn killed_proxy_is_replaced() {
     let (_web, agent) = start(&lab);
     send_signal(workers(&agent.host)[0], Signal::KILL);
     wait("the exit is logged", || {
-        equals(agent.mentions("the proxy process has exited"), 1)
+        equals(agent.count_log_lines("the proxy process has exited"), 1)
     });
     wait_served(&agent.host, WEB, "web");
 }
@@ -131,7 +131,7 @@ fn agent_without_a_data_plane_ends_the_remaining_proxy() {
     let (_web, mut agent) = start(&lab);
     agent.kill();
     serves(&agent.host, WEB, "web").unwrap();
-    agent.set("SIDECAR_PROXY", "none");
+    agent.set_env("SIDECAR_PROXY", "none");
     agent.restart();
     wait_closed(&agent.host, WEB);
     wait("the proxy ends", || {
@@ -149,11 +149,11 @@ fn agent_serves_in_process_if_another_user_has_the_socket() {
                     listener.listen()\n\
                     print('listening', flush=True)\n\
                     while True: listener.accept()\n";
-    let squatter = lab.program(0, "squatter", &["python3", "-c", squatter]);
+    let squatter = lab.spawn(0, "squatter", &["python3", "-c", squatter]);
     wait("the socket is taken", || {
         contains(squatter.log(), "listening")
     });
     let (_web, agent) = start(&lab);
-    assert_eq!(agent.mentions("belongs to user 65534"), 1);
+    assert_eq!(agent.count_log_lines("belongs to user 65534"), 1);
     assert!(workers(&agent.host).is_empty());
 }

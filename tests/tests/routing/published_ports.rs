@@ -4,22 +4,22 @@
 use std::time::Duration;
 
 use blackbox::{
-    Agent, AgentBuilder, Engine, Exit, Haproxy, IMAGE, Lab, Responder, eventually, haproxy_target,
-    throughout, under_load,
+    Agent, AgentBuilder, DockerDaemon, Exit, Haproxy, IMAGE, Lab, Responder, eventually,
+    haproxy_target, throughout, under_load,
 };
 use rustix::process::Signal;
 
 use crate::fixtures::{
-    check::{SETTLED, ensure},
-    dock::PAGE,
+    check::{WAIT_TIMEOUT, ensure},
+    docker::PAGE,
     source::{eventually_by_command, served_by},
 };
 
 fn restart(agent: &mut Agent) {
     agent.signal(Signal::USR1);
-    assert_eq!(agent.ends(SETTLED).0, Exit::Code(0));
+    assert_eq!(agent.wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(0));
     agent.restart();
-    eventually("the agent is ready", SETTLED, || agent.expect_ready());
+    eventually("the agent is ready", WAIT_TIMEOUT, || agent.expect_ready());
 }
 
 /// Starts, stops and restarts containers on a host whose agent has the data plane that `configure` sets.
@@ -28,9 +28,9 @@ fn containers_can_always_start(
 ) {
     let lab = Lab::new(&["dock", "other"]);
     let (host, _services) = (lab.host(0), Responder::on_each(&lab, 8100));
-    let engine = Engine::start(&lab, host, PAGE);
+    let daemon = DockerDaemon::start(&lab, host, PAGE);
     let haproxy = Haproxy::new(&lab, "haproxy");
-    let mut agent = configure(&haproxy, engine.agent(&lab, 0)).start();
+    let mut agent = configure(&haproxy, daemon.agent(&lab, 0)).start();
     let web = haproxy_target("web", "http", 8100, 9500);
     let _other = AgentBuilder::new(&lab, 1).services(&[web]).start();
     let served = |port, pages: &[&str]| {
@@ -38,7 +38,7 @@ fn containers_can_always_start(
         hosts.try_for_each(|host| served_by(host, port, pages))
     };
     let await_served = |port, pages: &[&str]| {
-        eventually(&format!("{pages:?} serve {port}"), SETTLED, || {
+        eventually(&format!("{pages:?} serve {port}"), WAIT_TIMEOUT, || {
             served(port, pages)
         });
     };
@@ -46,29 +46,29 @@ fn containers_can_always_start(
 
     // The proxy serves 9500 already, and 9501 not yet.
     for (name, port) in [("web", 9500), ("new", 9501)] {
-        engine.cli(&format!(
+        daemon.cli(&format!(
             "create --name {name} -p {port}:80 -l ServiceName={name} -l ServicePort_80={port} -l HealthCheck=Tcp {IMAGE}"
         ));
         // HAProxy gives up the port when the container is created. In classic mode that takes a hold-down and a reload.
-        eventually("the container starts", SETTLED, || {
-            host.try_output(&["docker", "-H", &engine.url(), "start", name])
+        eventually("the container starts", WAIT_TIMEOUT, || {
+            host.try_output(&["docker", "-H", &daemon.url(), "start", name])
         });
     }
     await_served(9500, &[PAGE, "other"]);
     await_served(9501, &[PAGE]);
 
-    engine.cli("stop -t 0 web");
+    daemon.cli("stop -t 0 web");
     await_served(9500, &["other"]);
     // The next agent does not know the stopped container from the cluster.
     restart(&mut agent);
     throughout("the port is served", Duration::from_secs(1), || {
-        host.answers(9500, 1).map(drop)
+        host.count_responses(9500, 1).map(drop)
     });
-    engine.cli("start web");
+    daemon.cli("start web");
     await_served(9500, &[PAGE, "other"]);
 
     // Another log level needs another proxy process.
-    agent.set("SIDECAR_LOGGING_LEVEL", "debug");
+    agent.set_env("SIDECAR_LOGGING_LEVEL", "debug");
     let workers = host.processes("proxy-worker");
     under_load(host, &[9500], || {
         restart(&mut agent);
@@ -81,7 +81,7 @@ fn containers_can_always_start(
     });
 
     agent.signal(Signal::TERM);
-    assert_eq!(agent.ends(SETTLED).0, Exit::Code(0));
+    assert_eq!(agent.wait_for_exit(WAIT_TIMEOUT).0, Exit::Code(0));
     let tables = host.output(&["nft", "list", "tables"]);
     assert!(!tables.contains("sidecar"), "{tables}");
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Host, Lab, Route, Status, echo, throughout, under_load, under_load_of,
+    Agent, AgentBuilder, Host, Lab, Route, Status, echo, throughout, under_load, under_load_from,
 };
 use rustix::{
     io::Errno,
@@ -21,7 +21,7 @@ use rustix::{
 use serde_json::Value;
 
 use crate::fixtures::{
-    agent::{cli, document, stop, write_services},
+    agent::{cli, get_json, stop, write_services},
     check::*,
     plane::*,
 };
@@ -101,7 +101,7 @@ fn programs_of_the_host_keep_their_numbers_and_get_no_client_of_the_service() {
         assert_eq!(own.unwrap().body, "own");
         assert_eq!(Way::Steered.is_used(client, port), Ok(()));
     }
-    assert_eq!(serves(&lab.behind(0), WEB, "web"), Ok(()));
+    assert_eq!(serves(&lab.add_network_behind(0), WEB, "web"), Ok(()));
     connect_echo(client, ECHO).unwrap();
     // Nothing translates addresses on this host, so connection tracking stays off.
     let rules = client.output(&["nft", "list", "ruleset"]);
@@ -135,7 +135,7 @@ fn request_from_the_same_port(client: &Host) -> io::Result<String> {
         Err(Errno::ADDRNOTAVAIL | Errno::ADDRINUSE) => Err("it is in use".to_owned()),
         opened => Ok(opened),
     })?;
-    stream.set_read_timeout(Some(SETTLED))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
@@ -181,7 +181,7 @@ fn listener_that_another_program_closes_is_opened_again() {
     wait_connected(client);
     client.output(&["ss", "--kill", "-ltn", &format!("sport = {WEB}")]);
     wait("the log names the cause", || {
-        equals(agent.mentions("has closed a port"), 1)
+        equals(agent.count_log_lines("has closed a port"), 1)
     });
     wait_connected(client);
 }
@@ -226,7 +226,7 @@ fn leaving_the_number_fails_no_request_and_keeps_connections(way: Way) {
         .map(|proxy| way.agent(&lab, proxy.agent(&[])).start());
     let connections = Vec::from_iter(clients.iter().map(|host| wait_connected(host)));
 
-    under_load_of(clients, &[WEB], || {
+    under_load_from(clients, &[WEB], || {
         let both = [targets(WEB_REAL, ECHO_REAL), targets(WEB, ECHO)].concat();
         write_services(&lab, server, &both);
         for host in clients {

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::{
     fixtures::{
-        agent::{cli, succeeds},
+        agent::{cli, cli_ok},
         check::*,
         plane::*,
     },
@@ -52,7 +52,7 @@ fn all_data_planes_agree_on_sessions_and_backups() {
     }));
     agents.iter().for_each(wait_ready);
     for service in ["cookie", "client", "single"] {
-        succeeds(
+        cli_ok(
             &hosts[0],
             &format!("wait {service} --count 5 --timeout 60s"),
         );
@@ -83,7 +83,7 @@ fn all_data_planes_agree_on_sessions_and_backups() {
         .iter()
         .find(|host| session.contains(&host.name))
         .unwrap();
-    succeeds(owner, "drain cookie --wait");
+    cli_ok(owner, "drain cookie --wait");
     assert_eq!(answers(BY_COOKIE, "--http1.1"), session);
     for host in hosts {
         assert_eq!(
@@ -96,26 +96,26 @@ fn all_data_planes_agree_on_sessions_and_backups() {
         Vec::from_iter(answers(WITH_BACKUPS, "--http1.1")),
         ["builtin"]
     );
-    let explained = succeeds(&hosts[2], "explain single");
+    let explained = cli_ok(&hosts[2], "explain single");
     assert_eq!(
         ["it is a backup", ": not routed on", ": routed on"]
             .map(|text| explained.matches(text).count()),
         [4, 4, 1],
         "{explained}"
     );
-    let waited = succeeds(&hosts[2], "wait single --count 5");
+    let waited = cli_ok(&hosts[2], "wait single --count 5");
     assert_eq!(waited.matches(" (standby)").count(), 4, "{waited}");
     assert!(waited.contains("routed by"), "{waited}");
     let (before, _) = waited
         .split_once(&format!(" on {} (standby)", hosts[2].name))
         .unwrap();
     let (_, id) = before.rsplit_once(' ').unwrap();
-    let waited = succeeds(&hosts[2], &format!("wait {id}"));
+    let waited = cli_ok(&hosts[2], &format!("wait {id}"));
     assert!(
         waited.contains("known as a standby by") && !waited.contains("routed"),
         "{waited}"
     );
-    succeeds(&hosts[0], "drain single --wait");
+    cli_ok(&hosts[0], "drain single --wait");
     let backup = answers(WITH_BACKUPS, "--http1.1");
     assert!(
         backup.len() == 1 && !backup.contains("builtin"),
@@ -159,7 +159,7 @@ fn clients_leave_a_demoted_redis_even_after_a_drain_and_a_change_of_proxy() {
         "--dir",
         lab.dir().to_str().unwrap(),
     ];
-    let _servers = [0, 1].map(|host| lab.program(host, "redis", &server));
+    let _servers = [0, 1].map(|host| lab.spawn(host, "redis", &server));
     let follow = |host: usize, primary: &str| {
         wait("Redis runs", || {
             contains(
@@ -187,7 +187,7 @@ fn clients_leave_a_demoted_redis_even_after_a_drain_and_a_change_of_proxy() {
     };
 
     let clients = [0, 1].map(|host| writer(&hosts[host]));
-    succeeds(&hosts[0], "drain kv --wait");
+    cli_ok(&hosts[0], "drain kv --wait");
     replace(&mut agents[1], &sidecar());
     for client in &clients {
         assert_eq!(write(client).unwrap(), "+OK");
@@ -203,7 +203,9 @@ fn clients_leave_a_demoted_redis_even_after_a_drain_and_a_change_of_proxy() {
 }
 
 fn write(mut client: &TcpStream) -> Check<String> {
-    client.set_read_timeout(Some(SETTLED)).map_err(describe)?;
+    client
+        .set_read_timeout(Some(WAIT_TIMEOUT))
+        .map_err(describe)?;
     client.write_all(b"SET a b\r\n").map_err(describe)?;
     BufReader::new(client)
         .lines()

@@ -9,13 +9,13 @@ use std::{
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Engine, Host, Lab, Process, Route, Sickness, Status, eventually,
+    Agent, AgentBuilder, DockerDaemon, FailureMode, Host, Lab, Process, Route, Status, eventually,
     throughout,
 };
 
 use crate::{
     fixtures::{
-        agent::{cli, succeeds},
+        agent::{cli, cli_ok},
         check::*,
         plane::*,
     },
@@ -36,17 +36,17 @@ const LONG_ENOUGH: Duration = Duration::from_secs(5);
 const AVOIDED: &str = "fails more calls than";
 
 /// Two hosts, each with an instance of `web` that answers with the host's name.
-struct Site {
+struct WebCluster {
     agents: [Agent; 2],
     _servers: [Process; 2],
     lab: Lab,
 }
 
-impl Site {
+impl WebCluster {
     fn start(locality: &str, settings: &[(&str, &str)]) -> Self {
         let lab = Lab::new(&HOSTS);
         let listen = any(PORT).to_string();
-        let servers = [0, 1].map(|host| lab.program(host, "web", &[BACKEND, &listen, HOSTS[host]]));
+        let servers = [0, 1].map(|host| lab.spawn(host, "web", &[BACKEND, &listen, HOSTS[host]]));
         let service = with(
             target("web", "http", PORT, SERVICE_PORT),
             "Locality",
@@ -60,13 +60,13 @@ impl Site {
                 .fold(agent, |agent, (name, value)| agent.env(name, value))
                 .start()
         });
-        let site = Self {
+        let cluster = Self {
             agents,
             _servers: servers,
             lab,
         };
-        wait("both instances are alive", || site.are_both_alive());
-        site
+        wait("both instances are alive", || cluster.are_both_alive());
+        cluster
     }
 
     fn are_both_alive(&self) -> Check {
@@ -80,9 +80,9 @@ impl Site {
 }
 
 /// Sets or clears the failure mode of this host's instance.
-fn set_sickness(host: &Host, sickness: Option<Sickness>) {
+fn set_failure_mode(host: &Host, failure_mode: Option<FailureMode>) {
     let server = SocketAddr::from((Ipv4Addr::LOCALHOST, PORT));
-    host.set_sickness(server, sickness).unwrap();
+    host.set_failure_mode(server, failure_mode).unwrap();
 }
 
 /// Sends a batch of calls without waiting for their responses, as independent clients do. Returns how many of them an instance
@@ -108,16 +108,16 @@ fn wait_mostly_answered_by(client: &Host, instance: &str) {
     });
 }
 
-fn clients_leave_a_near_instance_and_return(sickness: Sickness) {
-    let site = Site::start("host", &[]);
-    let client = site.client();
+fn clients_leave_a_near_instance_and_return(failure_mode: FailureMode) {
+    let cluster = WebCluster::start("host", &[]);
+    let client = cluster.client();
     wait("all calls stay on the host", || {
         equals(answered_by(client, "near"), BATCH)
     });
-    set_sickness(client, Some(sickness));
+    set_failure_mode(client, Some(failure_mode));
     wait_mostly_answered_by(client, "far");
-    site.are_both_alive().unwrap();
-    set_sickness(client, None);
+    cluster.are_both_alive().unwrap();
+    set_failure_mode(client, None);
     wait("all calls return", || {
         equals(answered_by(client, "near"), BATCH)
     });
@@ -125,12 +125,12 @@ fn clients_leave_a_near_instance_and_return(sickness: Sickness) {
 
 #[test]
 fn clients_leave_a_near_instance_that_fails_and_return() {
-    clients_leave_a_near_instance_and_return(Sickness::Fails);
+    clients_leave_a_near_instance_and_return(FailureMode::Fails);
 }
 
 #[test]
 fn clients_leave_a_near_instance_that_hangs_and_return() {
-    clients_leave_a_near_instance_and_return(Sickness::Hangs);
+    clients_leave_a_near_instance_and_return(FailureMode::Hangs);
 }
 
 #[test]
@@ -139,42 +139,42 @@ fn clients_stay_with_a_failing_loopback_instance() {
     let lab = Lab::new(&HOSTS);
     let client = lab.host(0);
     let token = join_token(&lab, client, "").token();
-    let engines = [0, 1].map(|host| Engine::launch(&lab, lab.host(host), &[]));
+    let daemons = [0, 1].map(|host| DockerDaemon::launch(&lab, lab.host(host), &[]));
     let _agents = [0, 1].map(|host| {
-        let engine = &engines[host];
-        engine.wait();
-        engine.import_backend(&lab, Path::new(BACKEND), IMAGE);
-        engine.cli(&format!(
+        let daemon = &daemons[host];
+        daemon.wait();
+        daemon.import_backend(&lab, Path::new(BACKEND), IMAGE);
+        daemon.cli(&format!(
             "run -d --name web -p 127.0.0.1:{PORT}:80 -l ServiceName=web -l ServicePort_80={SERVICE_PORT} \
              -l HealthCheck=Tcp {IMAGE} /lab-backend 0.0.0.0:80 {}",
             HOSTS[host]
         ));
-        let agent = engine.agent(&lab, host).without("SIDECAR_CLUSTER_NAME");
-        agent.without("SIDECAR_SEEDS").env("SIDECAR_JOIN", &token).start()
+        let agent = daemon.agent(&lab, host).env_remove("SIDECAR_CLUSTER_NAME");
+        agent.env_remove("SIDECAR_SEEDS").env("SIDECAR_JOIN", &token).start()
     });
-    succeeds(client, "wait web --count 2 --timeout 60s");
+    cli_ok(client, "wait web --count 2 --timeout 60s");
     wait("all calls stay on the host", || {
         equals(answered_by(client, "near"), BATCH)
     });
 
-    set_sickness(client, Some(Sickness::Fails));
+    set_failure_mode(client, Some(FailureMode::Fails));
     throughout("the client gets the instance's errors", LONG_ENOUGH, || {
         let response = client.get(proxied(SERVICE_PORT), "/").map_err(describe)?;
         equals(response.status, 500)
     });
     // The other instance was within reach all the time.
-    engines[0].docker(&["kill", "web"]);
+    daemons[0].docker(&["kill", "web"]);
     wait_served(client, SERVICE_PORT, "far");
 }
 
 #[test]
 fn failing_instance_keeps_its_share_without_avoidance() {
-    let site = Site::start("any", &[("SIDECAR_PROXY_AVOID_FAILING", "false")]);
-    let client = site.client();
+    let cluster = WebCluster::start("any", &[("SIDECAR_PROXY_AVOID_FAILING", "false")]);
+    let client = cluster.client();
     wait("both instances serve", || {
         balances(client, SERVICE_PORT, &HOSTS)
     });
-    set_sickness(client, Some(Sickness::Fails));
+    set_failure_mode(client, Some(FailureMode::Fails));
     let (mut calls, mut answered) = (0, 0);
     throughout("the client calls", LONG_ENOUGH, || {
         answered += answered_by(client, "far");
@@ -190,8 +190,8 @@ fn failing_instance_keeps_its_share_without_avoidance() {
 /// errors.
 #[test]
 fn avoided_instance_is_reported_until_it_recovers() {
-    let site = Site::start("any", &[]);
-    let (client, other) = (site.client(), site.lab.host(1));
+    let cluster = WebCluster::start("any", &[]);
+    let (client, other) = (cluster.client(), cluster.lab.host(1));
     wait("both instances serve", || {
         balances(client, SERVICE_PORT, &HOSTS)
     });
@@ -202,7 +202,7 @@ fn avoided_instance_is_reported_until_it_recovers() {
         failures.fetch_add(has_failed.into(), Ordering::Relaxed);
         calls.fetch_add(1, Ordering::Relaxed);
     };
-    set_sickness(client, Some(Sickness::Fails));
+    set_failure_mode(client, Some(FailureMode::Fails));
     while_probing(PAUSE, call, || {
         wait("less than 4% of all calls have failed", || {
             let (failures, calls) = (count(&failures), count(&calls));
@@ -218,13 +218,13 @@ fn avoided_instance_is_reported_until_it_recovers() {
             });
         }
         wait("the log reports it", || {
-            contains(site.agents[0].log(), AVOIDED)
+            contains(cluster.agents[0].log(), AVOIDED)
         });
 
-        set_sickness(client, None);
+        set_failure_mode(client, None);
         for host in [client, other] {
             // Failed calls are remembered for a minute.
-            eventually("`status` is quiet", 2 * SETTLED, || {
+            eventually("`status` is quiet", 2 * WAIT_TIMEOUT, || {
                 contains(cli(host, "status").1, "no problems found")
             });
         }

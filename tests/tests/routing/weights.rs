@@ -18,7 +18,7 @@ fn built_in_proxy_follows_weights() {
         announce(&lab, &mut agent, &services);
         // The proxy also prefers the faster instance, so shares vary while the machine is busy.
         wait("shares follow the weights", || {
-            let counts = host.answers(PORT, 100)?;
+            let counts = host.count_responses(PORT, 100)?;
             let first = counts.get("first").copied().unwrap_or_default();
             ensure(first.abs_diff(percent) <= 3, counts)
         });

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use blackbox::{Engine, IMAGE, Lab, ProjectDirectory, Release, sidecar};
+use blackbox::{DockerDaemon, IMAGE, Lab, ProjectDirectory, Release, sidecar};
 
 use super::replace;
 use crate::{
@@ -34,7 +34,7 @@ fn web_and_database() -> String {
 
 fn deploy(project: &ProjectDirectory<'_>, build: &Path, services: &str) {
     let build = build.display();
-    project.types(&format!(
+    project.run(&format!(
         "{build} compose {services} && docker compose up -d --wait"
     ));
 }
@@ -52,33 +52,35 @@ fn outdated_stand_in_is_kept_until_it_is_renewed() {
 fn upgrade_project_of(earlier: Release) {
     let lab = Lab::new(&["front", "back"]);
     let (host, release) = (lab.host(0), earlier.program());
-    let engines = [
-        Engine::start_newest(&lab, host, "front"),
-        Engine::start(&lab, lab.host(1), "back"),
+    let daemons = [
+        DockerDaemon::start_newest(&lab, host, "front"),
+        DockerDaemon::start(&lab, lab.host(1), "back"),
     ];
     let token = join_token(&lab, host, "").token();
     let mut agents = [0, 1].map(|host| {
         let agent = private(&lab, host, &token).program(&release);
         let agent = agent.env("SIDECAR_DISCOVERY", "docker");
-        agent.env("DOCKER_URL", &engines[host].url()).start()
+        agent.env("DOCKER_URL", &daemons[host].url()).start()
     });
     agents.iter().for_each(wait_ready);
     let [front, back] =
-        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &engines[host], "shop"));
+        [0, 1].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
     for (project, service) in [(&back, "db"), (&front, "web")] {
         project.write("compose.yaml", &web_and_database());
         deploy(project, &release, service);
     }
-    let database = || engines[1].inspect("shop-db-1")["State"]["StartedAt"].clone();
+    let database = || daemons[1].inspect("shop-db-1")["State"]["StartedAt"].clone();
     let first_start = database();
-    let networks = &engines[0].inspect("shop-db-1")["NetworkSettings"]["Networks"];
+    let networks = &daemons[0].inspect("shop-db-1")["NetworkSettings"]["Networks"];
     let ip = networks["shop_default"]["IPAddress"].as_str().unwrap();
     let stand_in = SocketAddr::new(ip.parse().unwrap(), 80);
 
     let (mut calls, mut failures) = (0, Vec::new());
     let call = || {
         calls += 1;
-        let response = host.get_patiently(stand_in, "/", SETTLED).map_err(describe);
+        let response = host
+            .get_with_timeout(stand_in, "/", WAIT_TIMEOUT)
+            .map_err(describe);
         failures.extend(
             response
                 .and_then(|response| equals(response.body, "back"))
@@ -93,7 +95,7 @@ fn upgrade_project_of(earlier: Release) {
                 replace(agent, &build);
             }
             kept.write_all(b"\r\n").unwrap();
-            kept.set_read_timeout(Some(SETTLED)).unwrap();
+            kept.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
             assert!(read_to_string(kept).unwrap().ends_with("back"), "{build:?}");
             // Without services, the command takes them from the override file of the other build.
             deploy(&back, &build, "");
@@ -105,15 +107,15 @@ fn upgrade_project_of(earlier: Release) {
     assert!(calls > 10, "{calls} calls");
 
     // Only now does the stand-in depend on this proxy for its health.
-    front.types("docker restart shop-db-1 && docker compose up -d --wait");
-    let version = front.types("docker exec shop-db-1 /sidecar --version");
+    front.run("docker restart shop-db-1 && docker compose up -d --wait");
+    let version = front.run("docker exec shop-db-1 /sidecar --version");
     assert_eq!(contains(version, earlier.version), Ok(()));
-    let answer = front.types("docker exec shop-web-1 /bin/busybox wget -qO- http://db/");
+    let answer = front.run("docker exec shop-web-1 /bin/busybox wget -qO- http://db/");
     assert_eq!(answer, "back");
 
     // An upgrade keeps the program of stand-ins, until the user asks.
     deploy(&front, &sidecar(), "--renew-stand-ins");
-    let version = front.types("docker exec shop-db-1 /sidecar --version");
+    let version = front.run("docker exec shop-db-1 /sidecar --version");
     // The stand-in image last changed in 0.6.0, so later stand-ins are not outdated.
     let expected = match earlier.is_before("0.6.0") {
         true => env!("CARGO_PKG_VERSION"),

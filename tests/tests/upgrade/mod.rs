@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::fixtures::{
-    agent::{stop, succeeds, write_services},
+    agent::{cli_ok, stop, write_services},
     check::*,
     plane::*,
 };
@@ -47,7 +47,7 @@ fn shop() -> Value {
 fn backend(lab: &Lab, host: usize) -> Process {
     let (name, listen) = (NAMES[host], any(PORT).to_string());
     let command = [env!("CARGO_BIN_EXE_lab-backend"), &listen, name];
-    lab.program(host, &format!("backend-{name}"), &command)
+    lab.spawn(host, &format!("backend-{name}"), &command)
 }
 
 /// Stops an agent without a graceful leave and starts this build in its place.
@@ -99,7 +99,7 @@ fn members_show_the_version_of_a_host_before_and_after_its_upgrade() {
     let _alpha = AgentBuilder::new(&lab, 0).start();
     let mut beta = AgentBuilder::new(&lab, 1).program(&before()).start();
     let beta_runs = |version: &str| {
-        let table = succeeds(lab.host(0), "members");
+        let table = cli_ok(lab.host(0), "members");
         let row = table.lines().find(|row| row.starts_with("beta "));
         let cell = row.and_then(|row| row.split_whitespace().last());
         ensure(cell.is_some_and(|cell| cell.starts_with(version)), &table)
@@ -178,7 +178,7 @@ fn every_data_plane_follows_changes_during_and_after_upgrades() {
             let (drained, program) = (&hosts[(number + 1) % hosts.len()], build.display());
             execute(drained, &format!("{program} drain shop --wait")).unwrap();
             let avoids_drained = |host: &Host| {
-                let counts = host.answers(SHOP, 3 * hosts.len())?;
+                let counts = host.count_responses(SHOP, 3 * hosts.len())?;
                 ensure(!counts.contains_key(&drained.name), (&host.name, counts))
             };
             // A drain that this build has confirmed holds for every request that follows.
@@ -231,7 +231,7 @@ fn drains_and_settings_survive_upgrade_and_downgrade() {
     for build in [sidecar(), before()] {
         replace(&mut agent, &build);
         assert_eq!(has(&agent, Status::Draining), Ok(()), "{build:?}");
-        assert_eq!(agent.mentions("level=error"), 0);
+        assert_eq!(agent.count_log_lines("level=error"), 0);
         let log = agent.log();
         for (name, _) in &settings {
             let warning = format!("{name} is not a known setting");

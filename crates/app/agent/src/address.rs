@@ -11,7 +11,7 @@ use catalog::LocalHost;
 use cluster_state::status::ClusterStatus;
 use config::{
     Config,
-    advertise::{AddressSelector, no_advertisable_address_problem},
+    advertise::{AddressSelector, no_address_problem},
 };
 use net::{
     advertise::{AdvertisedAddress, AdvertisedAddressSource},
@@ -84,7 +84,7 @@ impl Agent {
         let mut reporter = ProblemReporter::default();
         reporter.replace_problems(
             (advertised.rule == AdvertisedAddressSource::LoopbackFallback)
-                .then(|| no_advertisable_address_problem().into_warning()),
+                .then(|| no_address_problem().into_warning()),
         );
         let bound = gossip.local_addr();
         selector.is_v4_only = bound.is_ipv4();

@@ -67,7 +67,7 @@ pub(super) struct ApiDependencies {
 impl Agent {
     /// Publishes what `/ready` is waiting for: pending start-up steps, a data plane that does not
     /// apply new routes, a stale catalog, or a cluster that rejects this host.
-    pub(super) fn start_readiness_publisher(
+    pub(super) fn publish_readiness(
         &self,
         views_rx: &watch::Receiver<Arc<RoutingView>>,
         are_routes_applied_rx: watch::Receiver<bool>,
@@ -75,7 +75,7 @@ impl Agent {
         is_excluded_rx: watch::Receiver<bool>,
     ) -> watch::Receiver<Vec<&'static str>> {
         let (pending_tx, pending_rx) = watch::channel(views_rx.borrow().pending_steps.clone());
-        let publish = readiness::publish_unmet_readiness_conditions(
+        let publish = readiness::publish_unmet_conditions(
             views_rx.clone(),
             are_routes_applied_rx,
             is_current_rx,
@@ -135,11 +135,7 @@ impl Agent {
             gossip.watch_members(),
         ));
         let event_log = Arc::new(EventLog::starting_now());
-        self.spawn_until_shutdown(
-            event_log
-                .clone()
-                .record_changes_and_wake_clients(inputs.changes),
-        );
+        self.spawn_until_shutdown(event_log.clone().follow_journal(inputs.changes));
         let api = Api {
             views_rx: inputs.views_rx,
             local: status,
@@ -158,8 +154,8 @@ impl Agent {
             event_log,
             hosts,
             proxy: inputs.plane,
-            engine: self.docker_settings(),
-            page: Arc::new(http::WebUi::load(config.api.ui_directory.as_deref())),
+            daemon: self.docker_settings(),
+            web_ui: Arc::new(http::WebUi::load(config.api.ui_directory.as_deref())),
             profiler: config.api.profiler.then(http::ProfilerLock::default),
             settings: config::print::settings_response_json(config).into(),
             encrypted: Arc::new(move || gossip.is_encrypting()),
@@ -179,7 +175,7 @@ impl Agent {
                 forget_companion_tx: inputs.forget_companion_tx,
             })),
         };
-        self.start_shutdown_drain_on_sigusr2(api.clone());
+        self.drain_on_sigusr2(api.clone());
         self.start_http_server(api, api_logged);
     }
 
@@ -187,13 +183,13 @@ impl Agent {
     /// source.
     pub(super) fn docker_settings(&self) -> Option<DockerSettings> {
         let config = &self.config;
-        let has_engine = match &config.discovery {
+        let has_daemon = match &config.discovery {
             config::DiscoverySourceSelection::Automatic => true,
             config::DiscoverySourceSelection::Chosen(sources) => {
                 sources.contains(&discovery::SourceName::Docker)
             }
         };
-        has_engine.then(|| DockerSettings {
+        has_daemon.then(|| DockerSettings {
             endpoint: config.docker.clone(),
             naming: config.docker_naming.clone(),
             resolver: self.resolver.clone(),
@@ -220,7 +216,7 @@ impl Agent {
         // `sidecar join` or `sidecar invite`, which store a join line. On a host that is configured
         // through environment variables, the API stays open, because scripts may rely on it.
         AccessPolicy::new(tokens_rx, api.token_reads, api.names.clone())
-            .with_token_required_for_public_ips(self.config.has_stored_join_line)
+            .with_public_token_required(self.config.has_stored_join_line)
     }
 
     fn start_tls_reloader(&self) -> Option<TlsTerminator> {

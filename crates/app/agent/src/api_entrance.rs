@@ -51,14 +51,14 @@ impl Agent {
 /// `api_alias`. That is the separate loopback address by which the API recognises clients that come
 /// through a proxy.
 fn routes_with_api_alias(routes: &Routes, api_alias: ApiLoopbackAlias) -> Routes {
-    let is_api = api_alias.connection_reaches_api_matcher(routes.host);
+    let is_api = api_alias.api_address_matcher(routes.host);
     // Never rewrite an address that lies in a container's own network namespace. Even if it equals
     // the API's address, it refers to that container.
     let namespaces = &routes.tunnels.namespaces;
     let is_api = |to: SocketAddr| is_api(to) && !namespaces.contains_key(&to.ip());
     let mut diverted = routes.clone();
     for by_port in [&mut diverted.by_port, &mut diverted.after_ramp_up] {
-        redirect_api_endpoints_to_alias(by_port, is_api, api_alias.address);
+        redirect_api_to_alias(by_port, is_api, api_alias.address);
     }
     for (tag, target) in &routes.tunnels.targets {
         if target.protocol == Protocol::Tcp && is_api(target.address) {
@@ -70,7 +70,7 @@ fn routes_with_api_alias(routes: &Routes, api_alias: ApiLoopbackAlias) -> Routes
     diverted
 }
 
-fn redirect_api_endpoints_to_alias(
+fn redirect_api_to_alias(
     by_port: &mut PortMap<Route>,
     is_api: impl Fn(SocketAddr) -> bool,
     api_alias: SocketAddr,

@@ -26,7 +26,7 @@ impl Agent {
         let following = reader.clone();
         self.spawn_until_shutdown(async move { following.deploys.watch_container_exits().await });
         let handler_collector = reader.clone();
-        let handler = self.to_blocking_query_handler(async move |query: HostReportQuery| {
+        let handler = self.blocking_handler(async move |query: HostReportQuery| {
             Some(handler_collector.build_local_host_report(&query).await)
         });
         gossip.responder.add_handler(handler);

@@ -49,7 +49,7 @@ impl Agent {
         let kind = self.config.proxy;
         let mut others = planes.clone();
         if kind.builtin_proxy_port_scope() == BuiltinProxyPortScope::Fallback {
-            let (delayed, forward) = takeover::hold_routes_until_builtin_applies(&planes);
+            let (delayed, forward) = takeover::hold_routes_for_builtin(&planes);
             others = delayed;
             self.spawn_until_shutdown(forward);
         }
@@ -76,12 +76,12 @@ impl Agent {
                 predecessor_rx,
             );
         }
-        self.spawn_until_shutdown(super::stand_ins::watch_service_name_routing_faults(
+        self.spawn_until_shutdown(super::stand_ins::watch_name_routing(
             self.host_tx.subscribe(),
             planes.clone(),
         ));
         self.start_xds(&others, bind_ip.filter(|_| kind == DataPlaneKind::Envoy));
-        self.start_replacing_previous_proxies(planes.clone(), bind_ip, predecessor_tx);
+        self.replace_previous_proxies(planes.clone(), bind_ip, predecessor_tx);
         let plane = kind.name().into();
         let stand_ins = stand_ins.map(|directory| schema::StandInMountDirectory {
             path: directory.display().to_string(),
@@ -122,10 +122,7 @@ impl Agent {
     fn start_external_data_plane(&self, kind: DataPlaneKind, planes: &DataPlaneRunner) -> IpAddr {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind == DataPlaneKind::Envoy);
-        let bind = self.choose_and_add_service_bind_ip(
-            of_envoy.unwrap_or(config.bind_ip),
-            kind.display_name(),
-        );
+        let bind = self.set_up_bind_ip(of_envoy.unwrap_or(config.bind_ip), kind.display_name());
         kind.start(DataPlaneSetup {
             planes,
             tasks: &self.tasks,
@@ -249,7 +246,7 @@ impl Agent {
     /// Starts the task that replaces the proxies left by a previous agent with different settings.
     /// The old proxies keep serving until this agent has routes. The task cancels `proxy_ready`
     /// once the new proxies serve.
-    fn start_replacing_previous_proxies(
+    fn replace_previous_proxies(
         &self,
         planes: DataPlaneRunner,
         bind: Option<IpAddr>,
@@ -272,8 +269,7 @@ impl Agent {
             ready,
         };
         #[cfg(target_os = "linux")]
-        let predecessor =
-            worker::find_or_stop_previous_worker(gossip_port, self.needs_builtin_proxy());
+        let predecessor = worker::find_or_stop_previous(gossip_port, self.needs_builtin_proxy());
         #[cfg(not(target_os = "linux"))]
         let predecessor = std::future::ready(PreviousProxy::Absent);
         self.spawn_until_shutdown(proxy_takeover.run(predecessor));
@@ -282,7 +278,7 @@ impl Agent {
     /// Returns the IP address at which to serve the services, and adds it to this host if
     /// necessary. A seed's address is never added, because this host could then no longer reach
     /// that seed.
-    fn choose_and_add_service_bind_ip(&self, wanted: IpAddr, plane: &str) -> IpAddr {
+    fn set_up_bind_ip(&self, wanted: IpAddr, plane: &str) -> IpAddr {
         let wanted = self
             .config
             .fallback_loopback_bind_ip(wanted)
@@ -290,7 +286,7 @@ impl Agent {
         let mut seeds = self.config.seeds.iter();
         let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
         let (bind, problem) = if is_seed && !bind_address::host_has_address(wanted) {
-            let problem = bind_address::cannot_add_address_problem(
+            let problem = bind_address::cannot_add_problem(
                 wanted,
                 "a seed has this address, so it belongs to another host",
             );
@@ -301,10 +297,10 @@ impl Agent {
                 Some(problem.with_remedy(remedy).with_command("")),
             )
         } else {
-            bind_address::assign_bind_address_or_fall_back(wanted, plane)
+            bind_address::assign_or_fall_back(wanted, plane)
         };
         self.publish_bind_address(bind);
-        self.spawn_until_shutdown(bind_address::keep_bind_address_assigned(bind, problem));
+        self.spawn_until_shutdown(bind_address::keep_assigned(bind, problem));
         bind
     }
 
@@ -319,7 +315,7 @@ impl Agent {
                 host.can_redirect_ports =
                     proxy::nft::can_redirect(bind, self.config.gossip_bind.port());
                 host.can_steer_connections =
-                    host.address != Some(bind) && proxy::steering::can_steer_connections_for(bind);
+                    host.address != Some(bind) && proxy::steering::can_steer(bind);
             }
             host.agent_ports = self.reserved_agent_ports();
             host.agent_ports.extend(

@@ -32,7 +32,7 @@ impl Agent {
         #[cfg(target_os = "linux")]
         if let Some(ip) = services.filter(|ip| *ip == address.ip() || address.ip().is_unspecified())
         {
-            self.register_zone_with_resolved((ip, address.port()).into());
+            self.register_dns_zone((ip, address.port()).into());
         }
         self.tasks.spawn_blocking(move || {
             dns::run(address, zone_settings, views_rx, &server_status, &shutdown);
@@ -46,7 +46,7 @@ impl Agent {
     /// services' bind address, which the agent owns. So nothing is registered for a wildcard,
     /// loopback or advertised address.
     #[cfg(target_os = "linux")]
-    fn register_zone_with_resolved(&self, server: std::net::SocketAddr) {
+    fn register_dns_zone(&self, server: std::net::SocketAddr) {
         let ip = server.ip();
         if ip.is_unspecified() || is_loopback(&ip) || ip == self.advertised_ip() {
             return;

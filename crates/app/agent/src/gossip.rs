@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cluster_state::{
     attachment_state::GossipAttachmentState,
-    data_homes::machine_copy::ClonedMachineQuery,
+    data_homes::cloned_machine::ClonedMachineQuery,
     detached::{ReachProber, change_feed::ChangeFeed, follower::CatalogFollower},
     gossip_delegate::CatalogDelegate,
     join::{GossipKeyFetcher, SeedJoiner, known_members::KnownMembers},
@@ -29,7 +29,7 @@ use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::Stat
 
 /// Capacity of the queue of incoming connections from other agents. The gossip node never admits
 /// more than this many at a time.
-const AGENT_CONNECTION_QUEUE_DEPTH: usize = 256;
+const CONNECTION_QUEUE_DEPTH: usize = 256;
 
 /// The running gossip node, before its events are handed to the catalog writer.
 pub(super) struct RunningGossip {
@@ -39,7 +39,7 @@ pub(super) struct RunningGossip {
     /// The result of checking whether this machine is a clone of a host that holds a stateful
     /// service's data. The same value is sent to other hosts as the query of that check, which is
     /// why it includes this host's name and address.
-    pub(super) clone_check: ClonedMachineQuery,
+    pub(super) clone_query: ClonedMachineQuery,
     /// Responds to queries from other agents.
     pub(super) responder: Arc<QueryResponder>,
     /// The store of gossip keys, if this agent was started with a join token.
@@ -69,7 +69,7 @@ impl Agent {
         let config = self
             .gossip_config(advertised, keys.as_ref(), &stored.members)
             .await?;
-        let (connections_tx, connections_rx) = mpsc::channel(AGENT_CONNECTION_QUEUE_DEPTH);
+        let (connections_tx, connections_rx) = mpsc::channel(CONNECTION_QUEUE_DEPTH);
         let started = self
             .start_gossip_node(config, Arc::new(state), views_rx, connections_tx)
             .await;
@@ -79,11 +79,9 @@ impl Agent {
             }
             StartError::Config(_) => error.into(),
         })?;
-        startup_log::log_gossip_address_and_encryption(advertised, &handle);
-        let clone_check = self
-            .start_machine_clone_check(&handle, &responder, stored)
-            .await;
-        if clone_check.is_copy {
+        startup_log::log_gossip_settings(advertised, &handle);
+        let clone_query = self.start_clone_check(&handle, &responder, stored).await;
+        if clone_query.is_clone {
             // A machine that was cloned from another host must stay out of gossip. Not joining is
             // not enough, because members may contact the clone if its address is among their
             // seeds. So also tell the gossip node to stay out of the cluster.
@@ -113,7 +111,7 @@ impl Agent {
             status_tx.clone(),
             self.host_tx.clone(),
         ));
-        let (guests_tx, guests_rx) = mpsc::channel(AGENT_CONNECTION_QUEUE_DEPTH);
+        let (guests_tx, guests_rx) = mpsc::channel(CONNECTION_QUEUE_DEPTH);
         if let Some(keys) = &keys {
             self.start_gossip_key_tasks(keys, &handle, &responder, connections_rx, guests_tx);
         }
@@ -121,7 +119,7 @@ impl Agent {
             handle,
             events_rx,
             suspend_detector: awake,
-            clone_check,
+            clone_query,
             responder,
             keys: keys.and_then(|keys| keys.store),
         };
@@ -167,10 +165,10 @@ impl Agent {
             zone: &config.locality.zone,
             region: &config.locality.region,
             tunnels: (keyring.is_some() && cfg!(target_os = "linux")).then_some(tunnels),
-            host_key: keys.map(|keys| keys.own.fingerprint),
+            host_key: keys.map(|keys| keys.identity.fingerprint),
             started: Some(cluster_state::writer::now().wall),
             version: Some(self.version),
-            membership: Some(members.cluster_id_and_seed_hash()),
+            affiliation: Some(members.cluster_id_and_seed_hash()),
             ..MemberMeta::new(&config.cluster_name)
         };
         let (verify_incoming, verify_outgoing) = match &document {
@@ -181,7 +179,7 @@ impl Agent {
             cluster_name: config.cluster_name.clone(),
             bind: address::gossip_bind_address(config, advertised),
             meta: meta.encode()?,
-            membership: Some(member_meta::CLUSTER_ID_AND_SEED_HASH_CODEC),
+            affiliation_codec: Some(member_meta::AFFILIATION_CODEC),
             outsiders: members.outsiders.clone(),
             lazy_push: Some(member_meta::is_agent),
             delegate_versions: config.delegate_versions,
@@ -202,7 +200,7 @@ impl Agent {
     /// Starts the tasks that test whether other hosts can connect to this one. While other hosts
     /// cannot, gossip does not reach this host, so the tasks fetch the catalog's changes from those
     /// hosts instead. Returns a channel that says whether the catalog is up to date.
-    pub(super) fn start_inbound_reachability_probes(
+    pub(super) fn start_reachability_probes(
         &self,
         gossip: &memberlist::Handle,
         views_rx: &watch::Receiver<Arc<RoutingView>>,

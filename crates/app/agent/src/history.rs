@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use catalog::CatalogInstanceChange;
-use cluster_state::state_machine::MemberJoinOrDeparture;
+use cluster_state::state_machine::MemberChange;
 use history::{
     HistoryRecorder,
     collect::{self, ClusterHistoryReader},
@@ -25,7 +25,7 @@ impl Agent {
         directory: StateDirectory,
         gossip: &RunningGossip,
         changes: &SharedJournal<CatalogInstanceChange>,
-        members: &SharedJournal<MemberJoinOrDeparture>,
+        members: &SharedJournal<MemberChange>,
         views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> ClusterHistoryReader {
         let own = HistoryRecorder::load(directory.clone()).await;

@@ -37,12 +37,12 @@ use super::Agent;
 /// Interval between checks for guests whose invitation has expired. The proxy itself rejects a
 /// guest as soon as it expires. This check only cleans up: it makes the proxy forget the addresses
 /// to which the guest was allowed to open tunnels.
-const GUEST_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const GUEST_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// This host's key pair and gossip key store. Exists only if gossip has a key.
 pub(super) struct HostKeys {
     /// This host's identity, including its key pair.
-    pub(super) own: HostIdentity,
+    pub(super) identity: HostIdentity,
     /// The gossip keys, if this agent was started with a join token.
     pub(super) store: Option<Arc<KeyStore>>,
 }
@@ -70,11 +70,23 @@ impl Agent {
             let host = host_identity_settings(&config, ip);
             let GossipKeySource::Token(token) = &config.gossip_security.keys else {
                 let (own, seed) = load_identity(&directory, host)?;
-                return Ok((HostKeys { own, store: None }, seed));
+                return Ok((
+                    HostKeys {
+                        identity: own,
+                        store: None,
+                    },
+                    seed,
+                ));
             };
             let (store, seed) = KeyStore::open(directory, token, host)?;
             let (own, store) = (store.identity().clone(), Some(Arc::new(store)));
-            Ok((HostKeys { own, store }, seed))
+            Ok((
+                HostKeys {
+                    identity: own,
+                    store,
+                },
+                seed,
+            ))
         });
         let (keys, seed) = opened
             .await
@@ -82,7 +94,7 @@ impl Agent {
         self.host_tx
             .send_modify(|host| host.tunnel_trust.host_key = Some(seed));
         if let Some(store) = &keys.store {
-            self.start_guest_and_expulsion_publisher(store);
+            self.start_roster_publisher(store);
         }
         Ok(Some(keys))
     }
@@ -90,16 +102,16 @@ impl Agent {
     /// Publishes the expelled hosts and the valid guests now, and starts a task that publishes them
     /// again after each change. The first publication is synchronous, so that the first routes
     /// already include them.
-    fn start_guest_and_expulsion_publisher(&self, store: &KeyStore) {
+    fn start_roster_publisher(&self, store: &KeyStore) {
         let (mut trust_rx, host_tx) = (store.subscribe(), self.host_tx.clone());
-        publish_guests_and_expulsions(&trust_rx.borrow_and_update(), &host_tx);
+        publish_roster(&trust_rx.borrow_and_update(), &host_tx);
         self.spawn_until_shutdown(async move {
             // The loop ends when the key store, which owns the sender, is dropped.
             while !matches!(
-                timeout(GUEST_EXPIRY_CHECK_INTERVAL, trust_rx.changed()).await,
+                timeout(GUEST_EXPIRY_INTERVAL, trust_rx.changed()).await,
                 Ok(Err(_))
             ) {
-                publish_guests_and_expulsions(&trust_rx.borrow_and_update(), &host_tx);
+                publish_roster(&trust_rx.borrow_and_update(), &host_tx);
             }
         });
     }
@@ -114,7 +126,7 @@ impl Agent {
         guests_tx: mpsc::Sender<IncomingGuest>,
     ) {
         self.spawn_until_shutdown(problems::report_duplicate_host_key(
-            keys.own.name.clone(),
+            keys.identity.name.clone(),
             gossip.clone(),
         ));
         if let Some((store, line)) = keys.store.as_ref().zip(self.config.join_line_source()) {
@@ -128,7 +140,7 @@ impl Agent {
             return;
         }
         self.spawn_until_shutdown(
-            KeyServer::ManualKeys(keys.own.clone(), gossip.clone()).serve(connections_rx),
+            KeyServer::ManualKeys(keys.identity.clone(), gossip.clone()).serve(connections_rx),
         );
         self.spawn_until_shutdown(problems::report_manual_key_problems(gossip.clone()));
         compat::serve_manual_keys(responder, gossip.clone());
@@ -149,7 +161,7 @@ pub(super) fn host_identity_settings(config: &Config, ip: IpAddr) -> HostIdentit
     }
 }
 
-fn publish_guests_and_expulsions(trust: &TrustState, host_tx: &watch::Sender<LocalHost>) {
+fn publish_roster(trust: &TrustState, host_tx: &watch::Sender<LocalHost>) {
     let (now, guests) = (SystemTime::now().into(), trust.roster.guests.iter());
     let valid = guests.filter(|(_, guest)| guest.is_valid(now));
     let guests = BTreeMap::from_iter(valid.map(|(key, guest)| (*key, guest.access.clone())));

@@ -22,9 +22,8 @@ impl Agent {
             resolver: self.resolver.clone(),
         };
         let handler_reader = reader.clone();
-        let handler = self.to_blocking_query_handler(async move |query| {
-            Some(handler_reader.respond(query).await)
-        });
+        let handler =
+            self.blocking_handler(async move |query| Some(handler_reader.respond(query).await));
         gossip.responder.add_handler(handler);
         reader
     }

@@ -211,7 +211,7 @@ impl JoinRequestHandler {
         let token = match &config.gossip_security.keys {
             GossipKeySource::None => self.new_cluster_token(agent).await?,
             GossipKeySource::Token(token)
-                if address.is_some() && self.is_only_host_of_new_cluster(agent, token).await =>
+                if address.is_some() && self.is_alone_in_new_cluster(agent, token).await =>
             {
                 token.clone()
             }
@@ -231,7 +231,7 @@ impl JoinRequestHandler {
 
     /// Returns whether this host started a new cluster with `sidecar invite`, and no other host has
     /// joined since. `token` is the join line that this host currently uses.
-    async fn is_only_host_of_new_cluster(&self, agent: &Agent, token: &JoinToken) -> bool {
+    async fn is_alone_in_new_cluster(&self, agent: &Agent, token: &JoinToken) -> bool {
         agent.config.join_line_source() == Some(JoinLineSource::Stored)
             && !token.is_invitation
             && self.live_and_lost_peer_names(agent).await.is_empty()
@@ -270,7 +270,7 @@ impl JoinRequestHandler {
             run_blocking_work(move || state_files::load_or_create_cluster_key(&directory, &name))
                 .await;
         Ok(JoinToken {
-            key: key.map_err(|error| cluster_key_creation_problem(self.directory.path(), error))?,
+            key: key.map_err(|error| key_creation_problem(self.directory.path(), error))?,
             is_invitation: false,
             is_open: false,
             is_private: false,
@@ -287,9 +287,7 @@ impl JoinRequestHandler {
         may_leave: bool,
     ) -> Result<JoinRequestDecision, Problem> {
         let config = config_with_join_line(agent, flags, &token)?;
-        let candidate = self
-            .prepare_trial_join_key_store(agent, &token, &config)
-            .await?;
+        let candidate = self.prepare_trial_keys(agent, &token, &config).await?;
         let hosts =
             JoinTokenSeeds::resolve_from_join_token(agent, &token, &config, &self.gossip).await;
         let has_its_keys =
@@ -313,7 +311,7 @@ impl JoinRequestHandler {
             return Ok(JoinRequestDecision::Keep);
         }
         if config.join_line_source() != Some(JoinLineSource::Stored) {
-            return Err(gossip_key_already_configured_problem(&agent.config));
+            return Err(existing_key_problem(&agent.config));
         }
         let converts_plain_text =
             token.is_open && self.keys.is_none() && (hosts.has_peer || is_own_line);
@@ -346,7 +344,7 @@ impl JoinRequestHandler {
         ))
     }
 
-    async fn prepare_trial_join_key_store(
+    async fn prepare_trial_keys(
         &self,
         agent: &Agent,
         token: &JoinToken,
@@ -495,7 +493,7 @@ impl JoinTokenSeeds {
             let of_seed = self.addresses.iter().filter(|(_, other)| *other == seed);
             in_order.extend(of_seed.map(|(address, _)| *address));
         }
-        match candidate.request_admission_from_seeds(&in_order).await {
+        match candidate.ask_seeds_to_admit(&in_order).await {
             Ok(admission) => Ok(admission),
             Err(Some((address, error))) => Err(self.seeds.join_failure_problem(&self.addresses[&address], error.kind, error.reason)),
             Err(None) => Err(self.unresolved.clone().unwrap_or_else(|| {
@@ -529,7 +527,7 @@ fn config_with_join_line(
     })
 }
 
-fn gossip_key_already_configured_problem(config: &Config) -> Problem {
+fn existing_key_problem(config: &Config) -> Problem {
     let variable = match config.gossip_security.keys {
         GossipKeySource::File(_) => "SIDECAR_GOSSIP_KEY_FILE",
         GossipKeySource::Given(_) => "SIDECAR_GOSSIP_KEY",
@@ -545,7 +543,7 @@ fn gossip_key_already_configured_problem(config: &Config) -> Problem {
     )
 }
 
-fn cluster_key_creation_problem(directory: Option<&Path>, error: NewClusterKeyError) -> Problem {
+fn key_creation_problem(directory: Option<&Path>, error: NewClusterKeyError) -> Problem {
     match error {
         NewClusterKeyError::Failed(error) => join_line_store_problem(directory, &error),
         in_use @ NewClusterKeyError::InUse(_) => Problem::failed(

@@ -75,7 +75,7 @@ impl JoinState {
 
 impl Agent {
     /// Publishes the join state, and whether this host [is excluded](JoinState::is_excluded).
-    pub(super) fn start_join_state_publisher(
+    pub(super) fn publish_join_state(
         &self,
         gossip: &Handle,
         keys: Option<Arc<KeyStore>>,

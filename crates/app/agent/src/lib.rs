@@ -8,6 +8,7 @@
 mod address;
 mod api;
 mod api_entrance;
+mod clone_check;
 mod cluster_problems;
 mod data_plane;
 mod dns;
@@ -22,7 +23,6 @@ mod inventories;
 mod join_command;
 mod join_state;
 mod locks;
-mod machine_copy;
 mod route_acks;
 mod services;
 mod stand_ins;
@@ -58,7 +58,7 @@ use routes::RoutingView;
 use sys::{
     journal::{Cursor, Journal, SharedJournal},
     process::{
-        low_descriptor_limit_warning, raise_descriptor_limit,
+        descriptor_limit_warning, raise_descriptor_limit,
         signals::{Signals, StopMode},
     },
     version::Version,
@@ -157,7 +157,7 @@ async fn run_until_reconfigured(
     // previous agent.
     #[cfg(target_os = "linux")]
     let _instance_lock = instance_lock::lock_gossip_port(config.gossip_bind)?;
-    let (config, _directory_locks) = stored_state::lock_non_root_agent_directories(config, flags)?;
+    let (config, _directory_locks) = stored_state::lock_user_directories(config, flags)?;
     let directories = config.user_directories.clone();
     let resolve = || {
         flags
@@ -169,7 +169,7 @@ async fn run_until_reconfigured(
     let mut reporter = ProblemReporter::default();
     let warnings = config.warnings.iter();
     let warnings = warnings.map(|warning| Problem::warning("config", warning));
-    reporter.replace_problems(warnings.chain(low_descriptor_limit_warning()));
+    reporter.replace_problems(warnings.chain(descriptor_limit_warning()));
     let resolver = Resolver::default();
     let mut selector = AddressSelector::new(&config, resolver.clone());
     let advertised = selector.select_address(None).await;
@@ -263,8 +263,8 @@ impl Agent {
             .start_gossip(&advertised, selector, &stored, &views_rx)
             .await?;
         let (keys, responder) = (gossip.keys.clone(), gossip.responder.clone());
-        let is_copy = gossip.clone_check.is_copy;
-        let sources = self.initial_discovery_sources().await;
+        let is_clone = gossip.clone_query.is_clone;
+        let sources = self.initial_sources().await;
         let source_events_rx = self.start_discovery(&sources);
         let (local_rx, listeners_rx) = self.start_health_checks(source_events_rx, &views_rx);
         let handle = gossip.handle.clone();
@@ -292,23 +292,21 @@ impl Agent {
             stored.directory.path(),
         );
         let forget_companion_tx = self.start_companion_plane(&planes, &stored.directory).await;
-        let are_routes_applied_rx =
-            self.start_applied_routes_reporter(&planes, writer.routed_tx.clone());
+        let are_routes_applied_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
         let traffic = self.start_traffic_stats(&planes, &handle, &responder);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let commands_tx = writer.commands_tx.clone();
         // A machine that was cloned from another host stays out of gossip, so report its catalog as
         // permanently out of date. As a result, the agent never becomes ready and serves no guests.
-        let is_current_rx = if is_copy {
+        let is_current_rx = if is_clone {
             watch::channel(false).1
         } else {
-            self.start_inbound_reachability_probes(&handle, &views_rx, &commands_tx, keys.clone())
+            self.start_reachability_probes(&handle, &views_rx, &commands_tx, keys.clone())
         };
         let catalog = (views_rx.clone(), is_current_rx.clone());
         self.start_guest_server(keys.clone(), &handle, guests_rx, catalog, &traffic.own);
-        let (join_state_rx, is_excluded_rx) =
-            self.start_join_state_publisher(&handle, keys.clone());
-        let ready_rx = self.start_readiness_publisher(
+        let (join_state_rx, is_excluded_rx) = self.publish_join_state(&handle, keys.clone());
+        let ready_rx = self.publish_readiness(
             &views_rx,
             are_routes_applied_rx,
             is_current_rx,
@@ -343,7 +341,7 @@ impl Agent {
             join_state_rx,
             writer,
         });
-        if is_copy {
+        if is_clone {
             // A machine that was cloned from another host does not join the cluster. Send `Joined`
             // anyway, so that the catalog writer does not wait for a join. Sending cannot fail: the
             // writer runs until `commands_tx` is dropped.
@@ -370,7 +368,7 @@ impl Agent {
     }
 
     /// Wraps an async query handler in a blocking one, as the query responder requires.
-    fn to_blocking_query_handler<Q, A, F: AsyncFn(Q) -> Option<A>>(
+    fn blocking_handler<Q, A, F: AsyncFn(Q) -> Option<A>>(
         &self,
         handler: F,
     ) -> impl Fn(Q) -> Option<A> + use<Q, A, F> {

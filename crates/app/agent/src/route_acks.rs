@@ -23,7 +23,7 @@ impl Agent {
     /// routed here.
     ///
     /// Returns a channel that says whether the data plane applies new routes in time.
-    pub(super) fn start_applied_routes_reporter(
+    pub(super) fn start_route_acks(
         &self,
         planes: &DataPlaneRunner,
         routed_tx: watch::Sender<AppliedRoutes>,
@@ -64,7 +64,7 @@ async fn report_applied_routes(
             served = planes.reports.served_routes();
         }
         send_if_changed(&are_routes_applied_tx, true);
-        send_if_changed(&routed_tx, build_applied_routes_report(&view, served));
+        send_if_changed(&routed_tx, applied_routes_report(&view, served));
         tokio::select! {
             changed = reports_rx.changed() => changed.ok()?,
             changed = planes.views_rx.changed() => changed.ok()?,
@@ -74,7 +74,7 @@ async fn report_applied_routes(
 
 /// Builds the report that tells the catalog writer that the data planes have applied the routes of
 /// `view`. It includes the ports and instances that they do not serve.
-fn build_applied_routes_report(view: &RoutingView, served: ServedRoutes) -> AppliedRoutes {
+fn applied_routes_report(view: &RoutingView, served: ServedRoutes) -> AppliedRoutes {
     let excluded = view.routes.excluded.iter();
     let mut left_out = served.missing_instances;
     left_out.extend(excluded.map(|instance| (instance.hostname.clone(), instance.id.clone())));

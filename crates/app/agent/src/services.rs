@@ -18,11 +18,11 @@ use super::Agent;
 
 /// Capacity of the queues from discovery to the health checker, and from there to the catalog
 /// writer. Senders wait while a queue is full.
-const DISCOVERY_EVENT_QUEUE_DEPTH: usize = 1024;
+const EVENT_QUEUE_DEPTH: usize = 1024;
 
 impl Agent {
     /// Returns the initial discovery sources.
-    pub(super) async fn initial_discovery_sources(&self) -> Vec<SourceName> {
+    pub(super) async fn initial_sources(&self) -> Vec<SourceName> {
         match &self.config.discovery {
             DiscoverySourceSelection::Chosen(sources) => {
                 if sources.is_empty() {
@@ -45,14 +45,14 @@ impl Agent {
         &self,
         sources: &[SourceName],
     ) -> mpsc::Receiver<(SourceName, SourceEvent)> {
-        let (events_tx, events_rx) = mpsc::channel(DISCOVERY_EVENT_QUEUE_DEPTH);
+        let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_DEPTH);
         let settings = discovery::DiscoverySettings {
             docker: self.config.docker.clone(),
             docker_naming: self.config.docker_naming.clone(),
             docker_rules: discovery::docker::LabelValidationRules {
                 agent_ports: self.reserved_agent_ports(),
                 bind_ip: self.config.bind_ip,
-                check_diagnostics: health::health_check_fix_diagnostics,
+                check_diagnostics: health::fix_diagnostics,
             },
             docker_hold: self.config.docker_outage_grace_period,
             kubernetes: self.config.kubernetes.clone(),
@@ -90,7 +90,7 @@ impl Agent {
         mpsc::Receiver<LocalInstanceUpdate>,
         watch::Receiver<WebhookUrls>,
     ) {
-        let (updates_tx, updates_rx) = mpsc::channel(DISCOVERY_EVENT_QUEUE_DEPTH);
+        let (updates_tx, updates_rx) = mpsc::channel(EVENT_QUEUE_DEPTH);
         let (listeners_tx, listeners_rx) = watch::channel(WebhookUrls::new());
         let (advertise_rx, checks_tx) = (
             self.advertise_tx.subscribe(),
@@ -139,9 +139,7 @@ impl Agent {
         let resolver = self.resolver.clone().with_static_addresses(host_rx.clone());
         Dialer::new(resolver).with_namespace_lookup(move |listed| {
             let host = host_rx.borrow();
-            let (_, namespace) = host
-                .isolated_container_namespaces()
-                .find(|(ip, _)| *ip == listed)?;
+            let (_, namespace) = host.isolated_namespaces().find(|(ip, _)| *ip == listed)?;
             Some(namespace)
         })
     }
@@ -163,6 +161,6 @@ impl Agent {
         // Start the dispatcher here, not in its task, so that it subscribes before the catalog
         // writer makes its first change.
         let dispatcher = WebhookDispatcher::start(settings);
-        self.spawn_until_shutdown(dispatcher.sync_workers_on_listener_changes(listeners_rx));
+        self.spawn_until_shutdown(dispatcher.follow_listeners(listeners_rx));
     }
 }

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use catalog::{LocalComposeContainerIssues, LocalHost};
+use catalog::{ComposeIssues, LocalHost};
 use problem::{Problem, ProblemReporter};
 use proxy::plane::DataPlaneRunner;
 use routes::ExclusionReason;
@@ -16,7 +16,7 @@ use tokio::{sync::watch, time::sleep};
 
 /// Interval between checks of the stand-in containers. A stand-in connects to the proxy within a
 /// second, and is reported only if it is missing in two consecutive checks.
-const STAND_IN_CONNECTED_CHECK_INTERVAL: Duration = Duration::from_secs(4);
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Maximum number of services that a problem report names.
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
@@ -25,18 +25,18 @@ const SERVICES_IN_MESSAGE_MAX: usize = 4;
 ///
 /// A fault is reported only if two consecutive checks find it. The checks pause while the host has
 /// nothing to check.
-pub(super) async fn watch_service_name_routing_faults(
+pub(super) async fn watch_name_routing(
     mut host_rx: watch::Receiver<LocalHost>,
     planes: DataPlaneRunner,
 ) {
     let mut reporter = ProblemReporter::default();
     let mut before = BTreeSet::new();
     loop {
-        let projects = host_rx.borrow_and_update().projects.clone();
+        let projects = host_rx.borrow_and_update().compose_issues.clone();
         let is_idle = projects.stand_ins.is_empty()
             && projects.absent_stand_ins.is_empty()
             && projects.direct.is_empty();
-        let faults = find_service_name_routing_faults(&projects, &planes);
+        let faults = name_routing_faults(&projects, &planes);
         reporter.replace_problems(ServiceNameRoutingFault::ALL.into_iter().filter_map(|kind| {
             let persistent = faults.intersection(&before);
             let services = persistent.filter_map(|(fault, name)| (*fault == kind).then_some(name));
@@ -46,15 +46,15 @@ pub(super) async fn watch_service_name_routing_faults(
         }));
         before = faults;
         if !is_idle {
-            sleep(STAND_IN_CONNECTED_CHECK_INTERVAL).await;
+            sleep(CHECK_INTERVAL).await;
         } else if host_rx.changed().await.is_err() {
             return;
         }
     }
 }
 
-fn find_service_name_routing_faults(
-    projects: &LocalComposeContainerIssues,
+fn name_routing_faults(
+    projects: &ComposeIssues,
     planes: &DataPlaneRunner,
 ) -> BTreeSet<(ServiceNameRoutingFault, String)> {
     let mut unconnected = projects.stand_ins.clone();

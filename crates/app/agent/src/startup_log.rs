@@ -41,17 +41,14 @@ pub(super) fn log_settings(config: &Config, version: Version<'_>) {
         "sidecar {} starts",
         version
     );
-    let chosen = config.non_default_shell_assignments();
+    let chosen = config.non_default_assignments();
     if !chosen.is_empty() {
         info!("non-default settings: {chosen}; `sidecar config` shows all settings");
     }
 }
 
 /// Logs the advertised address and whether gossip is encrypted.
-pub(super) fn log_gossip_address_and_encryption(
-    advertised: &AdvertisedAddress,
-    gossip: &memberlist::Handle,
-) {
+pub(super) fn log_gossip_settings(advertised: &AdvertisedAddress, gossip: &memberlist::Handle) {
     let encrypted = if gossip.is_encrypting() {
         "encrypted"
     } else if gossip.keys_in_use().is_empty() {
@@ -97,7 +94,7 @@ impl Agent {
 
 /// Logs the last line of the start-up: the numbers of hosts and instances that this host knows.
 fn log_ready(snapshot: &Snapshot, state: JoinState) {
-    let instances = || snapshot.services();
+    let instances = || snapshot.instances();
     let healthy = instances().filter(|service| service.is_alive()).count();
     let instances = instances().filter(|service| !service.is_tombstone());
     let (hosts, instances) = (snapshot.members.size(), instances.count());

@@ -36,7 +36,7 @@ pub(super) struct StateFromPreviousRun {
 ///
 /// If a directory cannot be locked, the returned configuration omits that directory and any join
 /// line stored in it.
-pub(super) fn lock_non_root_agent_directories(
+pub(super) fn lock_user_directories(
     mut config: Config,
     flags: &AgentFlags,
 ) -> anyhow::Result<(Config, Vec<File>)> {
@@ -74,7 +74,7 @@ impl Agent {
             let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
             let directory = directory.unwrap_or_default();
             if let Some(path) = directory.path() {
-                command_proof::create_or_clear_command_proof_dir(path);
+                command_proof::prepare_proof_dir(path);
             }
             let drains = drains_file::load(&directory);
             let local_claims = claims_file::load(&directory);
@@ -98,7 +98,7 @@ impl Agent {
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         sys::task::spawn_tracked(
             &self.tasks,
-            containers_file::save_containers_on_change(
+            containers_file::save_on_change(
                 directory,
                 containers,
                 self.host_tx.subscribe(),

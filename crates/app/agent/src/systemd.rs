@@ -35,7 +35,7 @@ pub(super) async fn run_systemd_notifier(
     let ended = tokio::try_join!(
         notify_ready(proxy_ready),
         keep_status_line_updated(pending_rx, join_state_rx),
-        ping_watchdog_while_responsive(commands_tx)
+        ping_watchdog(commands_tx)
     );
     if let Err(error) = ended {
         let remedy =
@@ -79,9 +79,7 @@ async fn keep_status_line_updated(
     }
 }
 
-async fn ping_watchdog_while_responsive(
-    commands_tx: mpsc::Sender<WriterCommand>,
-) -> io::Result<()> {
+async fn ping_watchdog(commands_tx: mpsc::Sender<WriterCommand>) -> io::Result<()> {
     let Some(limit) = sd_notify::watchdog_enabled().filter(|limit| !limit.is_zero()) else {
         return Ok(());
     };

@@ -22,9 +22,8 @@ impl Agent {
         };
         self.spawn_until_shutdown(recorder.run(own.clone()));
         let handler_traffic = own.clone();
-        let handler = self.to_blocking_query_handler(async move |query| {
-            handler_traffic.answer_peer_query(query).await
-        });
+        let handler = self
+            .blocking_handler(async move |query| handler_traffic.answer_peer_query(query).await);
         responder.add_handler(handler);
         let gossip = Some(gossip.clone());
         ClusterTrafficCollector { own, gossip }

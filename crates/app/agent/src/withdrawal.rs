@@ -11,7 +11,7 @@
 
 use std::{env, fs, future::pending, path::Path, time::Duration};
 
-use api::http::{Api, await_clients_moved_to_other_hosts};
+use api::http::{Api, await_clients_moved};
 use problem::{Problem, ProblemReporter};
 use tracing::{info, warn};
 
@@ -23,16 +23,15 @@ use super::Agent;
 const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Name of the marker file that the agent creates in its systemd runtime directory once its
 /// instances are out of rotation. The host's shutdown waits for this file.
-const SHUTDOWN_DRAIN_DONE_MARKER_FILE: &str = "withdrawn";
+const DRAINED_MARKER_FILE: &str = "withdrawn";
 
 impl Agent {
     /// Starts the task that handles SIGUSR2. After the signal, the task waits until clients have
     /// moved off this host's instances. It then creates the marker file that lets the host's
     /// shutdown continue.
-    pub(super) fn start_shutdown_drain_on_sigusr2(&self, api: Api) {
+    pub(super) fn drain_on_sigusr2(&self, api: Api) {
         let directory = env::var_os("RUNTIME_DIRECTORY");
-        let file =
-            directory.map(|directory| Path::new(&directory).join(SHUTDOWN_DRAIN_DONE_MARKER_FILE));
+        let file = directory.map(|directory| Path::new(&directory).join(DRAINED_MARKER_FILE));
         if let Some(file) = &file {
             // Remove a leftover marker file. Errors are ignored, because usually there is no such
             // file. It exists only if the previous agent took its instances out of rotation for a
@@ -44,7 +43,7 @@ impl Agent {
             withdrawal.cancelled().await;
             let mut reporter = ProblemReporter::default();
             reporter.replace_problems([shutting_down_warning()]);
-            await_clients_moved_to_other_hosts(&api, SHUTDOWN_DRAIN_TIMEOUT).await;
+            await_clients_moved(&api, SHUTDOWN_DRAIN_TIMEOUT).await;
             info!("withdrew the instances of this host");
             if let Some(file) = file
                 && let Err(error) = fs::write(&file, "")

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use catalog::CatalogInstanceChange;
 use cluster_state::{
-    data_homes::HomeManager,
+    data_homes::HomesReplicator,
     departures::DepartedHostsSync,
     drains::drains_file::{self, DrainsWriteResult, StoredDrains},
     replica::CatalogReplica,
     route_ack::AppliedRoutes,
-    state_machine::{ClusterCounters, ClusterStateMachine, MemberJoinOrDeparture},
+    state_machine::{ClusterCounters, ClusterStateMachine, MemberChange},
     writer::{
-        self, CatalogWriter, CatalogWriterOutputChannels, ConfirmRoutingRequest, DrainRequest,
-        HostDrainRequest, TrafficHoldRequest, WriterCommand, WriterReceivers, claims_file,
+        self, CatalogWriter, ConfirmRoutingRequest, DrainRequest, HostDrainRequest,
+        TrafficHoldRequest, WriterCommand, WriterOutputs, WriterReceivers, claims_file,
     },
 };
 use discovery::SourceName;
@@ -28,7 +28,7 @@ use super::{Agent, gossip::RunningGossip, stored_state::StateFromPreviousRun};
 type SharedWriterOutputs = (
     watch::Sender<Arc<RoutingView>>,
     SharedJournal<CatalogInstanceChange>,
-    SharedJournal<MemberJoinOrDeparture>,
+    SharedJournal<MemberChange>,
 );
 
 /// Channels to the running catalog writer, the only task that changes the catalog.
@@ -43,7 +43,7 @@ pub(super) struct CatalogWriterHandle {
     pub(super) routed_tx: watch::Sender<AppliedRoutes>,
     pub(super) counters: Arc<ClusterCounters>,
     pub(super) departures: DepartedHostsSync,
-    pub(super) homes: HomeManager,
+    pub(super) homes: HomesReplicator,
 }
 
 impl Agent {
@@ -86,7 +86,7 @@ impl Agent {
         replica.set_locality(name, Some(self.config.locality.clone()));
         let mut core = ClusterStateMachine::new(replica, counters.clone(), rand::random());
         if stored.members.previous_agent_had_peers() {
-            core.start_wait_for_restarting_peers(writer::now());
+            core.start_restart_wait(writer::now());
         }
         core.merge_departed_hosts(stored.departed.clone(), writer::now());
         let departures = DepartedHostsSync {
@@ -95,8 +95,8 @@ impl Agent {
             commands_tx: commands_tx.downgrade(),
         };
         self.start_departed_host_sync(&departures, &gossip, stored);
-        let homes = self.start_home_manager(view_tx.subscribe(), &gossip, stored);
-        let outputs = CatalogWriterOutputChannels {
+        let homes = self.start_homes_replicator(view_tx.subscribe(), &gossip, stored);
+        let outputs = WriterOutputs {
             view_tx,
             changes,
             members,
@@ -139,35 +139,35 @@ impl Agent {
         }
     }
 
-    fn start_home_manager(
+    fn start_homes_replicator(
         &self,
         views_rx: watch::Receiver<Arc<RoutingView>>,
         gossip: &RunningGossip,
         stored: &StateFromPreviousRun,
-    ) -> HomeManager {
-        let home_manager = HomeManager::new(
+    ) -> HomesReplicator {
+        let replicator = HomesReplicator::new(
             gossip.handle.clone(),
             views_rx,
             self.host_tx.clone(),
             stored.directory.clone(),
             stored.homes.clone(),
         );
-        let handler_state = home_manager.clone();
+        let handler_state = replicator.clone();
         let handler = move |query| Some(handler_state.respond(&query));
         gossip.responder.add_handler(handler);
         sys::task::spawn_tracked(
             &self.tasks,
-            home_manager
+            replicator
                 .clone()
                 .run_sync(rand::random(), self.shutdown.clone()),
         );
-        self.finish_machine_clone_check(
-            gossip.clone_check.clone(),
+        self.finish_clone_check(
+            gossip.clone_query.clone(),
             gossip.handle.clone(),
-            home_manager.clone(),
+            replicator.clone(),
             stored,
         );
-        home_manager
+        replicator
     }
 
     fn start_departed_host_sync(

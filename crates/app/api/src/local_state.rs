@@ -16,7 +16,7 @@ use std::{
     time::Instant,
 };
 
-use catalog::{CatalogState, HostRecords, LocalHost, Port, Service, Snapshot};
+use catalog::{CatalogState, HostRecords, InstanceRecord, LocalHost, Port, Snapshot};
 use net::http_client::url_host_and_port;
 
 /// Identifies a port of a service across hosts: service name, protocol, real port and service port.
@@ -33,16 +33,16 @@ pub(crate) fn snapshot_for_local_client(snapshot: &Snapshot, host: &LocalHost) -
     for (name, records) in &snapshot.hosts {
         let replaced = Vec::from_iter(
             records
-                .services()
+                .instances()
                 .map(|record| with_port_addresses(record, &loopback)),
         );
         if replaced.iter().all(Option::is_none) {
             continue;
         }
         let mut state = CatalogState::new(&snapshot.hostname, &snapshot.cluster_name);
-        for (record, replaced) in records.services().zip(replaced) {
+        for (record, replaced) in records.instances().zip(replaced) {
             let record = replaced.map_or_else(|| record.clone(), Arc::new);
-            state.add_record_from_agent_snapshot(record, Instant::now());
+            state.add_copied_record(record, Instant::now());
         }
         if let Some(mirrored) = state.snapshot().hosts.get(name) {
             let mut mirrored = HostRecords::clone(mirrored);
@@ -61,7 +61,7 @@ pub(crate) fn is_local_url(url: &str, host: &LocalHost) -> bool {
     };
     let name = address.host.to_ascii_lowercase();
     match name.parse::<IpAddr>() {
-        Ok(ip) => ip.is_loopback() || host.is_advertised_or_nat_address(ip),
+        Ok(ip) => ip.is_loopback() || host.is_own_address(ip),
         Err(_) => name.is_empty() || name == "localhost" || host.own_dns_names.contains(&name),
     }
 }
@@ -79,11 +79,11 @@ fn loopback_addresses<'a>(
         names.any(|name| host.static_addresses.get(name) == Some(ip))
     };
     let local_address = |port: &Port| {
-        let announced = SocketAddr::new(Service::port_ip_address(port)?, port.port);
+        let announced = SocketAddr::new(InstanceRecord::port_ip_address(port)?, port.port);
         Some(host.local_address_for(port.protocol()?, announced).ip()).filter(is_of_own_name)
     };
     let own = snapshot.hosts.get(&snapshot.hostname).into_iter();
-    let own = own.flat_map(|records| records.services());
+    let own = own.flat_map(|records| records.instances());
     let mut addresses = BTreeMap::new();
     for record in own.filter(|record| record.is_alive() && record.locality.is_some()) {
         for port in record.public_ports() {
@@ -96,9 +96,9 @@ fn loopback_addresses<'a>(
 /// Returns a copy of the record with its ports' addresses replaced from `addresses`; `None` if no
 /// port matches.
 fn with_port_addresses(
-    record: &Service,
+    record: &InstanceRecord,
     addresses: &BTreeMap<PortKey<'_>, IpAddr>,
-) -> Option<Service> {
+) -> Option<InstanceRecord> {
     let address_of = |port: &Port| {
         addresses
             .get(&port_key(record, port))
@@ -125,7 +125,7 @@ fn with_port_addresses(
     Some(replaced)
 }
 
-fn port_key<'a>(record: &'a Service, port: &'a Port) -> PortKey<'a> {
+fn port_key<'a>(record: &'a InstanceRecord, port: &'a Port) -> PortKey<'a> {
     (&record.name, &port.kind, port.port, port.service_port)
 }
 
@@ -138,12 +138,12 @@ mod tests {
     const ALIVE: u8 = 0;
     const UNHEALTHY: u8 = 2;
 
-    fn record(host: &str, ip: &str, status: u8, locality: &str) -> Arc<Service> {
+    fn record(host: &str, ip: &str, status: u8, locality: &str) -> Arc<InstanceRecord> {
         let text = format!(
             r#"{{"ID":"1","Name":"cache","Hostname":"{host}","Updated":"2026-01-01T00:00:00Z","Status":{status},
             "Ports":[{{"Type":"tcp","Port":6379,"ServicePort":9000,"IP":"{ip}"}}],"Locality":"{locality}"}}"#
         );
-        Arc::new(json::decode_service(text.as_bytes()).unwrap())
+        Arc::new(json::decode_record(text.as_bytes()).unwrap())
     }
 
     /// Returns the address of each instance, as a program on the host `a` gets it.
@@ -154,7 +154,7 @@ mod tests {
             record("b", "10.0.0.2", ALIVE, "host"),
             record("c", "10.0.0.3", ALIVE, ""),
         ] {
-            state.add_record_from_agent_snapshot(record, Instant::now());
+            state.add_copied_record(record, Instant::now());
         }
         let loopback = "127.0.1.1".parse().unwrap();
         let host = LocalHost {
@@ -167,7 +167,7 @@ mod tests {
         let local = snapshot_for_local_client(state.snapshot(), &host);
         Vec::from_iter(
             local
-                .services()
+                .instances()
                 .map(|record| record.port_list()[0].ip.clone()),
         )
     }

@@ -70,11 +70,11 @@ impl ComponentStatusReceivers {
     /// Current problems, failures first.
     pub(crate) fn redacted_problems_for(
         &self,
-        audience: ClientTrustLevel,
+        trust_level: ClientTrustLevel,
     ) -> Vec<problem::Problem> {
         let problems = (self.problems)().into_iter();
         problems
-            .map(|problem| audience.redact_problem(problem))
+            .map(|problem| trust_level.redact_problem(problem))
             .collect()
     }
 
@@ -82,23 +82,23 @@ impl ComponentStatusReceivers {
     pub(crate) fn health_check_of(
         &self,
         id: &str,
-        audience: ClientTrustLevel,
+        trust_level: ClientTrustLevel,
     ) -> Option<CheckStatus> {
-        Some(audience.redact_health_check(self.checks_rx.borrow().by_instance.get(id)?))
+        Some(trust_level.redact_health_check(self.checks_rx.borrow().by_instance.get(id)?))
     }
 
     /// Builds the `/api/v2/local` response, redacted for `trust_level`.
-    pub(crate) fn to_response(&self, audience: ClientTrustLevel) -> LocalStatusResponse {
+    pub(crate) fn to_response(&self, trust_level: ClientTrustLevel) -> LocalStatusResponse {
         let (planes, sources) = (&self.planes, self.discovery_source_statuses());
         let mut checks = BTreeMap::new();
         for (id, check) in &self.checks_rx.borrow().by_instance {
-            checks.insert(id.clone(), audience.redact_health_check(check));
+            checks.insert(id.clone(), trust_level.redact_health_check(check));
         }
         LocalStatusResponse {
-            concealed: audience == ClientTrustLevel::Anonymous,
-            problems: self.redacted_problems_for(audience),
+            concealed: trust_level == ClientTrustLevel::Anonymous,
+            problems: self.redacted_problems_for(trust_level),
             sources,
-            remarks: match audience {
+            remarks: match trust_level {
                 ClientTrustLevel::Operator => self.sources_rx.borrow().diagnostics(),
                 // Omit the discovery diagnostics for a remote client without a token. They repeat
                 // the discovery sources' problems as plain text, which cannot be redacted.

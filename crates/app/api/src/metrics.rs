@@ -125,7 +125,7 @@ fn escape_label(value: &str) -> String {
         .replace('\n', "\\n")
 }
 
-fn write_problem_count_metrics(current: Vec<Problem>, text: &mut MetricsText) {
+fn write_problem_counts(current: Vec<Problem>, text: &mut MetricsText) {
     let mut counts = BTreeMap::<String, u64>::new();
     for Problem { part, severity, .. } in current {
         let severity = format!("{severity:?}").to_lowercase();
@@ -144,25 +144,25 @@ impl Metrics {
         self.write_process_metrics(&mut text);
         self.write_catalog_metrics(&mut text);
         self.write_catalog_sync_metrics(&mut text);
-        self.write_catalog_writer_timings(&mut text);
+        self.write_writer_timings(&mut text);
         self.write_gossip_metrics(&mut text);
-        plane::write_builtin_proxy_metrics(&self.status.proxy_status(), &mut text);
-        self.write_client_traffic_metrics(&mut text);
+        plane::write_proxy_metrics(&self.status.proxy_status(), &mut text);
+        self.write_call_metrics(&mut text);
         self.write_haproxy_metrics(&mut text);
         self.write_kernel_plane_metrics(&mut text);
         self.write_envoy_metrics(&mut text);
         self.write_dns_metrics(&mut text);
-        self.write_discovery_source_metrics(&mut text);
+        self.write_discovery_metrics(&mut text);
         self.write_health_check_metrics(&mut text);
         self.write_webhook_metrics(&mut text);
-        write_problem_count_metrics((self.status.problems)(), &mut text);
+        write_problem_counts((self.status.problems)(), &mut text);
         text.0
     }
 
     fn write_catalog_metrics(&self, text: &mut MetricsText) {
         let snapshot = self.views_rx.borrow().catalog.clone();
         let mut by_status: HashMap<Status, u64> = HashMap::new();
-        for service in snapshot.services() {
+        for service in snapshot.instances() {
             *by_status.entry(service.status).or_default() += 1;
         }
         let statuses = [0, 1, 2, 3, 4].map(Status::from_wire);
@@ -180,7 +180,7 @@ impl Metrics {
         outages::write_outage_metrics(&view, text);
     }
 
-    fn write_catalog_writer_timings(&self, text: &mut MetricsText) {
+    fn write_writer_timings(&self, text: &mut MetricsText) {
         let timings = &self.counters.timings;
         let steps = [
             ("message", &timings.message),
@@ -200,14 +200,11 @@ impl Metrics {
             .add_sample_per_item(&steps, |(_, micros)| *micros as f64 / 1e6);
     }
 
-    fn write_discovery_source_metrics(&self, text: &mut MetricsText) {
+    fn write_discovery_metrics(&self, text: &mut MetricsText) {
         let sources = self.status.sources_rx.borrow().clone();
         let rows = Vec::from_iter(sources.sources.iter().map(|(source, status)| {
             let labels = format!("source=\"{}\"", source.as_str());
-            (
-                labels,
-                (status, sources.count_subjects_with_diagnostics(*source)),
-            )
+            (labels, (status, sources.diagnosed_subject_count(*source)))
         }));
         text.begin_family("Whether the agent can read a source of services.")
             .gauge("sidecar_source_up")

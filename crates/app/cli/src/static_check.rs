@@ -14,8 +14,7 @@ use std::{
 
 use api::http::routes_response;
 use catalog::{
-    CatalogState, Port, Protocol, RecordAuthor, Service, Status, WallAndMonotonicTime,
-    json::encode_service,
+    CatalogState, InstanceRecord, Moment, Port, Protocol, RecordAuthor, Status, json::encode_record,
 };
 use config::{Config, advertise::advertise_address, checks::health_config};
 use discovery::{
@@ -36,7 +35,7 @@ const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct StaticFilePreview {
     pub(crate) path: PathBuf,
-    pub(crate) services: Vec<(Service, CheckStatus)>,
+    pub(crate) instances: Vec<(InstanceRecord, CheckStatus)>,
     /// The routes that would exist if all health checks passed, ignoring the services of other
     /// hosts.
     pub(crate) routes: Routes,
@@ -68,14 +67,14 @@ pub async fn preview_static_file(
     };
     let (_, advertise_rx) = watch::channel(advertise_ip);
     let health = health_config(config, advertise_rx, watch::Sender::default());
-    let now = WallAndMonotonicTime {
+    let now = Moment {
         wall: SystemTime::now().into(),
         monotonic: Instant::now(),
     };
     let mut state = CatalogState::new(&config.node_name, &config.cluster_name);
     let mut preview = StaticFilePreview {
         path: source.path.clone(),
-        services: Vec::new(),
+        instances: Vec::new(),
         routes: Routes::default(),
         problems,
     };
@@ -87,23 +86,23 @@ pub async fn preview_static_file(
         names.write_resolved_addresses(&mut instance);
         let problems = &mut preview.problems;
         let has_lost_route = |problem: &Problem| {
-            problem.subject == instance.service.id && problem.severity == Severity::Failed
+            problem.subject == instance.record.id && problem.severity == Severity::Failed
         };
         if !problems.iter().any(has_lost_route) {
-            problems.extend(missing_service_port_warning(&instance.service, free));
+            problems.extend(missing_service_port_warning(&instance.record, free));
         }
-        let check = health::check_status_before_first_run(&health, &instance);
-        let name = &instance.service.name;
+        let check = health::initial_check_status(&health, &instance);
+        let name = &instance.record.name;
         let notices = check.notices.iter();
         let notices = notices.map(|notice| format!("static service {name:?}: {notice}"));
         problems.extend(notices.map(|notice| Problem::warning("static", notice)));
-        let service = Service {
+        let record = InstanceRecord {
             status: Status::Alive,
             updated: now.wall,
-            ..instance.service
+            ..instance.record
         };
-        state.merge_record(service.clone(), RecordAuthor::Own, now)?;
-        preview.services.push((service, check));
+        state.merge_record(record.clone(), RecordAuthor::Own, now)?;
+        preview.instances.push((record, check));
     }
     preview.routes = Routes::from_snapshot(state.snapshot());
     Ok(Ok(preview))
@@ -111,21 +110,21 @@ pub async fn preview_static_file(
 
 /// Returns the first service port from 10080 on that no service of the file uses.
 fn first_unused_service_port(instances: &[Instance]) -> u16 {
-    let services = instances.iter().map(|instance| &instance.service);
-    let ports = services.flat_map(Service::port_list);
+    let records = instances.iter().map(|instance| &instance.record);
+    let ports = records.flat_map(InstanceRecord::port_list);
     let taken: BTreeSet<u16> = ports.map(|port| port.service_port).collect();
     let mut ports = 10080..=u16::MAX;
     ports.find(|port| !taken.contains(port)).unwrap_or(10080)
 }
 
 /// Returns the warning for a service without a ServicePort; `free` is a port to suggest.
-fn missing_service_port_warning(service: &Service, free: u16) -> Option<Problem> {
+fn missing_service_port_warning(record: &InstanceRecord, free: u16) -> Option<Problem> {
     let tcp = |port: &&Port| port.protocol() == Some(Protocol::Tcp);
-    let mut ports = service.port_list().iter().filter(tcp);
+    let mut ports = record.port_list().iter().filter(tcp);
     if ports.clone().any(|port| port.service_port != 0) {
         return None;
     }
-    let name = &service.name;
+    let name = &record.name;
     let remedy = match ports.next() {
         Some(port) => format!("add \"ServicePort\": {free} to its port {}", port.port),
         None => format!(
@@ -149,8 +148,8 @@ pub fn outcome_to_json(
 ) -> Result<String, serde_json::Error> {
     let document = match outcome {
         Ok(preview) => {
-            let services = preview.services.iter().map(|(service, check)| {
-                let record: serde_json::Value = sys::json::decode(&encode_service(service))?;
+            let services = preview.instances.iter().map(|(instance, check)| {
+                let record: serde_json::Value = sys::json::decode(&encode_record(instance))?;
                 let check = serde_json::json!({
                     "kind": check.kind, "args": check.args,
                     "interval_ms": check.interval_ms, "timeout_ms": check.timeout_ms,

@@ -7,8 +7,8 @@ use std::{
 
 use net::{
     advertise::{
-        AdvertisedAddress, AdvertisedAddressSource, SeedAndSourceAddress,
-        best_advertise_candidates, choose_advertised_address,
+        AdvertisedAddress, AdvertisedAddressSource, SeedRoute, best_advertise_candidates,
+        choose_advertised_address,
     },
     interfaces::{interfaces, source_address_for},
     resolver::Resolver,
@@ -80,7 +80,7 @@ impl AddressSelector {
         current: Option<IpAddr>,
     ) -> Option<AdvertisedAddress> {
         let fits = |ip: &IpAddr| ip.is_ipv4() || !self.is_v4_only;
-        let routes = seeds.filter(fits).map(|seed| SeedAndSourceAddress {
+        let routes = seeds.filter(fits).map(|seed| SeedRoute {
             seed,
             source: source_address_for(seed),
         });
@@ -155,11 +155,11 @@ fn select_address_without_dns(config: &Config) -> Result<AdvertisedAddress, Prob
     selector
         .configured
         .or_else(best)
-        .ok_or_else(no_advertisable_address_problem)
+        .ok_or_else(no_address_problem)
 }
 
 /// Returns the problem for a host without an address that other hosts can reach.
-pub fn no_advertisable_address_problem() -> Problem {
+pub fn no_address_problem() -> Problem {
     Problem::failed(
         "address",
         "no network interface has an address that other hosts can reach",

@@ -40,7 +40,7 @@ use catalog::Locality;
 use cluster_state::join::seeds::JoinLineSource;
 pub use cluster_state::join::seeds::Seed;
 use discovery::{
-    docker::{EngineEndpoint, ServiceNaming},
+    docker::{DaemonEndpoint, ServiceNaming},
     kubernetes::KubernetesConfig,
 };
 use keys::{
@@ -133,7 +133,7 @@ pub struct Config {
     /// Sources in which this host's services are discovered (`SIDECAR_DISCOVERY`).
     pub discovery: DiscoverySourceSelection,
     /// Address of the Docker daemon (`DOCKER_URL`).
-    pub docker: EngineEndpoint,
+    pub docker: DaemonEndpoint,
     /// How a container's service name is determined (`SERVICES_NAMER` and related variables).
     pub docker_naming: ServiceNaming,
     /// How long instances are kept while the Docker daemon is unreachable (`SIDECAR_DOCKER_HOLD`);
@@ -373,7 +373,7 @@ impl Config {
             reader.require_key_for_private_mode();
         }
         if reader.errors.is_empty() {
-            config.add_join_token_values_and_warnings(reader);
+            config.complete_with_join_token(reader);
             return Ok(config);
         }
         Err(reader.errors)
@@ -381,18 +381,16 @@ impl Config {
 
     /// Completes the configuration: adds the join token's seeds and cluster name, the list of
     /// settings for printing, and the warnings.
-    fn add_join_token_values_and_warnings(&mut self, mut reader: SettingsReader<'_>) {
+    fn complete_with_join_token(&mut self, mut reader: SettingsReader<'_>) {
         if let GossipKeySource::Token(token) = &self.gossip_security.keys {
             for seed in seeds_from_join_token(token) {
                 if !self.seeds.contains(&seed) {
                     self.seeds.push(seed);
                 }
             }
-            if let Some(name) = reader.set_default_implied_by_variable(
-                &CLUSTER_NAME,
-                &token.cluster_name,
-                JOIN.name(),
-            ) {
+            if let Some(name) =
+                reader.set_implied_default(&CLUSTER_NAME, &token.cluster_name, JOIN.name())
+            {
                 self.cluster_name = name;
             }
         }
@@ -403,7 +401,7 @@ impl Config {
         self.settings.sort_by_key(|setting| position(setting.name));
         self.warnings.extend(reader.warnings);
         self.warnings.extend(self.gossip_security.warnings());
-        self.warnings.extend(self.unused_haproxy_settings_warning());
+        self.warnings.extend(self.unused_haproxy_warning());
         let unreachable = self
             .loopback_advertise_ip_error()
             .map(|error| error.to_string());
@@ -417,16 +415,12 @@ impl Config {
     /// run on one host.
     pub fn loopback_advertise_ip_error(&self) -> Option<ConfigError> {
         let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?.to_string();
-        let error = ConfigError::new(
-            ADVERTISE_IP.name(),
-            &advertised,
-            parse::ADVERTISE_IP_EXPECTED_FORMAT,
-        );
+        let error = ConfigError::new(ADVERTISE_IP.name(), &advertised, parse::ADVERTISE_IP_FORMAT);
         (!self.gossip_bind.ip().is_loopback()).then_some(error)
     }
 
     /// Returns a warning about the settings for HAProxy, if another data plane is in use.
-    fn unused_haproxy_settings_warning(&self) -> Option<String> {
+    fn unused_haproxy_warning(&self) -> Option<String> {
         let mut names = Vec::from_iter(self.non_default_settings().map(|setting| setting.name));
         names.retain(|name| name.starts_with("HAPROXY_") && *name != HAPROXY_DISABLE.name());
         let names = names.join(", ");

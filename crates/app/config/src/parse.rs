@@ -14,10 +14,10 @@ use std::{
 use catalog::Locality;
 use discovery::{
     SourceName,
-    docker::{EngineEndpoint, ServiceNaming},
+    docker::{DaemonEndpoint, ServiceNaming},
 };
 use drivers::{
-    haproxy::{HaproxyMode, PreallocatedBackendCounts},
+    haproxy::{HaproxyMode, HaproxyPoolCounts},
     kinds::DataPlaneKind,
 };
 use keys::{key_file::parse_key, token::JoinToken};
@@ -30,7 +30,7 @@ use tracing::Level;
 /// Placeholder for a secret.
 pub const HIDDEN_SECRET_PLACEHOLDER: &str = "(hidden)";
 /// Expected format of the advertised address.
-pub(super) const ADVERTISE_IP_EXPECTED_FORMAT: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
+pub(super) const ADVERTISE_IP_FORMAT: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
                                      SIDECAR_GOSSIP_BIND_IP is a loopback address, too";
 /// Maximum TTL of DNS records, in seconds. After an instance is removed, clients may keep using its
 /// cached address for this long.
@@ -236,7 +236,7 @@ fn is_unicast(ip: &IpAddr) -> bool {
 
 pub(super) fn advertised_ip(text: &str) -> Parsed<Option<IpAddr>> {
     let parse = |text: &str| unicast_ip(text).filter(|ip| !ip.is_unspecified());
-    optional_value(text, ADVERTISE_IP_EXPECTED_FORMAT, parse)
+    optional_value(text, ADVERTISE_IP_FORMAT, parse)
 }
 
 pub(super) fn service_bind_ip(text: &str) -> Parsed<IpAddr> {
@@ -325,7 +325,7 @@ pub(super) fn keyring(text: &str) -> Parsed<Keyring> {
     Keyring::from_keys(keys?).map_err(|problem| reject(problem.to_string()))
 }
 
-pub(super) fn memberlist_delegate_versions(text: &str) -> Parsed<[u8; 3]> {
+pub(super) fn delegate_versions(text: &str) -> Parsed<[u8; 3]> {
     let expected = "three numbers from 0 to 255: min,max,current, with min <= current <= max";
     required_value(text, expected, |text| {
         let versions @ [min, max, current]: [u8; 3] =
@@ -362,10 +362,10 @@ pub(super) fn port_ranges(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
     ranges.filter(|ranges| !ranges.is_empty())
 }
 
-pub(super) fn haproxy_pool_counts(text: &str) -> Option<PreallocatedBackendCounts> {
+pub(super) fn haproxy_pool_counts(text: &str) -> Option<HaproxyPoolCounts> {
     let [http, tcp]: [u16; 2] = parse_all_items(text, from_str)?.try_into().ok()?;
-    let is_valid = (1..=PreallocatedBackendCounts::MAX).contains(&http.max(tcp));
-    is_valid.then_some(PreallocatedBackendCounts { http, tcp })
+    let is_valid = (1..=HaproxyPoolCounts::MAX).contains(&http.max(tcp));
+    is_valid.then_some(HaproxyPoolCounts { http, tcp })
 }
 
 pub(super) fn discovery_sources(text: &str) -> Parsed<Vec<SourceName>> {
@@ -380,7 +380,7 @@ pub(super) fn discovery_sources(text: &str) -> Parsed<Vec<SourceName>> {
 /// settings.
 pub(super) fn docker_url(text: &str) -> Parsed<String> {
     let expected = "unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT";
-    accept_text_if(text, EngineEndpoint::parse(text).is_ok(), expected)
+    accept_text_if(text, DaemonEndpoint::parse(text).is_ok(), expected)
 }
 
 /// Parses `SERVICES_NAMER`, and returns whether service names come from a regex.

@@ -68,7 +68,7 @@ impl SettingsReader<'_> {
             (_, Some(source)) => ("haproxy", source),
             (_, None) => return kind,
         };
-        self.set_default_implied_by_variable(&PROXY, name, source)
+        self.set_implied_default(&PROXY, name, source)
             .unwrap_or(kind)
     }
 

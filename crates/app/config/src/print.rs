@@ -35,7 +35,7 @@ impl Config {
 
     /// Returns the settings that differ from their defaults, as shell assignments. Secrets are
     /// hidden.
-    pub fn non_default_shell_assignments(&self) -> String {
+    pub fn non_default_assignments(&self) -> String {
         Vec::from_iter(
             self.non_default_settings()
                 .map(Setting::to_shell_assignment),

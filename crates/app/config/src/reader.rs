@@ -176,7 +176,7 @@ impl<'a> SettingsReader<'a> {
     /// Changes a setting's default to `text`, because the variable `source` implies that value, and
     /// returns the parsed value. If the setting was set explicitly, changes nothing and returns
     /// `None`.
-    pub(super) fn set_default_implied_by_variable<T>(
+    pub(super) fn set_implied_default<T>(
         &mut self,
         row: &SettingRow<T>,
         text: &str,

@@ -97,7 +97,7 @@ impl SettingsReader<'_> {
         let mut is_private = self.read_setting(&PRIVATE);
         if token.as_ref().is_some_and(|token| token.is_private) {
             is_private |= self
-                .set_default_implied_by_variable(&PRIVATE, "true", JOIN.name())
+                .set_implied_default(&PRIVATE, "true", JOIN.name())
                 .is_some();
         }
         let keys = match self.read_secret_or_file(&GOSSIP_KEY, &GOSSIP_KEY_FILE) {

@@ -94,7 +94,7 @@ impl SystemdServiceSettings {
         let rejected_at = first_non_text_line(&text, &entries);
         let text = text.replace('\0', "");
         for (line, number) in text.split('\n').zip(1..) {
-            let Some(variable) = guess_intended_variable_name(line) else {
+            let Some(variable) = intended_variable(line) else {
                 continue;
             };
             let reason = rejected_at.map(LineIgnoredReason::NonTextFile);
@@ -171,7 +171,7 @@ impl SystemdServiceSettings {
     }
 
     /// Returns the location of the setting from which the systemd service gets its gossip key.
-    pub fn effective_gossip_key_location(&self) -> Option<&str> {
+    pub fn effective_key_location(&self) -> Option<&str> {
         let name = GOSSIP_KEY_VARIABLES
             .into_iter()
             .find(|name| self.has_value(name))?;
@@ -180,14 +180,12 @@ impl SystemdServiceSettings {
 
     /// Returns the location of a line that is meant to set a gossip key, even if systemd ignores
     /// that line.
-    pub fn attempted_gossip_key_location(&self) -> Option<String> {
+    pub fn attempted_key_location(&self) -> Option<String> {
         let ignored = self
             .ignored_keys
             .last()
             .map(|line| format_location(&line.path, line.number));
-        self.effective_gossip_key_location()
-            .map(str::to_owned)
-            .or(ignored)
+        self.effective_key_location().map(str::to_owned).or(ignored)
     }
 
     fn has_value(&self, name: &str) -> bool {
@@ -252,18 +250,15 @@ impl SystemdServiceSettings {
         problems.extend(
             self.ignored_keys
                 .iter()
-                .filter_map(|line| self.ignored_gossip_key_line_problem(line)),
+                .filter_map(|line| self.ignored_key_problem(line)),
         );
         problems.extend(self.line_problems.iter().cloned());
         problems.truncate(SETTINGS_FILE_PROBLEMS_MAX);
         problems
     }
 
-    fn ignored_gossip_key_line_problem(&self, line: &IgnoredLine) -> Option<Problem> {
-        let (problem, has_key) = (
-            line.to_problem(),
-            self.effective_gossip_key_location().is_some(),
-        );
+    fn ignored_key_problem(&self, line: &IgnoredLine) -> Option<Problem> {
+        let (problem, has_key) = (line.to_problem(), self.effective_key_location().is_some());
         match line.reason {
             LineIgnoredReason::NonTextFile(_) => None,
             // Another line sets a gossip key, so this commented-out line is just an old key.
@@ -291,7 +286,7 @@ impl SystemdServiceSettings {
     /// `are_modified` says whether the files have changed since the agent started. It matters for a
     /// variable that only the running agent has. If the files have changed, that variable is
     /// reported as removed. Otherwise it cannot have come from the files, and is ignored.
-    pub fn settings_differing_from_running(
+    pub fn changed_settings(
         &self,
         running: &BTreeMap<String, String>,
         are_modified: bool,
@@ -328,10 +323,10 @@ fn first_non_text_line(text: &str, entries: &[EnvFileEntry]) -> Option<usize> {
 pub(super) fn is_misnamed_gossip_key(name: &str, value: &str) -> bool {
     !is_setting_name(name)
         && (token::contains_token(value)
-            || (!value.is_empty() && closest_gossip_key_variable(name).is_some()))
+            || (!value.is_empty() && closest_key_variable(name).is_some()))
 }
 
-fn closest_gossip_key_variable(name: &str) -> Option<&'static str> {
+fn closest_key_variable(name: &str) -> Option<&'static str> {
     // Compare the name with all settings, not just with those that set a gossip key. Otherwise a
     // typo such as `SIDECAR_ZOEN` would be taken for `SIDECAR_JOIN` instead of `SIDECAR_ZONE`.
     let names = VARIABLES.iter().flat_map(|variable| variable.names());
@@ -340,7 +335,7 @@ fn closest_gossip_key_variable(name: &str) -> Option<&'static str> {
 }
 
 /// Returns the variable that a line was evidently meant to set, even if systemd ignores it.
-fn guess_intended_variable_name(line: &str) -> Option<&'static str> {
+fn intended_variable(line: &str) -> Option<&'static str> {
     if token::contains_token(line) {
         return Some(JOIN.name());
     }
@@ -355,7 +350,7 @@ fn guess_intended_variable_name(line: &str) -> Option<&'static str> {
     let mut names = VARIABLES.iter().flat_map(|variable| variable.names());
     names
         .find(|name| *name == written)
-        .or_else(|| closest_gossip_key_variable(written))
+        .or_else(|| closest_key_variable(written))
 }
 
 /// Returns why a line does not set its variable; `None` if it does.

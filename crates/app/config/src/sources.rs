@@ -7,7 +7,7 @@ use std::path::Path;
 
 use discovery::{
     SourceName,
-    docker::{Encryption, EngineEndpoint, ServiceNaming},
+    docker::{DaemonEndpoint, Encryption, ServiceNaming},
     kubernetes::{ApiAccess, KubernetesConfig},
 };
 use net::{connector::Address, http_client::without_credentials};
@@ -44,7 +44,7 @@ impl SettingsReader<'_> {
 
     /// Reads the endpoint of the Docker daemon from `DOCKER_URL`, and its TLS settings from the
     /// same variables as the Docker CLI.
-    pub(super) fn read_docker_endpoint(&mut self) -> EngineEndpoint {
+    pub(super) fn read_docker_endpoint(&mut self) -> DaemonEndpoint {
         let home = self.environment.get("HOME").filter(|home| !home.is_empty());
         let encryption = match (
             self.read_setting(&DOCKER_TLS_VERIFY),
@@ -58,7 +58,7 @@ impl SettingsReader<'_> {
             },
         };
         let endpoint =
-            EngineEndpoint::parse_with_encryption(&self.read_setting(&DOCKER_URL), &encryption);
+            DaemonEndpoint::parse_with_encryption(&self.read_setting(&DOCKER_URL), &encryption);
         endpoint.expect("invariant: a valid URL is valid with any encryption")
     }
 
@@ -126,16 +126,8 @@ impl SettingsReader<'_> {
             && self.is_unset(&K8S_KUBE_API_IP)
             && self.is_unset(&K8S_KUBE_API_PORT)
         {
-            self.set_default_implied_by_variable(
-                &K8S_KUBE_API_IP,
-                &host,
-                KUBERNETES_API_HOST_VARIABLE,
-            );
-            self.set_default_implied_by_variable(
-                &K8S_KUBE_API_PORT,
-                &port_text,
-                KUBERNETES_API_PORT_VARIABLE,
-            );
+            self.set_implied_default(&K8S_KUBE_API_IP, &host, KUBERNETES_API_HOST_VARIABLE);
+            self.set_implied_default(&K8S_KUBE_API_PORT, &port_text, KUBERNETES_API_PORT_VARIABLE);
             return (Address { host, port }, true);
         }
         (Address { host, port }, KUBERNETES_TLS_PORTS.contains(&port))

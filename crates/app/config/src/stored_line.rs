@@ -49,7 +49,7 @@ impl Config {
                 let mut environment = environment.clone();
                 environment.insert(JOIN.name().to_owned(), token.encode().to_string());
                 let mut config = resolve_for(purpose, &environment)?;
-                config.set_origin_to_join_line_file(&file);
+                config.set_join_line_origin(&file);
                 config
             }
             Ok(Some(_)) => resolve(environment)?,
@@ -82,7 +82,7 @@ impl Config {
     }
 
     /// Records `file` as the origin of the join line, and of the settings that it implies.
-    fn set_origin_to_join_line_file(&mut self, file: &str) {
+    fn set_join_line_origin(&mut self, file: &str) {
         let of_line = ValueOrigin::Variable(JOIN.name().to_owned());
         for setting in self
             .settings

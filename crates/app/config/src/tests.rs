@@ -1,7 +1,7 @@
 use std::net::Ipv4Addr;
 
 use discovery::{SourceName, docker::Encryption, kubernetes::ApiAccess};
-use drivers::haproxy::{HaproxyMode, PreallocatedBackendCounts};
+use drivers::haproxy::{HaproxyMode, HaproxyPoolCounts};
 use expect_test::expect;
 use sys::platform::Platform;
 
@@ -43,7 +43,7 @@ fn empty_environment_yields_the_defaults() {
         (15, "builtin")
     );
     assert_eq!((config.dns.bind, config.dns.ttl), (None, 1));
-    assert!(config.warnings.is_empty() && config.non_default_shell_assignments().is_empty());
+    assert!(config.warnings.is_empty() && config.non_default_assignments().is_empty());
     assert_eq!(config.settings.len(), VARIABLES.len(), "each row is read");
     expect![[r#"EnvoyConfig { use_grpc_api: true, grpc_port: 7776, bind_ip: None, use_hostnames: false, settings_file: None, admin: Some("127.0.0.1:9901") }"#]].assert_eq(&format!("{:?}", config.envoy));
     expect![[r#"GossipSecurity { keys: None, verify_incoming: true, verify_outgoing: true, is_private: false, label: "", allow_from: [] }"#]].assert_eq(&format!("{:?}", config.gossip_security));
@@ -353,7 +353,7 @@ fn haproxy_ports_and_pools_are_parsed() {
     let ports = ("SIDECAR_HAPROXY_PORTS", "80, 8000-8010");
     let haproxy = config_from_variables(&[ports, ("SIDECAR_HAPROXY_POOLS", "8,0")]).haproxy;
     assert_eq!(haproxy.ports, [80..=80, 8000..=8010]);
-    assert_eq!(haproxy.pools, PreallocatedBackendCounts { http: 8, tcp: 0 });
+    assert_eq!(haproxy.pools, HaproxyPoolCounts { http: 8, tcp: 0 });
 }
 
 #[test]
@@ -440,7 +440,7 @@ fn docker_host_is_the_fallback_for_an_unset_or_empty_url() {
     for variables in [&[host][..], &[host, ("DOCKER_URL", "")]] {
         assert_eq!(
             config_from_variables(variables).docker,
-            EngineEndpoint::parse(host.1).unwrap()
+            DaemonEndpoint::parse(host.1).unwrap()
         );
     }
 }
@@ -484,7 +484,7 @@ fn docker_tls_variables_are_supported() {
         (&[("DOCKER_URL", "https://a")], tls(None)),
         (&[("DOCKER_URL", "http://a"), verify], Encryption::None),
     ] {
-        let EngineEndpoint::Tcp { encryption, .. } = config_from_variables(variables).docker else {
+        let DaemonEndpoint::Tcp { encryption, .. } = config_from_variables(variables).docker else {
             panic!("{variables:?} name no TCP endpoint");
         };
         assert_eq!(encryption, expected, "{variables:?}");
@@ -560,7 +560,7 @@ fn passwords_in_urls_are_never_printed() {
             Ok(config) => format!(
                 "{config:?}{:?}{}",
                 config.settings_listing_lines(),
-                config.non_default_shell_assignments()
+                config.non_default_assignments()
             ),
             Err(errors) => format!("{errors:?}"),
         };
@@ -589,7 +589,7 @@ fn non_default_settings_are_one_line_without_secrets() {
         ("SIDECAR_GOSSIP_KEY", KEY_3),
     ]);
     let expected = r"SIDECAR_SEEDS='10.0.0.1 10.0.0.2' SIDECAR_CLUSTER_NAME='it'\''s' SIDECAR_GOSSIP_KEY='(hidden)'";
-    assert_eq!(config.non_default_shell_assignments(), expected);
+    assert_eq!(config.non_default_assignments(), expected);
 }
 
 #[test]

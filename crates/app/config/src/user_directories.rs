@@ -83,7 +83,7 @@ impl UserDirectories {
         state.retain(|own| {
             private_directory::is_unwritable(default)
                 && StateDirectoryContents::inspect(default)
-                    .should_prefer_user_directory(StateDirectoryContents::inspect(own))
+                    .prefers_user_directory(StateDirectoryContents::inspect(own))
         });
         haproxy.retain(|_| private_directory::is_unwritable(&config.haproxy.dir));
         let mut found = Self::default();
@@ -194,7 +194,7 @@ impl StateDirectoryContents {
 
     /// Returns whether to use the user's state directory instead of the unwritable system-wide one.
     /// `self` describes the contents of the system-wide directory, and `own` those of the user's.
-    fn should_prefer_user_directory(self, own: Self) -> bool {
+    fn prefers_user_directory(self, own: Self) -> bool {
         match self {
             Self::Nothing => true,
             // The system-wide directory has no gossip keys, so use the user's directory if that has
@@ -356,7 +356,7 @@ mod tests {
             (Keys, Keys, false),
         ] {
             assert_eq!(
-                default.should_prefer_user_directory(own),
+                default.prefers_user_directory(own),
                 yields,
                 "{default:?} {own:?}"
             );
@@ -376,10 +376,7 @@ mod tests {
         assert_eq!(set.haproxy.dir, Path::new("/set"));
         let printed = "  * SIDECAR_STATE_DIR: /own/state (default without root)";
         assert!(set.settings_listing_lines().contains(&printed.to_owned()));
-        assert_eq!(
-            set.non_default_shell_assignments(),
-            "SIDECAR_HAPROXY_DIR=/set"
-        );
+        assert_eq!(set.non_default_assignments(), "SIDECAR_HAPROXY_DIR=/set");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::{
 use api::api_tokens::{self, ApiTokens};
 use discovery::SourceName;
 use drivers::{
-    haproxy::{HaproxyMode, PreallocatedBackendCounts},
+    haproxy::{HaproxyMode, HaproxyPoolCounts},
     kinds::DataPlaneKind,
 };
 use keys::token::JoinToken;
@@ -185,7 +185,7 @@ table! {
     HAPROXY_PORTS: Vec<RangeInclusive<u16>> = setting_row("SIDECAR_HAPROXY_PORTS", "10000-10999",
         |text| required_value(text, "ports or ranges of ports such as 8000-11999,13000", port_ranges))
         .help("Runtime: ports that HAProxy listens on from its start, as ranges separated by commas");
-    HAPROXY_POOLS: PreallocatedBackendCounts = setting_row("SIDECAR_HAPROXY_POOLS", "512,512",
+    HAPROXY_POOLS: HaproxyPoolCounts = setting_row("SIDECAR_HAPROXY_POOLS", "512,512",
         |text| required_value(text, "two numbers from 0 to 8192, HTTP,TCP, not both 0", haproxy_pool_counts))
         .help("Runtime: maximum numbers of services, first for modes http and ws, then for mode tcp");
     ENVOY_USE_GRPC_API: bool = setting_row("ENVOY_USE_GRPC_API", "true", boolean)
@@ -277,7 +277,7 @@ table! {
         .help("Time between full state exchanges with a random host; 0 means 79s");
     HANDOFF_QUEUE_DEPTH: usize = setting_row("SIDECAR_HANDOFF_QUEUE_DEPTH", "1024", |text| integer_in_range(text, 1..=1_000_000))
         .help("Maximum number of records from peers that wait to be merged; more are dropped and counted");
-    GOSSIP_DELEGATE_VERSIONS: [u8; 3] = setting_row("SIDECAR_GOSSIP_DELEGATE_VERSIONS", "0,0,0", memberlist_delegate_versions)
+    GOSSIP_DELEGATE_VERSIONS: [u8; 3] = setting_row("SIDECAR_GOSSIP_DELEGATE_VERSIONS", "0,0,0", delegate_versions)
         .help("Application protocol announced to peers (min,max,current); 2,5,5 for clusters with Serf agents");
     STATS_ADDR: Option<(String, u16)> = setting_row("SIDECAR_STATS_ADDR", "", statsd_server)
         .help("StatsD server that receives this agent's metrics once a second, HOST:PORT; the default port is 8125; \

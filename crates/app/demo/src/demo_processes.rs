@@ -284,7 +284,7 @@ Ctrl-C stops the demo. Logs are in {directory}.
     }
 
     /// Returns the number of instances on all hosts.
-    pub(super) fn total_sample_instance_count() -> usize {
+    pub(super) fn total_instances() -> usize {
         SAMPLE_SERVICES
             .iter()
             .map(|sample| sample.hosts.len())

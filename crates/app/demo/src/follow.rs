@@ -29,7 +29,7 @@ pub(super) async fn follow_agent(
     while !reports_tx.is_closed() {
         let mut connected = false;
         // Ignore why the stream ended: the response is always to reconnect.
-        let _ = stream_agent_instance_statuses(agent, address, &reports_tx, &mut connected).await;
+        let _ = stream_statuses(agent, address, &reports_tx, &mut connected).await;
         if connected {
             let (at, seen) = (Instant::now(), None);
             let _ = reports_tx
@@ -40,7 +40,7 @@ pub(super) async fn follow_agent(
     }
 }
 
-async fn stream_agent_instance_statuses(
+async fn stream_statuses(
     agent: usize,
     address: SocketAddr,
     reports_tx: &mpsc::Sender<AgentInstancesReport>,

@@ -49,13 +49,13 @@ pub async fn run() -> anyhow::Result<()> {
         ));
     }
     let mut observer = PropagationObserver::new(HOST_NUMBERS.map(node_name).collect());
-    let served = load_generator::wait_until_services_respond();
+    let served = load_generator::wait_for_services();
     tokio::pin!(served);
     let mut is_introduced = false;
     let mut check_timer = tokio::time::interval(CHILD_EXIT_POLL_INTERVAL);
     loop {
-        let are_all_alive = observer.instance_count_if_all_alive()
-            == Some(DemoProcesses::total_sample_instance_count());
+        let are_all_alive =
+            observer.instance_count_if_all_alive() == Some(DemoProcesses::total_instances());
         let lines = tokio::select! {
             _ = signals.wait_for_stop() => break,
             _ = hangups_rx.changed() => break,

@@ -8,7 +8,7 @@ use super::demo_processes::{HELLO_SERVICE_PORT, HOST_NUMBERS, WORLD_SERVICE_PORT
 use crate::sample_service::{client, request_succeeds};
 
 /// Interval between requests to a service that does not respond yet.
-const SERVICE_READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The hosts whose proxies receive generated requests, each with the interval between requests.
 /// Host 1 is left out, so that the user's own requests through it visibly go round-robin.
 const REQUEST_INTERVAL_BY_HOST: [(u8, Duration); 2] = [
@@ -17,7 +17,7 @@ const REQUEST_INTERVAL_BY_HOST: [(u8, Duration); 2] = [
 ];
 
 /// Returns once every service responds through the proxy of every host.
-pub(super) async fn wait_until_services_respond() {
+pub(super) async fn wait_for_services() {
     let client = client();
     // Wait for "world" first: "hello" calls it, and a call that comes too early would show up as an
     // error.
@@ -25,7 +25,7 @@ pub(super) async fn wait_until_services_respond() {
         for host in HOST_NUMBERS {
             let url = service_url(host, service_port);
             while !request_succeeds(&client, &url).await {
-                sleep(SERVICE_READY_POLL_INTERVAL).await;
+                sleep(READY_POLL_INTERVAL).await;
             }
         }
     }

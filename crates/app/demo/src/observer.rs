@@ -79,7 +79,7 @@ impl PropagationObserver {
         }
         self.views[agent] = seen;
         self.have_all_agents_reported |= self.views.iter().all(Option::is_some);
-        lines.extend(self.take_completed_change_lines(at));
+        lines.extend(self.take_completed_changes(at));
         lines
     }
 
@@ -92,7 +92,7 @@ impl PropagationObserver {
 
     /// Removes the pending changes that every responding agent now reports, and returns a line to
     /// print for each.
-    fn take_completed_change_lines(&mut self, at: Instant) -> Vec<String> {
+    fn take_completed_changes(&mut self, at: Instant) -> Vec<String> {
         let answering = self.views.iter().flatten().count();
         if !self.have_all_agents_reported || answering == 0 {
             return Vec::new();

@@ -124,12 +124,8 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         publish_to_haproxy_driver(api.clone(), changes_rx, views_tx),
     );
 
-    let (bind, problem) =
-        bind_address::assign_bind_address_or_fall_back(settings.bind_ip, "HAProxy");
-    sys::task::spawn_in_join_set(
-        &mut sources,
-        bind_address::keep_bind_address_assigned(bind, problem),
-    );
+    let (bind, problem) = bind_address::assign_or_fall_back(settings.bind_ip, "HAProxy");
+    sys::task::spawn_in_join_set(&mut sources, bind_address::keep_assigned(bind, problem));
     let reserved = vec![settings.http_bind.port()];
     sys::task::spawn_tracked(
         &tasks,
@@ -204,7 +200,7 @@ async fn publish_to_haproxy_driver(
         );
         if let Some(snapshot) = api.lock_catalog_mirror().snapshot() {
             views_tx.send_replace(Arc::new(RoutingView {
-                routes: deriver.derive_routes_and_report_problems(&snapshot, &LocalHost::default()),
+                routes: deriver.derive(&snapshot, &LocalHost::default()),
                 is_routing: true,
                 pending_steps: Vec::new(),
                 ..RoutingView::from_snapshot(snapshot)

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use catalog::{CatalogState, Service, Snapshot, Timestamp, json};
+use catalog::{CatalogState, InstanceRecord, Snapshot, Timestamp, json};
 use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
 use sys::text::pluralize;
@@ -87,7 +87,7 @@ impl DecodedCatalog {
         let mut unpublished = BTreeSet::new();
         for record in records.into_iter().flatten() {
             unpublished.extend(UnroutableServicePort::from_record(&record));
-            add_record_without_host_local_fields(&mut state, record, now);
+            add_portable_record(&mut state, record, now);
         }
         Ok(Self {
             text: text.to_owned(),
@@ -100,7 +100,7 @@ impl DecodedCatalog {
 
     /// Returns the number of instances that receive traffic.
     pub(super) fn alive_instance_count(&self) -> usize {
-        let services = self.snapshot.services();
+        let services = self.snapshot.instances();
         services.filter(|service| service.is_alive()).count()
     }
 }
@@ -110,16 +110,12 @@ impl DecodedCatalog {
 ///   hosts are;
 /// - ports whose address is valid only on the instance's own host, because this process may run on
 ///   another machine.
-fn add_record_without_host_local_fields(
-    state: &mut CatalogState,
-    mut record: Service,
-    monotonic: Instant,
-) {
+fn add_portable_record(state: &mut CatalogState, mut record: InstanceRecord, monotonic: Instant) {
     record.locality = None;
     if let Some(ports) = &mut record.ports {
         ports.retain(|port| !port.has_host_only_address());
     }
-    state.add_record_from_agent_snapshot(record.into(), monotonic);
+    state.add_copied_record(record.into(), monotonic);
 }
 
 impl PostedCatalogChange {
@@ -206,13 +202,10 @@ impl CatalogMirror {
         let mut snapshot = self.current.as_ref()?.snapshot.clone();
         if !self.subscribed.is_empty() {
             let mut state = CatalogState::new(&snapshot.hostname, &snapshot.cluster_name);
-            let subscribed = |service: &&Arc<Service>| self.subscribed.contains(&service.name);
-            for service in snapshot.services().filter(subscribed) {
-                add_record_without_host_local_fields(
-                    &mut state,
-                    (**service).clone(),
-                    Instant::now(),
-                );
+            let subscribed =
+                |service: &&Arc<InstanceRecord>| self.subscribed.contains(&service.name);
+            for service in snapshot.instances().filter(subscribed) {
+                add_portable_record(&mut state, (**service).clone(), Instant::now());
             }
             snapshot = state.snapshot().clone();
         }

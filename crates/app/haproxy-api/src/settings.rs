@@ -185,7 +185,7 @@ fn parse(text: &str) -> Result<ConfigFile, String> {
         let line = before.unwrap_or_default().split('\n').count();
         format!(
             "line {line}: {}",
-            user_file::redact_value_in_serde_error(error.message())
+            user_file::redact_serde_error(error.message())
         )
     })
 }

@@ -1,7 +1,7 @@
 //! Warnings about service ports whose container port is not published on the host. HAProxy cannot
 //! reach such ports; only an agent's built-in proxy can.
 
-use catalog::{Protocol, Service};
+use catalog::{InstanceRecord, Protocol};
 use problem::Problem;
 use routes::PrivatePortReason;
 
@@ -16,7 +16,7 @@ pub(super) struct UnroutableServicePort {
 
 impl UnroutableServicePort {
     /// Returns the unpublished TCP service ports of an instance, if it should receive traffic.
-    pub(super) fn from_record(record: &Service) -> impl Iterator<Item = Self> {
+    pub(super) fn from_record(record: &InstanceRecord) -> impl Iterator<Item = Self> {
         let ports = record.port_list().iter().filter(|port| {
             let is_served = port.service_port != 0 && port.protocol() == Some(Protocol::Tcp);
             record.is_alive() && is_served && port.has_host_only_address()
@@ -25,7 +25,7 @@ impl UnroutableServicePort {
             service: record.name.clone(),
             hostname: record.hostname.clone(),
             service_port: port.service_port,
-            port: PrivatePortReason::from_private_port_address(&port.ip, port.port),
+            port: PrivatePortReason::from_address(&port.ip, port.port),
         })
     }
 

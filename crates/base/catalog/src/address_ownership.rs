@@ -19,7 +19,7 @@ pub struct ContainerWithPrivatePorts {
     pub ip: IpAddr,
     /// Evidence that the container still has this address.
     #[serde(rename = "residence")]
-    pub residence: ContainerIpOwnershipEvidence,
+    pub address_ownership: AddressOwnership,
     /// The container's network namespace, if connections must be opened from inside it.
     pub namespace: Option<NetworkNamespace>,
 }
@@ -27,7 +27,7 @@ pub struct ContainerWithPrivatePorts {
 /// Evidence that an address still belongs to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ContainerIpOwnershipEvidence {
+pub enum AddressOwnership {
     /// The Docker daemon has not confirmed the address, so it may belong to any container.
     Unknown,
     /// The container owns the address for as long as `port` and `process` still exist.

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Port, Service, Status, Timestamp};
+use crate::{InstanceRecord, Port, Status, Timestamp};
 
 /// A change to an instance that matters to readers, as opposed to a mere refresh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CatalogInstanceChange {
     /// The instance after the change, as snapshots show it.
-    pub service: Arc<Service>,
+    pub record: Arc<InstanceRecord>,
     /// The instance's status before the change; [`Status::Unknown`] for an instance never seen.
     pub previous: Status,
     /// Ports that have moved to another address.
@@ -28,15 +28,15 @@ impl CatalogInstanceChange {
     /// Creates a change that this host inferred itself, without a new record. `before` is the
     /// instance as previous snapshots showed it, if they contained it.
     pub fn inferred_locally(
-        before: Option<&Service>,
-        service: Arc<Service>,
+        before: Option<&InstanceRecord>,
+        record: Arc<InstanceRecord>,
         time: Timestamp,
     ) -> Self {
         Self {
             previous: before.map_or(Status::Unknown, |before| before.status),
             address_changes: before
-                .map_or_else(Vec::new, |before| AddressChange::between(before, &service)),
-            service,
+                .map_or_else(Vec::new, |before| AddressChange::between(before, &record)),
+            record,
             time,
             derived: true,
         }
@@ -56,7 +56,7 @@ pub struct AddressChange {
 impl AddressChange {
     /// Returns the public service ports whose address differs between two records of a running
     /// instance.
-    pub fn between(before: &Service, after: &Service) -> Vec<Self> {
+    pub fn between(before: &InstanceRecord, after: &InstanceRecord) -> Vec<Self> {
         if before.is_tombstone() || after.is_tombstone() {
             return Vec::new();
         }
@@ -79,12 +79,13 @@ impl AddressChange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{PortReachability, service::tests::service};
+    use crate::{PortReachability, record::tests::service};
 
-    fn at(ip: &str, status: Status, access: PortReachability) -> Service {
+    fn at(ip: &str, status: Status, access: PortReachability) -> InstanceRecord {
         let mut record = service("a", "1", 1, status);
         let port = &mut record.ports.as_mut().unwrap()[0];
-        (port.ip, port.port, port.service_port, port.access) = (ip.into(), 5432, 10_432, access);
+        (port.ip, port.port, port.service_port, port.reachability) =
+            (ip.into(), 5432, 10_432, access);
         record
     }
 

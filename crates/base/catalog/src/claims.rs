@@ -9,7 +9,7 @@ use std::sync::Arc;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use serde::{Deserialize, Serialize};
 
-use crate::{Port, Protocol, ProxyMode, Service, ServicePortOwnership};
+use crate::{InstanceRecord, Port, Protocol, ProxyMode, ServicePortOwnership};
 
 /// A service's claim on a service port. Instances of the service that use different proxy modes
 /// make separate claims.
@@ -28,7 +28,7 @@ pub struct ServicePortClaim {
 impl ServicePortClaim {
     /// Returns the service port that `port` of `record` asks for, as a claim. Returns `None` if the
     /// port has no service port, or if its protocol or proxy mode is unknown.
-    pub fn from_port(record: &Service, port: &Port) -> Option<Self> {
+    pub fn from_port(record: &InstanceRecord, port: &Port) -> Option<Self> {
         let protocol = port.protocol().filter(|_| port.service_port != 0)?;
         let mode = match protocol {
             Protocol::Tcp => Some(record.parsed_proxy_mode()?),
@@ -58,7 +58,7 @@ impl ServicePortClaim {
 
     /// Returns the smallest possible claim for the same port, as a lower bound for range queries.
     #[must_use]
-    pub fn lowest_claim_for_same_port(&self) -> Self {
+    pub fn lowest_for_port(&self) -> Self {
         Self {
             service: String::new(),
             mode: None,
@@ -101,22 +101,21 @@ impl ServicePortClaimIndex {
     /// Updates the index for a changed instance: removes the service ports that its previous record
     /// `before` asked for, and adds those of its current record `now`. Both are records as
     /// snapshots show them.
-    pub(crate) fn replace_instance_port_claims(
+    pub(crate) fn replace_record(
         &mut self,
-        before: Option<&Service>,
-        now: Option<&Service>,
+        before: Option<&InstanceRecord>,
+        now: Option<&InstanceRecord>,
     ) {
         let [before, now] =
             [before, now].map(|record| record.filter(|record| !record.is_tombstone()));
-        if matches!((before, now), (Some(before), Some(now)) if before.eq_ignoring_status_and_timestamp(now))
-        {
+        if matches!((before, now), (Some(before), Some(now)) if before.has_same_content(now)) {
             return;
         }
         for (record, step) in [(before, -1), (now, 1)] {
             let Some(record) = record else { continue };
             let key = Arc::new((record.hostname.clone(), record.id.clone()));
             if record.tags.is_in_compose_project() {
-                self.add_or_remove_port_claimant(
+                self.update_claimant(
                     PortClaimantFilter::InProject(record.name.clone()),
                     &key,
                     step,
@@ -136,7 +135,7 @@ impl ServicePortClaimIndex {
                     of_port,
                     PortClaimantFilter::OfService(claim.service.clone()),
                 ] {
-                    self.add_or_remove_port_claimant(group, &key, step);
+                    self.update_claimant(group, &key, step);
                 }
                 if let Some(mode) = claim.mode {
                     adjust_count(&mut self.modes, (claim.service.clone(), mode), step);
@@ -146,12 +145,7 @@ impl ServicePortClaimIndex {
         }
     }
 
-    fn add_or_remove_port_claimant(
-        &mut self,
-        group: PortClaimantFilter,
-        key: &InstanceKey,
-        step: isize,
-    ) {
+    fn update_claimant(&mut self, group: PortClaimantFilter, key: &InstanceKey, step: isize) {
         let entry = (group, key.clone());
         if step > 0 {
             self.claimants.insert_mut(entry);
@@ -161,7 +155,7 @@ impl ServicePortClaimIndex {
     }
 
     /// Returns the host and ID of each instance in a group.
-    pub(crate) fn port_claiming_instance_keys(
+    pub(crate) fn claimant_keys(
         &self,
         group: PortClaimantFilter,
     ) -> impl Iterator<Item = &(String, String)> {
@@ -175,8 +169,8 @@ impl ServicePortClaimIndex {
     /// Whether `claim` (a service's request to use a service port) conflicts with that of any
     /// instance that is not a tombstone. This includes instances that are still waiting to get
     /// their service port.
-    pub(crate) fn has_conflicting_port_claim(&self, claim: &ServicePortClaim) -> bool {
-        let claims = self.claims.range(claim.lowest_claim_for_same_port()..);
+    pub(crate) fn has_conflicting_claim(&self, claim: &ServicePortClaim) -> bool {
+        let claims = self.claims.range(claim.lowest_for_port()..);
         let mut of_port = claims.take_while(|(other, _)| other.has_same_port(claim));
         // Find all modes of this service. The range starts at the default mode, which sorts first.
         let modes = self
@@ -199,14 +193,14 @@ fn adjust_count<Key: Ord>(counts: &mut RedBlackTreeMapSync<Key, usize>, key: Key
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Status, service::tests::service};
+    use crate::{Status, record::tests::service};
 
     #[test]
     fn claimant_follows_its_claim_state_and_its_end() {
         let holder = service("a", "1", 1, Status::Alive);
         let waiting = holder
             .clone()
-            .with_service_port_ownership(ServicePortOwnership::Waiting);
+            .with_claim_state(ServicePortOwnership::Waiting);
         let claim = ServicePortClaim::from_port(&holder, &holder.port_list()[0]).unwrap();
         let groups = [
             PortClaimantFilter::OfService(claim.service),
@@ -219,10 +213,10 @@ mod tests {
             (Some(&holder), Some(&waiting), [1, 0, 1]),
             (Some(&waiting), None, [0, 0, 0]),
         ] {
-            index.replace_instance_port_claims(before, now);
+            index.replace_record(before, now);
             let counts = groups
                 .clone()
-                .map(|group| index.port_claiming_instance_keys(group).count());
+                .map(|group| index.claimant_keys(group).count());
             assert_eq!(counts, expected);
         }
     }
@@ -237,18 +231,18 @@ mod tests {
         other_mode.ports.get_or_insert_default()[0].service_port = 1;
         for rival in [other_service, other_mode] {
             let mut index = ServicePortClaimIndex::default();
-            index.replace_instance_port_claims(None, Some(&web));
-            assert!(!index.has_conflicting_port_claim(&claim));
-            index.replace_instance_port_claims(None, Some(&rival));
-            index.replace_instance_port_claims(None, Some(&rival));
-            index.replace_instance_port_claims(Some(&rival), None);
-            assert!(index.has_conflicting_port_claim(&claim));
-            let gone = Service {
+            index.replace_record(None, Some(&web));
+            assert!(!index.has_conflicting_claim(&claim));
+            index.replace_record(None, Some(&rival));
+            index.replace_record(None, Some(&rival));
+            index.replace_record(Some(&rival), None);
+            assert!(index.has_conflicting_claim(&claim));
+            let gone = InstanceRecord {
                 status: Status::Tombstone,
                 ..rival.clone()
             };
-            index.replace_instance_port_claims(Some(&rival), Some(&gone));
-            assert!(!index.has_conflicting_port_claim(&claim));
+            index.replace_record(Some(&rival), Some(&gone));
+            assert!(!index.has_conflicting_claim(&claim));
         }
     }
 }

@@ -13,7 +13,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::{MemberImplementation, Service, Status, Timestamp, entry::with_status, json};
+use crate::{InstanceRecord, MemberImplementation, Status, Timestamp, entry::with_status, json};
 
 /// How long a departed host stays listed. Gossip tries to reconnect to a dead host for just as
 /// long.
@@ -52,17 +52,17 @@ pub struct DepartedHost {
     pub last_heard: Option<Timestamp>,
     /// Tombstones of the instances that the host had when it died, sorted by ID.
     #[serde(default, deserialize_with = "deserialize_valid_records")]
-    pub instances: Vec<Arc<Service>>,
+    pub instances: Vec<Arc<InstanceRecord>>,
 }
 
 /// Deserializes instance records and skips invalid ones, so that one bad record does not discard
 /// the whole report of a host's death.
 fn deserialize_valid_records<'de, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<Vec<Arc<Service>>, D::Error> {
+) -> Result<Vec<Arc<InstanceRecord>>, D::Error> {
     let texts = Vec::<Box<RawValue>>::deserialize(deserializer)?;
     let records = texts.iter();
-    let records = records.filter_map(|text| json::decode_service(text.get().as_bytes()).ok());
+    let records = records.filter_map(|text| json::decode_record(text.get().as_bytes()).ok());
     Ok(records.map(Arc::new).collect())
 }
 
@@ -126,7 +126,7 @@ impl DepartedHost {
     /// Cleans up `instances`, because the entry may come from a peer or from disk. Keeps a limited
     /// number of the host's own instances, as tombstones, sorted by ID and without duplicates.
     /// Keeps none if the host left rather than died.
-    pub(crate) fn prune_and_sort_tombstones(&mut self) {
+    pub(crate) fn normalize_tombstones(&mut self) {
         let (name, is_dead) = (&self.name, self.is_dead());
         let instances = &mut self.instances;
         instances.retain(|instance| is_dead && instance.hostname == *name);

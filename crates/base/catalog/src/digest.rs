@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
-use crate::{Port, Service, Status, Timestamp};
+use crate::{InstanceRecord, Port, Status, Timestamp};
 
 /// Number of buckets in a digest. Hosts exchange all records of a bucket that differs, which is
 /// about a hundred in a catalog of 100,000.
@@ -121,8 +121,8 @@ impl Digest {
     }
 
     /// Replaces a record's hash in its bucket. A hash of 0 means that the record is absent.
-    pub(crate) fn replace_record_hash(&mut self, identity: RecordKeyHash, before: u64, now: u64) {
-        let bucket = identity.bucket();
+    pub(crate) fn replace_record_hash(&mut self, key_hash: RecordKeyHash, before: u64, now: u64) {
+        let bucket = key_hash.bucket();
         Arc::make_mut(&mut self.pages[bucket / BUCKETS_PER_PAGE])[bucket % BUCKETS_PER_PAGE] ^=
             before ^ now;
         self.root ^= before ^ now;
@@ -130,14 +130,14 @@ impl Digest {
 }
 
 /// Bucket of this record, below [`BUCKET_COUNT`].
-pub fn bucket_of(record: &Service) -> usize {
+pub fn bucket_of(record: &InstanceRecord) -> usize {
     RecordKeyHash::new(&record.hostname, &record.id).bucket()
 }
 
 /// Hashes all fields of a record except its status and timestamp. The result is the same in all
 /// agent versions and on all machines.
-pub fn content_hash(record: &Service) -> u64 {
-    let Service {
+pub fn content_hash(record: &InstanceRecord) -> u64 {
+    let InstanceRecord {
         id,
         name,
         image,
@@ -160,7 +160,7 @@ pub fn content_hash(record: &Service) -> u64 {
     for part in [hostname, id, name, image, proxy_mode] {
         add(part);
     }
-    let tags_entry = record.tags_as_gossip_port_entry();
+    let tags_entry = record.tags_port_entry();
     for port in ports
         .iter()
         .flatten()
@@ -206,14 +206,14 @@ pub fn decode_buckets(bitmap: &[u8]) -> Option<BucketSet> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::tests::service;
+    use crate::record::tests::service;
 
     fn insert(digest: &mut Digest, id: &str, updated: i128) -> (RecordKeyHash, u64) {
-        let identity = RecordKeyHash::new("h", id);
+        let key_hash = RecordKeyHash::new("h", id);
         let hash =
-            identity.hash_with_status(Status::Alive, Some(Timestamp::from_unix_nanos(updated)));
-        digest.replace_record_hash(identity, 0, hash);
-        (identity, hash)
+            key_hash.hash_with_status(Status::Alive, Some(Timestamp::from_unix_nanos(updated)));
+        digest.replace_record_hash(key_hash, 0, hash);
+        (key_hash, hash)
     }
 
     #[test]
@@ -223,7 +223,7 @@ mod tests {
         assert_eq!(content_hash(&one), content_hash(&later));
         // The value is fixed because other versions compute it, too.
         assert_eq!(content_hash(&one), 9_822_851_878_595_836_109);
-        let changed = |change: fn(&mut Service)| {
+        let changed = |change: fn(&mut InstanceRecord)| {
             let mut record = one.clone();
             change(&mut record);
             record
@@ -256,21 +256,21 @@ mod tests {
         let differing = one.differing_buckets(&other);
         assert_eq!(differing.len(), 1);
         assert!(differing.contains(&bucket_of(&service("h", "x", 5, Status::Alive))));
-        let (identity, hash) = insert(&mut Digest::default(), "x", 5);
-        other.replace_record_hash(identity, hash, 0);
+        let (key_hash, hash) = insert(&mut Digest::default(), "x", 5);
+        other.replace_record_hash(key_hash, hash, 0);
         assert_eq!(one, other);
         assert!(one.differing_buckets(&other).is_empty());
     }
 
     #[test]
     fn stamp_and_status_change_the_hash() {
-        let identity = RecordKeyHash::new("h", "a");
+        let key_hash = RecordKeyHash::new("h", "a");
         let at = |nanos| Some(Timestamp::from_unix_nanos(nanos));
         let hashes = [
-            identity.hash_with_status(Status::Alive, at(5)),
-            identity.hash_with_status(Status::Alive, at(6)),
-            identity.hash_with_status(Status::Unhealthy, at(5)),
-            identity.hash_with_status(Status::Alive, None),
+            key_hash.hash_with_status(Status::Alive, at(5)),
+            key_hash.hash_with_status(Status::Alive, at(6)),
+            key_hash.hash_with_status(Status::Unhealthy, at(5)),
+            key_hash.hash_with_status(Status::Alive, None),
             RecordKeyHash::new("ha", "").hash_with_status(Status::Alive, at(5)),
         ];
         for (index, hash) in hashes.iter().enumerate() {
@@ -282,11 +282,11 @@ mod tests {
     fn hashes_are_the_same_in_every_version() {
         // Peers of other versions compute the same values; a change here is a change of the
         // protocol.
-        let identity = RecordKeyHash::new("host-1", "c0ffee");
+        let key_hash = RecordKeyHash::new("host-1", "c0ffee");
         let hash =
-            identity.hash_with_status(Status::Alive, Some(Timestamp::from_unix_nanos(1_700)));
+            key_hash.hash_with_status(Status::Alive, Some(Timestamp::from_unix_nanos(1_700)));
         // Computed with another implementation of XXH3.
-        assert_eq!(identity.0, 0xf0e420a64a7a72b5);
+        assert_eq!(key_hash.0, 0xf0e420a64a7a72b5);
         assert_eq!(hash, 0x45f5256c16b62010);
     }
 

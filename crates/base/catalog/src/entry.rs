@@ -6,11 +6,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{RecordExpiryPolicy, Service, Status, digest::RecordKeyHash};
+use crate::{InstanceRecord, RecordExpiryPolicy, Status, digest::RecordKeyHash};
 
 /// How long a record that needs refreshes stays valid without one. After that, snapshots show it as
 /// a tombstone. Go Sidecar also uses 80 s.
-pub const UNREFRESHED_RECORD_LIFESPAN: Duration = Duration::from_secs(80);
+pub const UNREFRESHED_LIFESPAN: Duration = Duration::from_secs(80);
 /// How long the record of a draining instance stays valid without a refresh. Go Sidecar also uses
 /// 10 minutes.
 pub const DRAINING_RECORD_LIFESPAN: Duration = Duration::from_secs(10 * 60);
@@ -44,25 +44,25 @@ pub(crate) enum RecordFreshness {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RecordEntry {
     /// The record as the instance's own host wrote it.
-    pub(crate) record: Arc<Service>,
+    pub(crate) record: Arc<InstanceRecord>,
     /// The record that snapshots show instead of `record`, if they differ:
     /// - a tombstone, if the host is down or a refresh is overdue;
     /// - a copy with the status `Unknown`, until the host's restarted agent announces the instance
     ///   again;
     /// - a copy without ports, if the host exceeds its port limit.
-    derived: Option<Arc<Service>>,
+    derived: Option<Arc<InstanceRecord>>,
 }
 
 impl RecordEntry {
     /// Creates an entry for `record`. `before` is the entry that it replaces, if any.
     pub(crate) fn new(
-        record: Arc<Service>,
+        record: Arc<InstanceRecord>,
         membership: HostMembership,
-        validity: RecordFreshness,
+        freshness: RecordFreshness,
         hides_ports: bool,
         before: Option<&Self>,
     ) -> Self {
-        let status = match (validity, membership) {
+        let status = match (freshness, membership) {
             (RecordFreshness::Overdue, _) | (_, HostMembership::Down) => Status::Tombstone,
             (RecordFreshness::Unverified, _) if record.may_get_traffic() => Status::Unknown,
             _ => record.status,
@@ -78,7 +78,7 @@ impl RecordEntry {
     }
 
     fn with_visible_status(
-        record: Arc<Service>,
+        record: Arc<InstanceRecord>,
         status: Status,
         hides_ports: bool,
         before: Option<&Self>,
@@ -104,24 +104,24 @@ impl RecordEntry {
     }
 
     /// Returns the record as snapshots show it.
-    pub(crate) fn visible_record(&self) -> &Arc<Service> {
+    pub(crate) fn visible_record(&self) -> &Arc<InstanceRecord> {
         self.derived.as_ref().unwrap_or(&self.record)
     }
 
     /// Returns whether snapshots show a tombstone only because the host is down or the record has
     /// expired.
-    pub(crate) fn is_tombstoned_by_expiry_or_host_down(&self) -> bool {
+    pub(crate) fn is_inferred_tombstone(&self) -> bool {
         self.visible_record().is_tombstone() && !self.record.is_tombstone()
     }
 
     /// Returns whether snapshots hide the instance's ports, because its host exceeds the port
     /// limit.
-    pub(crate) fn has_ports_hidden_by_limit(&self) -> bool {
+    pub(crate) fn has_hidden_ports(&self) -> bool {
         self.visible_record().port_list().len() != self.record.port_list().len()
     }
 
     /// Returns the stored record; `None` if snapshots show it as a tombstone.
-    pub(crate) fn live_record(&self) -> Option<&Arc<Service>> {
+    pub(crate) fn live_record(&self) -> Option<&Arc<InstanceRecord>> {
         (!self.visible_record().is_tombstone()).then_some(&self.record)
     }
 
@@ -136,12 +136,12 @@ impl RecordEntry {
 
     /// Returns this record's hash for the digest. Returns 0 if snapshots show a tombstone, because
     /// digests leave tombstones out.
-    pub(crate) fn digest_hash(&self, identity: RecordKeyHash, membership: HostMembership) -> u64 {
+    pub(crate) fn digest_hash(&self, key_hash: RecordKeyHash, membership: HostMembership) -> u64 {
         if self.visible_record().is_tombstone() {
             return 0;
         }
         let needs_no_refresh = membership == HostMembership::Up(RecordExpiryPolicy::Membership);
-        identity.hash_with_status(
+        key_hash.hash_with_status(
             self.record.status,
             needs_no_refresh.then_some(self.record.updated),
         )
@@ -150,10 +150,7 @@ impl RecordEntry {
     /// Returns the time from the record's receipt until its deadline. At the deadline, a live
     /// record expires and a tombstone is deleted. Returns `None` if there is no deadline: either
     /// the host is down, or the record is live and needs no refreshes.
-    pub(crate) fn time_to_expiry_or_deletion(
-        &self,
-        membership: HostMembership,
-    ) -> Option<Duration> {
+    pub(crate) fn time_to_deadline(&self, membership: HostMembership) -> Option<Duration> {
         match membership {
             HostMembership::Down => None,
             _ if self.visible_record().is_tombstone() => Some(TOMBSTONE_LIFESPAN),
@@ -169,13 +166,13 @@ impl RecordEntry {
 pub(crate) fn lifespan_without_refresh(status: Status) -> Duration {
     match status {
         Status::Draining => DRAINING_RECORD_LIFESPAN,
-        _ => UNREFRESHED_RECORD_LIFESPAN,
+        _ => UNREFRESHED_LIFESPAN,
     }
 }
 
 /// Returns the record with another status.
-pub(crate) fn with_status(record: &Service, status: Status) -> Service {
-    Service {
+pub(crate) fn with_status(record: &InstanceRecord, status: Status) -> InstanceRecord {
+    InstanceRecord {
         status,
         ..record.clone()
     }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Service;
+use crate::InstanceRecord;
 
 /// The services that a guest can see and reach, as names of services and projects. An empty list
 /// means all.
@@ -13,7 +13,7 @@ pub struct GuestScope(pub Vec<String>);
 
 impl GuestScope {
     /// Whether the scope includes this instance.
-    pub fn allows_instance(&self, instance: &Service) -> bool {
+    pub fn allows_instance(&self, instance: &InstanceRecord) -> bool {
         self.allows_service(&instance.name, instance.compose_project_name().is_some())
     }
 
@@ -22,12 +22,12 @@ impl GuestScope {
     /// container without the label `ServiceName` is named after its image, such as `grafana/loki`.
     pub fn allows_service(&self, service: &str, is_in_project: bool) -> bool {
         let project = service.rsplit_once('/').filter(|_| is_in_project);
-        self.includes_service_or_project(service)
-            || project.is_some_and(|(project, _)| self.includes_service_or_project(project))
+        self.includes_name(service)
+            || project.is_some_and(|(project, _)| self.includes_name(project))
     }
 
     /// Whether the scope is unrestricted, or lists exactly this service or project name.
-    pub fn includes_service_or_project(&self, name: &str) -> bool {
+    pub fn includes_name(&self, name: &str) -> bool {
         self.0.is_empty() || self.0.iter().any(|own| own == name)
     }
 }

@@ -16,14 +16,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{Service, Timestamp};
+use crate::{InstanceRecord, Timestamp};
 
 /// Maximum number of services with a home.
 pub const SERVICES_WITH_HOME_MAX: usize = 1024;
 /// Number of decisions that are kept for one service.
 const DECISIONS_PER_SERVICE_MAX: usize = 8;
 /// Maximum length of the name of a service or host.
-const SERVICE_OR_HOST_NAME_BYTES_MAX: usize = 255;
+const NAME_BYTES_MAX: usize = 255;
 
 /// Why a host was chosen as the home of a service (the host that holds its data).
 #[derive(
@@ -104,9 +104,7 @@ pub enum HomeError {
     #[error("the cluster has homes for {SERVICES_WITH_HOME_MAX} services, which is the limit")]
     Full,
     /// A name is empty or too long.
-    #[error(
-        "{0:?} is no name: expected 1 to {SERVICE_OR_HOST_NAME_BYTES_MAX} bytes without control characters"
-    )]
+    #[error("{0:?} is no name: expected 1 to {NAME_BYTES_MAX} bytes without control characters")]
     InvalidName(String),
 }
 
@@ -145,7 +143,7 @@ impl HomeDecision {
 
     /// Whether both decisions name the same home in the same generation. It does not matter which
     /// hosts made them.
-    fn has_same_generation_and_host(&self, other: &Self) -> bool {
+    fn names_same_home(&self, other: &Self) -> bool {
         (self.generation, &self.host) == (other.generation, &other.host)
     }
 
@@ -220,11 +218,7 @@ impl Home {
 
     fn merge(&mut self, decisions: &[HomeDecision]) {
         for decision in decisions {
-            match self
-                .0
-                .iter_mut()
-                .find(|own| own.has_same_generation_and_host(decision))
-            {
+            match self.0.iter_mut().find(|own| own.names_same_home(decision)) {
                 Some(own) => own.merge_duplicate_decision(decision),
                 None => self.0.push(decision.clone()),
             }
@@ -235,12 +229,8 @@ impl Home {
     }
 
     fn shares_decision_with(&self, other: &Self) -> bool {
-        let is_shared = |own: &HomeDecision| {
-            other
-                .0
-                .iter()
-                .any(|theirs| own.has_same_generation_and_host(theirs))
-        };
+        let is_shared =
+            |own: &HomeDecision| other.0.iter().any(|theirs| own.names_same_home(theirs));
         self.0.iter().any(is_shared)
     }
 }
@@ -274,7 +264,7 @@ impl Homes {
 
     /// Whether an instance must not get traffic, because it stores data locally but runs on another
     /// host than the service's home.
-    pub fn is_data_instance_away_from_home(&self, instance: &Service) -> bool {
+    pub fn is_away_from_home(&self, instance: &InstanceRecord) -> bool {
         instance.tags.is_routed_only_at_home()
             && self
                 .host_of(&instance.name)
@@ -314,7 +304,7 @@ impl Homes {
         metadata: HomeDecisionMetadata<'_>,
     ) -> Result<(), HomeError> {
         let mut names = [service].into_iter().chain(host);
-        if let Some(name) = names.find(|name| !is_valid_service_or_host_name(name)) {
+        if let Some(name) = names.find(|name| !is_valid_name(name)) {
             return Err(HomeError::InvalidName(name.to_owned()));
         }
         let known = self.get(service);
@@ -337,7 +327,7 @@ impl Homes {
             is_replaced: false,
             by: metadata.by.to_owned(),
         });
-        self.merge_service_decisions(service, &decisions)
+        self.merge_decisions(service, &decisions)
     }
 
     /// Merges the decisions of another host, as far as they fit into the table.
@@ -345,7 +335,7 @@ impl Homes {
         for (service, home) in other.iter() {
             // If the table is full, skip the service. The agent reports a full table elsewhere,
             // when it finds a stateful service without a home.
-            let _ = self.merge_service_decisions(service, &home.0);
+            let _ = self.merge_decisions(service, &home.0);
         }
     }
 
@@ -363,7 +353,7 @@ impl Homes {
         self.merge(cluster);
     }
 
-    fn merge_service_decisions(
+    fn merge_decisions(
         &mut self,
         service: &str,
         decisions: &[HomeDecision],
@@ -395,30 +385,25 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
         let mut homes = Self::default();
         for (service, mut decisions) in table {
             decisions.truncate(DECISIONS_PER_SERVICE_MAX);
-            decisions.retain(|decision| {
-                decision
-                    .host
-                    .as_deref()
-                    .is_none_or(is_valid_service_or_host_name)
-            });
+            decisions.retain(|decision| decision.host.as_deref().is_none_or(is_valid_name));
             for decision in decisions
                 .iter_mut()
-                .filter(|decision| !is_valid_service_or_host_name(&decision.by))
+                .filter(|decision| !is_valid_name(&decision.by))
             {
                 decision.by.clear();
             }
-            if is_valid_service_or_host_name(&service) && !decisions.is_empty() {
+            if is_valid_name(&service) && !decisions.is_empty() {
                 // This cannot overflow the table for valid input, because no agent stores or sends
                 // more than `SERVICES_WITH_HOME_MAX` homes. Ignore any excess.
-                let _ = homes.merge_service_decisions(&service, &decisions);
+                let _ = homes.merge_decisions(&service, &decisions);
             }
         }
         homes
     }
 }
 
-fn is_valid_service_or_host_name(name: &str) -> bool {
-    (1..=SERVICE_OR_HOST_NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
+fn is_valid_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
 }
 
 #[cfg(test)]

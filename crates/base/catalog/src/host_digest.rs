@@ -10,16 +10,16 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{HostRecords, RecordExpiryPolicy, Service, Snapshot, digest::RecordKeyHash};
+use crate::{HostRecords, InstanceRecord, RecordExpiryPolicy, Snapshot, digest::RecordKeyHash};
 
 /// Size of one host's entry in an encoded [`HostDigests`], in bytes.
 pub const HOST_DIGEST_BYTES: usize = 16;
 
 /// Flag bit in a host's root hash: its records are hashed with their timestamps.
-const FLAG_HASH_INCLUDES_TIMESTAMPS: u64 = 1;
+const FLAG_TIMESTAMPS: u64 = 1;
 /// Flag bit in a host's root hash: the host is considered dead.
 const FLAG_HOST_DOWN: u64 = 2;
-const ROOT_HASH_FLAGS_MASK: u64 = FLAG_HASH_INCLUDES_TIMESTAMPS | FLAG_HOST_DOWN;
+const ROOT_HASH_FLAGS_MASK: u64 = FLAG_TIMESTAMPS | FLAG_HOST_DOWN;
 
 /// Two hashes of a host's live records, with and without their timestamps. They cover the records
 /// as the host wrote them, regardless of its membership state.
@@ -36,21 +36,21 @@ impl HostDigest {
     /// its current record `now`.
     pub(crate) fn replace_record(
         &mut self,
-        identity: RecordKeyHash,
-        before: Option<&Service>,
-        now: Option<&Service>,
+        key_hash: RecordKeyHash,
+        before: Option<&InstanceRecord>,
+        now: Option<&InstanceRecord>,
     ) {
         for record in before.into_iter().chain(now) {
             if !record.is_tombstone() {
                 self.with_timestamps ^=
-                    identity.hash_with_status(record.status, Some(record.updated));
-                self.without_timestamps ^= identity.hash_with_status(record.status, None);
+                    key_hash.hash_with_status(record.status, Some(record.updated));
+                self.without_timestamps ^= key_hash.hash_with_status(record.status, None);
             }
         }
     }
 
     fn root_hash_for_flags(self, flags: u64) -> u64 {
-        let root = if flags & FLAG_HASH_INCLUDES_TIMESTAMPS == 0 {
+        let root = if flags & FLAG_TIMESTAMPS == 0 {
             self.without_timestamps
         } else {
             self.with_timestamps
@@ -105,7 +105,7 @@ impl HostDigests {
 #[derive(Debug, Default)]
 pub struct HostDigestComparison {
     /// Live records that the peer lacks or has in another version.
-    pub offered: Vec<Arc<Service>>,
+    pub offered: Vec<Arc<InstanceRecord>>,
     /// Name hashes of the hosts for which the peer has different or additional records.
     pub wanted: Vec<u64>,
 }
@@ -115,9 +115,7 @@ impl Snapshot {
     pub fn host_digests(&self) -> HostDigests {
         let hosts = self.hosts.values().filter_map(|host| {
             let root = host.digest.root_hash_for_flags(0)
-                | host
-                    .digest
-                    .root_hash_for_flags(FLAG_HASH_INCLUDES_TIMESTAMPS);
+                | host.digest.root_hash_for_flags(FLAG_TIMESTAMPS);
             (root != 0).then(|| {
                 let flags = self.host_digest_flags(host);
                 (
@@ -133,12 +131,12 @@ impl Snapshot {
 
     fn host_digest_flags(&self, host: &HostRecords) -> u64 {
         match self.members.get(&*host.name) {
-            Some(RecordExpiryPolicy::Membership) => FLAG_HASH_INCLUDES_TIMESTAMPS,
+            Some(RecordExpiryPolicy::Membership) => FLAG_TIMESTAMPS,
             Some(RecordExpiryPolicy::Refresh) => 0,
             // The host is neither a member nor known to be dead. Its records need refreshes, so
             // they are hashed without timestamps.
             None if host.live_records().next().is_some() => 0,
-            None => FLAG_HOST_DOWN | FLAG_HASH_INCLUDES_TIMESTAMPS,
+            None => FLAG_HOST_DOWN | FLAG_TIMESTAMPS,
         }
     }
 
@@ -174,7 +172,7 @@ impl Snapshot {
     pub fn records_of_hosts(
         &self,
         mut host_hashes: Vec<u64>,
-    ) -> impl Iterator<Item = &Arc<Service>> {
+    ) -> impl Iterator<Item = &Arc<InstanceRecord>> {
         host_hashes.sort_unstable();
         let hosts = self.hosts.values();
         let chosen = hosts.filter(move |host| {
@@ -191,13 +189,10 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::{
-        CatalogState, RecordAuthor, Status, Timestamp, WallAndMonotonicTime,
-        service::tests::service,
-    };
+    use crate::{CatalogState, Moment, RecordAuthor, Status, Timestamp, record::tests::service};
 
-    fn now() -> WallAndMonotonicTime {
-        WallAndMonotonicTime {
+    fn now() -> Moment {
+        Moment {
             wall: Timestamp::from_unix_nanos(1_000),
             monotonic: Instant::now(),
         }

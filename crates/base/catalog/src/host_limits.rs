@@ -11,24 +11,24 @@
 
 use std::sync::Arc;
 
-use crate::{Service, Timestamp};
+use crate::{InstanceRecord, Timestamp};
 
 /// Maximum number of instances on one host. The limit allows for a static services file of the
 /// maximum size being replaced, when its old and new instances briefly exist together.
-pub const LIVE_INSTANCES_PER_HOST_MAX: usize = 25_000;
+pub const INSTANCES_PER_HOST_MAX: usize = 25_000;
 /// Maximum total number of ports over all instances of one host.
 pub const PORTS_PER_HOST_MAX: usize = 32_768;
 
 /// The number of existing instances on a host, and of their ports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct HostInstanceAndPortCounts {
+pub struct HostLoad {
     /// Number of instances.
     pub instances: usize,
     /// Total number of ports of those instances.
     pub ports: usize,
 }
 
-impl HostInstanceAndPortCounts {
+impl HostLoad {
     /// Counts an instance with this many ports.
     pub fn add_instance(&mut self, ports: usize) {
         self.instances += 1;
@@ -43,7 +43,7 @@ impl HostInstanceAndPortCounts {
 
     /// Whether the instance limit is reached.
     pub fn is_at_instance_limit(self) -> bool {
-        self.instances >= LIVE_INSTANCES_PER_HOST_MAX
+        self.instances >= INSTANCES_PER_HOST_MAX
     }
 
     /// Whether this many more ports fit within the limit.
@@ -56,17 +56,17 @@ impl HostInstanceAndPortCounts {
 /// with the fewest ports first, then the oldest, then by ID.
 pub(crate) type PortRetentionSortKey<'a> = (usize, Timestamp, &'a str);
 
-pub(crate) fn port_retention_sort_key(record: &Service) -> PortRetentionSortKey<'_> {
+pub(crate) fn port_retention_sort_key(record: &InstanceRecord) -> PortRetentionSortKey<'_> {
     (record.port_list().len(), record.created, &record.id)
 }
 
 /// Sorts the records by [`PortRetentionSortKey`], and returns the first one whose ports exceed the
 /// host's port limit.
-pub(crate) fn first_record_beyond_port_limit(
-    mut records: Vec<&Arc<Service>>,
-) -> Option<&Arc<Service>> {
+pub(crate) fn find_port_limit_cutoff(
+    mut records: Vec<&Arc<InstanceRecord>>,
+) -> Option<&Arc<InstanceRecord>> {
     records.sort_unstable_by_key(|&record| port_retention_sort_key(record));
-    let mut load = HostInstanceAndPortCounts::default();
+    let mut load = HostLoad::default();
     records.into_iter().find(|record| {
         load.add_instance(record.port_list().len());
         !load.has_capacity_for_ports(0)

@@ -8,9 +8,9 @@
 mod decode;
 mod encode;
 
-pub use decode::{DecodeError, decode_records, decode_service, decode_state_records};
+pub use decode::{DecodeError, decode_record, decode_records, decode_state_records};
 pub use encode::{
-    encode_change_event, encode_push_pull_state, encode_service, encode_service_list,
+    encode_change_event, encode_push_pull_state, encode_record, encode_service_list,
     encode_services_and_members, encode_services_by_name, encode_state, write_json_string,
 };
 
@@ -18,18 +18,18 @@ pub use encode::{
 mod tests {
     use super::*;
     use crate::{
-        Port, PortReachability, Service, ServicePortOwnership, Status, content_hash,
-        service::tests::service,
+        InstanceRecord, Port, PortReachability, ServicePortOwnership, Status, content_hash,
+        record::tests::service,
     };
 
-    fn with_private_port(access: PortReachability) -> Service {
+    fn with_private_port(access: PortReachability) -> InstanceRecord {
         let mut record = service("a", "1", 1, Status::Alive);
         record.ports.get_or_insert_default().push(Port {
             kind: "udp".into(),
             port: 53,
             service_port: 9053,
             ip: "172.17.0.2".into(),
-            access,
+            reachability: access,
             claim_state: ServicePortOwnership::Holding,
         });
         record
@@ -38,31 +38,31 @@ mod tests {
     #[test]
     fn tunneled_port_is_gossiped_with_an_unroutable_type() {
         let record = with_private_port(PortReachability::Tunnel);
-        let encoded = encode_service(&record);
+        let encoded = encode_record(&record);
         let entry = r#"{"Type":"tunnel-udp-9053","Port":53,"ServicePort":0,"IP":"172.17.0.2"}]"#;
         assert!(
             encoded.contains(entry) && !encoded.contains("PrivatePorts"),
             "{encoded}"
         );
-        assert_eq!(decode_service(encoded.as_bytes()).unwrap(), record);
+        assert_eq!(decode_record(encoded.as_bytes()).unwrap(), record);
 
         for kind in ["tunnel-udp-09053", "tunnel-udp", "tunnel-udp-70000"] {
             let encoded = encoded.replace("tunnel-udp-9053", kind);
-            let decoded = decode_service(encoded.as_bytes()).unwrap();
+            let decoded = decode_record(encoded.as_bytes()).unwrap();
             assert_eq!(decoded.port_list()[1].protocol(), None);
-            assert_eq!(encode_service(&decoded), encoded);
+            assert_eq!(encode_record(&decoded), encoded);
         }
     }
 
     #[test]
     fn private_ports_are_encoded_under_their_own_key() {
         let local = with_private_port(PortReachability::Local);
-        let encoded = encode_service(&local);
-        let public = encode_service(&service("a", "1", 1, Status::Alive));
+        let encoded = encode_record(&local);
+        let public = encode_record(&service("a", "1", 1, Status::Alive));
         let private =
             r#","PrivatePorts":[{"Type":"udp","Port":53,"ServicePort":9053,"IP":"172.17.0.2"}]"#;
         assert_eq!(encoded.replace(private, ""), public);
-        assert_eq!(decode_service(encoded.as_bytes()).unwrap(), local);
+        assert_eq!(decode_record(encoded.as_bytes()).unwrap(), local);
         let document = serde_json::to_string(&with_private_port(PortReachability::Tunnel));
         assert_eq!(document.unwrap(), encoded);
     }
@@ -84,8 +84,8 @@ mod tests {
     #[test]
     fn waiting_port_is_gossiped_with_an_unroutable_type() {
         let record = with_private_port(PortReachability::Tunnel)
-            .with_service_port_ownership(ServicePortOwnership::Waiting);
-        let encoded = encode_service(&record);
+            .with_claim_state(ServicePortOwnership::Waiting);
+        let encoded = encode_record(&record);
         for kind in ["waiting-tcp-8080", "waiting-tunnel-udp-9053"] {
             assert!(
                 encoded.contains(&format!(r#""Type":"{kind}""#)),
@@ -94,7 +94,7 @@ mod tests {
         }
         assert_eq!(encoded.matches(r#""ServicePort":0,"#).count(), 2);
         assert!(!encoded.contains("Standing"), "{encoded}");
-        assert_eq!(decode_service(encoded.as_bytes()).unwrap(), record);
+        assert_eq!(decode_record(encoded.as_bytes()).unwrap(), record);
     }
 
     #[test]
@@ -105,15 +105,15 @@ mod tests {
             ServicePortOwnership::Waiting,
         ] {
             for access in [PortReachability::Public, PortReachability::Local] {
-                let record = with_private_port(access).with_service_port_ownership(claim_state);
+                let record = with_private_port(access).with_claim_state(claim_state);
                 let document = serde_json::to_string(&record).unwrap();
                 assert!(document.contains(r#""Type":"tcp","Port":32768,"ServicePort":8080"#));
                 assert_eq!(
                     document.contains("Standing"),
                     claim_state != ServicePortOwnership::Holding
                 );
-                for encoded in [encode_service(&record), document] {
-                    assert_eq!(decode_service(encoded.as_bytes()).unwrap(), record);
+                for encoded in [encode_record(&record), document] {
+                    assert_eq!(decode_record(encoded.as_bytes()).unwrap(), record);
                 }
             }
         }
@@ -122,30 +122,28 @@ mod tests {
     #[test]
     fn content_hash_equals_that_of_an_agent_without_claim_states() {
         let plain = service("a", "1", 1, Status::Alive);
-        let acting = plain
-            .clone()
-            .with_service_port_ownership(ServicePortOwnership::Acting);
+        let acting = plain.clone().with_claim_state(ServicePortOwnership::Acting);
         assert_eq!(content_hash(&acting), content_hash(&plain));
         assert!(acting.supersedes(&plain), "a copy without the key loses");
 
         let mut understood = plain.clone();
         let entry = &mut understood.ports.get_or_insert_default()[0];
         (entry.kind, entry.service_port) = ("waiting-tcp-8080".into(), 0);
-        let waiting = plain.with_service_port_ownership(ServicePortOwnership::Waiting);
+        let waiting = plain.with_claim_state(ServicePortOwnership::Waiting);
         assert_eq!(content_hash(&waiting), content_hash(&understood));
     }
 
     #[test]
     fn weight_is_encoded_only_if_set() {
         let mut record = service("a", "1", 1, Status::Alive);
-        assert!(!encode_service(&record).contains("Weight"));
+        assert!(!encode_record(&record).contains("Weight"));
         record.weight = Some(30);
-        let encoded = encode_service(&record);
+        let encoded = encode_record(&record);
         assert!(encoded.ends_with(r#""Status":0,"Weight":30}"#), "{encoded}");
-        assert_eq!(decode_service(encoded.as_bytes()).unwrap(), record);
+        assert_eq!(decode_record(encoded.as_bytes()).unwrap(), record);
         for odd in ["0", "256", "-1", "\"x\"", "null", "1.5"] {
             let encoded = encoded.replace(":30}", &format!(":{odd}}}"));
-            let read = decode_service(encoded.as_bytes()).unwrap();
+            let read = decode_record(encoded.as_bytes()).unwrap();
             assert_eq!(read.weight, None, "{odd}");
         }
     }

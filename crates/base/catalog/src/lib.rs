@@ -1,7 +1,7 @@
 //! The service model of a sidecar cluster and its replicated state.
 //!
 //! This crate uses no sockets, clocks or environment variables. Its inputs are the time
-//! ([`WallAndMonotonicTime`]) and instance records ([`InstanceRecord`]). Its outputs are immutable
+//! ([`Moment`]) and instance records ([`InstanceRecord`]). Its outputs are immutable
 //! [`Snapshot`]s that share structure. Only the [`json`] module knows the JSON format of Go Sidecar
 //! and its clients.
 //!
@@ -34,7 +34,7 @@ mod locality;
 mod member_kind;
 mod port;
 mod recent;
-mod service;
+mod record;
 mod silent;
 mod snapshot;
 mod state;
@@ -46,8 +46,7 @@ mod timestamp;
 mod tunnel;
 
 pub use address_ownership::{
-    BridgeMemberInterface, ContainerIpOwnershipEvidence, ContainerWithPrivatePorts,
-    NetworkNamespace,
+    AddressOwnership, BridgeMemberInterface, ContainerWithPrivatePorts, NetworkNamespace,
 };
 pub use change::{AddressChange, CatalogInstanceChange};
 pub use claims::{PortClaimantFilter, ServicePortClaim};
@@ -59,30 +58,28 @@ pub use digest::{
     BUCKET_BITMAP_BYTES, BUCKET_COUNT, BucketSet, DIGEST_BYTES, Digest, bucket_of, content_hash,
     decode_buckets, encode_buckets,
 };
-pub use entry::{DRAINING_RECORD_LIFESPAN, TOMBSTONE_LIFESPAN, UNREFRESHED_RECORD_LIFESPAN};
+pub use entry::{DRAINING_RECORD_LIFESPAN, TOMBSTONE_LIFESPAN, UNREFRESHED_LIFESPAN};
 pub use fingerprint::Fingerprint;
 pub use guest::GuestScope;
 pub use homes::{
     Home, HomeDecision, HomeDecisionMetadata, HomeError, HomeReason, Homes, SERVICES_WITH_HOME_MAX,
 };
 pub use host_digest::{HOST_DIGEST_BYTES, HostDigestComparison, HostDigests};
-pub use host_limits::{HostInstanceAndPortCounts, LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX};
+pub use host_limits::{HostLoad, INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX};
 pub use local_host::LocalHost;
-pub use local_projects::{
-    LocalComposeContainerIssues, ServiceHostAssignment, UnmanagedComposeContainer,
-};
+pub use local_projects::{ComposeIssues, ServiceHostAssignment, UnmanagedContainer};
 pub use locality::{Locality, LocalityPolicy};
 pub use member_kind::{MemberImplementation, RecordExpiryPolicy};
 pub use port::{Port, PortReachability, Protocol, ServicePortOwnership};
-pub use service::{
-    DEFAULT_WEIGHT, InvalidService, PORTS_PER_INSTANCE_MAX, ProxyMode, Service, Status,
+pub use record::{
+    DEFAULT_WEIGHT, InstanceRecord, InvalidService, PORTS_PER_INSTANCE_MAX, ProxyMode, Status,
     TEXT_FIELD_BYTES_MAX,
 };
 pub use silent::{HostDeathGraceStage, SILENT_HOST_GRACE_PERIOD, SilentHost};
 pub use snapshot::{HostRecords, InstanceDiff, Snapshot, merge_join_by};
 pub use state::{
-    CatalogState, FUTURE_CLOCK_SKEW_MAX, MergeOutcome, RecordAuthor, RecordRejection,
-    TOMBSTONES_PER_HOST_MAX, UNREFRESHED_RECORD_AGE_MAX, WallAndMonotonicTime,
+    CatalogState, FUTURE_CLOCK_SKEW_MAX, MergeOutcome, Moment, RecordAuthor, RecordRejection,
+    TOMBSTONES_PER_HOST_MAX, UNREFRESHED_AGE_MAX,
 };
 pub use sticky::StickyMode;
 pub use tags::Tags;

@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::{
-    ContainerIpOwnershipEvidence, ContainerWithPrivatePorts, Homes, LocalComposeContainerIssues,
-    NetworkNamespace, Port, Protocol, Service, TunnelAuthConfig, TunnelKey,
+    AddressOwnership, ComposeIssues, ContainerWithPrivatePorts, Homes, InstanceRecord,
+    NetworkNamespace, Port, Protocol, TunnelAuthConfig, TunnelKey,
 };
 
 /// The addresses, ports, keys and containers of the local host, as inputs for deriving routes.
@@ -78,7 +78,7 @@ pub struct LocalHost {
     pub awaits_homes: bool,
     /// The Compose containers on this host that may need an operator's attention. A service that is
     /// reported here is not also listed in `plain_compose_services`.
-    pub projects: LocalComposeContainerIssues,
+    pub compose_issues: ComposeIssues,
 }
 
 impl LocalHost {
@@ -90,7 +90,7 @@ impl LocalHost {
 
     /// Whether `ip` is this host's advertised address or, on a host behind NAT, the local interface
     /// address that corresponds to it.
-    pub fn is_advertised_or_nat_address(&self, ip: IpAddr) -> bool {
+    pub fn is_own_address(&self, ip: IpAddr) -> bool {
         self.address == Some(ip) || self.nat_local_addresses.values().any(|local| *local == ip)
     }
 
@@ -108,27 +108,23 @@ impl LocalHost {
 
     /// Returns the evidence that the container behind a local instance's port still owns its
     /// address; `None` for a port of the host itself.
-    pub fn container_ip_ownership_evidence(
+    pub fn address_ownership(
         &self,
-        service: &Service,
+        record: &InstanceRecord,
         port: &Port,
-    ) -> Option<ContainerIpOwnershipEvidence> {
-        let ip = Service::port_ip_address(port)
+    ) -> Option<AddressOwnership> {
+        let ip = InstanceRecord::port_ip_address(port)
             .filter(|ip| port.has_host_only_address() && !ip.is_loopback())?;
-        let container = self.containers.get(&service.id);
+        let container = self.containers.get(&record.id);
         let container = container.filter(|container| container.ip == ip);
-        Some(
-            container.map_or(ContainerIpOwnershipEvidence::Unknown, |container| {
-                container.residence
-            }),
-        )
+        Some(container.map_or(AddressOwnership::Unknown, |container| {
+            container.address_ownership
+        }))
     }
 
     /// Returns the local containers that can only be reached from inside their own network
     /// namespace, as pairs of announced address and namespace.
-    pub fn isolated_container_namespaces(
-        &self,
-    ) -> impl Iterator<Item = (IpAddr, NetworkNamespace)> {
+    pub fn isolated_namespaces(&self) -> impl Iterator<Item = (IpAddr, NetworkNamespace)> {
         let containers = self.containers.values();
         containers.filter_map(|container| Some((container.ip, container.namespace?)))
     }

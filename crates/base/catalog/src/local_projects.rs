@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// This host's Compose containers that may need an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct LocalComposeContainerIssues {
+pub struct ComposeIssues {
     /// Running containers that were not started as part of the services assigned to this host,
     /// keyed by `PROJECT/SERVICE`.
-    pub uncovered: BTreeMap<String, UnmanagedComposeContainer>,
+    pub uncovered: BTreeMap<String, UnmanagedContainer>,
     /// Services whose stand-in may still be waiting for the real service to become available, as
     /// `PROJECT/SERVICE`. Each maps to all known services of its project.
     pub pending: BTreeMap<String, BTreeSet<String>>,
@@ -28,7 +28,7 @@ pub struct LocalComposeContainerIssues {
 /// A running Compose container that was not started as one of the services that `sidecar compose`
 /// assigned to this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UnmanagedComposeContainer {
+pub struct UnmanagedContainer {
     /// The container's name.
     pub container: String,
     /// Whether the container may store data.

@@ -25,7 +25,7 @@ const TUNNEL_PORT_TYPE_PREFIX: &str = "tunnel-";
 /// Prefix of a port's type in gossip while the port cannot use its service port because of a
 /// conflict ([`ServicePortOwnership::Waiting`]). If the type also has [`TUNNEL_PORT_TYPE_PREFIX`],
 /// this prefix comes first.
-const WAITING_CLAIM_PORT_TYPE_PREFIX: &str = "waiting-";
+const WAITING_PORT_TYPE_PREFIX: &str = "waiting-";
 
 /// Transport protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ pub struct Port {
     /// IP address or DNS name at which the instance listens; empty in records of very old peers.
     pub ip: String,
     /// How other hosts can reach the port.
-    pub access: PortReachability,
+    pub reachability: PortReachability,
     /// State of the port's service port claim, as decided by the instance's own host.
     pub claim_state: ServicePortOwnership,
 }
@@ -150,13 +150,13 @@ impl Port {
     /// Whether the port's address is valid only on the instance's own host. An example is a
     /// container port that Docker does not publish.
     pub fn has_host_only_address(&self) -> bool {
-        self.access != PortReachability::Public
+        self.reachability != PortReachability::Public
     }
 
     /// Whether this is a tunnel to a port that is published only on a loopback address.
     pub fn is_tunnel_to_loopback(&self) -> bool {
         let is_loopback = || self.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        self.access == PortReachability::Tunnel && self.service_port != 0 && is_loopback()
+        self.reachability == PortReachability::Tunnel && self.service_port != 0 && is_loopback()
     }
 
     /// Whether clients reach this port by the service's name, as `SERVICE:PORT`. That applies to a
@@ -175,7 +175,7 @@ impl Port {
     /// Returns the entry that represents this port in the gossiped `Ports` list. Returns `None` for
     /// a port that only its own host can reach, because such a port is sent in `PrivatePorts`.
     pub(crate) fn to_gossip_port_entry(&self) -> Option<Cow<'_, Self>> {
-        let tunnel = match self.access {
+        let tunnel = match self.reachability {
             PortReachability::Public if self.claim_state != ServicePortOwnership::Waiting => {
                 return Some(Cow::Borrowed(self));
             }
@@ -184,16 +184,15 @@ impl Port {
             PortReachability::Local => return None,
         };
         let (waiting, claim_state) = match self.claim_state {
-            ServicePortOwnership::Waiting => (
-                WAITING_CLAIM_PORT_TYPE_PREFIX,
-                ServicePortOwnership::Holding,
-            ),
+            ServicePortOwnership::Waiting => {
+                (WAITING_PORT_TYPE_PREFIX, ServicePortOwnership::Holding)
+            }
             claim_state => ("", claim_state),
         };
         Some(Cow::Owned(Self {
             kind: format!("{waiting}{tunnel}{}-{}", self.kind, self.service_port),
             service_port: 0,
-            access: PortReachability::Public,
+            reachability: PortReachability::Public,
             claim_state,
             ..self.clone()
         }))
@@ -202,8 +201,7 @@ impl Port {
     /// Returns the port for an entry in `Ports`: the inverse of [`Self::to_gossip_port_entry`].
     pub(crate) fn from_gossip_port_entry(entry: Self) -> Self {
         let unwrapped = || {
-            let (claim_state, kind) = match entry.kind.strip_prefix(WAITING_CLAIM_PORT_TYPE_PREFIX)
-            {
+            let (claim_state, kind) = match entry.kind.strip_prefix(WAITING_PORT_TYPE_PREFIX) {
                 Some(kind) => (ServicePortOwnership::Waiting, kind),
                 None => (entry.claim_state, &*entry.kind),
             };
@@ -215,7 +213,7 @@ impl Port {
             let port = Self {
                 kind: kind.to_owned(),
                 service_port: service_port.parse().ok()?,
-                access,
+                reachability: access,
                 claim_state,
                 ..entry.clone()
             };

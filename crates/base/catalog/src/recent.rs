@@ -8,9 +8,9 @@ use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 /// A full list is discarded. The next reader that compares two snapshots must then visit all
 /// records of the changed hosts. That is more expensive for a host with many records, so the
 /// capacity grows with the host's number of records.
-const RECENT_CHANGES_CAPACITY_RANGE: RangeInclusive<usize> = 64..=1024;
+const CAPACITY_RANGE: RangeInclusive<usize> = 64..=1024;
 /// Scales the capacity of the list of recent changes: the capacity is the changed host's number of
-/// records divided by this value, clamped to [`RECENT_CHANGES_CAPACITY_RANGE`].
+/// records divided by this value, clamped to [`CAPACITY_RANGE`].
 const RECORDS_PER_RETAINED_CHANGE: usize = 8;
 
 /// A node in the linked list of recent changes. It identifies a record that was stored or removed.
@@ -31,10 +31,8 @@ impl RecordChangeLogNode {
         id: &Arc<str>,
         records: usize,
     ) {
-        let length_max = (records / RECORDS_PER_RETAINED_CHANGE).clamp(
-            *RECENT_CHANGES_CAPACITY_RANGE.start(),
-            *RECENT_CHANGES_CAPACITY_RANGE.end(),
-        );
+        let length_max = (records / RECORDS_PER_RETAINED_CHANGE)
+            .clamp(*CAPACITY_RANGE.start(), *CAPACITY_RANGE.end());
         let older = list.take().filter(|older| older.length < length_max);
         *list = Some(Arc::new(Self {
             host: host.clone(),
@@ -47,7 +45,7 @@ impl RecordChangeLogNode {
     /// Returns the host and ID of each record that changed between two versions of the list.
     /// Returns `None` if `newer` does not extend `older`, for example because the list was
     /// restarted.
-    pub(crate) fn record_keys_changed_between<'a>(
+    pub(crate) fn keys_changed_between<'a>(
         older: Option<&Arc<Self>>,
         newer: Option<&'a Arc<Self>>,
     ) -> Option<BTreeSet<(&'a str, &'a str)>> {

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::Service;
+use crate::InstanceRecord;
 
 /// How long a host that was declared dead is still expected to return.
 ///
@@ -24,7 +24,7 @@ use crate::Service;
 pub const SILENT_HOST_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Time allowed for a host that was wrongly declared dead to refute that in gossip.
-const FALSE_DEATH_REFUTATION_WINDOW: Duration = Duration::from_secs(2);
+const REFUTATION_WINDOW: Duration = Duration::from_secs(2);
 
 /// Stage of the grace period for a silent host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct SilentHost {
     /// The host's last gossip address.
     pub address: SocketAddr,
     /// The host's alive and draining instances, as readers saw them before its death.
-    pub instances: Vec<Arc<Service>>,
+    pub instances: Vec<Arc<InstanceRecord>>,
     /// Current stage of the grace period.
     pub stage: HostDeathGraceStage,
     /// Time at which this agent learned that the host was declared dead.
@@ -54,7 +54,7 @@ impl SilentHost {
     /// When the current stage ends.
     pub(crate) fn grace_stage_deadline(&self) -> Instant {
         match self.stage {
-            HostDeathGraceStage::Alleged => self.since + FALSE_DEATH_REFUTATION_WINDOW,
+            HostDeathGraceStage::Alleged => self.since + REFUTATION_WINDOW,
             HostDeathGraceStage::Confirmed => self.since + SILENT_HOST_GRACE_PERIOD,
         }
     }

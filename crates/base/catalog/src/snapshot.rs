@@ -14,8 +14,8 @@ use std::{
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use crate::{
-    BucketSet, DepartedHost, Digest, HostInstanceAndPortCounts, Locality, RecordExpiryPolicy,
-    Service, SilentHost, Timestamp, TunnelHost, bucket_of,
+    BucketSet, DepartedHost, Digest, HostLoad, InstanceRecord, Locality, RecordExpiryPolicy,
+    SilentHost, Timestamp, TunnelHost, bucket_of,
     digest::RecordKeyHash,
     entry::{HostMembership, RecordEntry},
     host_digest::HostDigest,
@@ -41,10 +41,10 @@ pub struct HostRecords {
     pub(crate) digest: HostDigest,
     /// The number of the host's instances that are not tombstones, and of their ports. Ports that
     /// are hidden because of the port limit count too.
-    pub(crate) load: HostInstanceAndPortCounts,
+    pub(crate) load: HostLoad,
     /// The first record, in `port_retention_sort_key` order, whose ports are hidden because the
     /// host exceeds its port limit. The ports of all later records are hidden too.
-    pub(crate) first_over_port_limit: Option<Arc<Service>>,
+    pub(crate) first_over_port_limit: Option<Arc<InstanceRecord>>,
     /// Whether changes may have affected `first_over_port_limit`, so that it must be recomputed.
     pub(crate) needs_port_limit_check: bool,
 }
@@ -59,7 +59,7 @@ impl HostRecords {
             tombstones: RedBlackTreeSetSync::new_sync(),
             entries: RedBlackTreeMapSync::new_sync(),
             digest: HostDigest::default(),
-            load: HostInstanceAndPortCounts::default(),
+            load: HostLoad::default(),
             first_over_port_limit: None,
             needs_port_limit_check: false,
         }
@@ -68,27 +68,27 @@ impl HostRecords {
     /// Returns the instances, ordered by ID. An instance appears as a tombstone if its host is dead
     /// or its record was not refreshed in time. If the host exceeds
     /// [`PORTS_PER_HOST_MAX`](crate::PORTS_PER_HOST_MAX), some instances appear without ports.
-    pub fn services(&self) -> impl ExactSizeIterator<Item = &Arc<Service>> {
+    pub fn instances(&self) -> impl ExactSizeIterator<Item = &Arc<InstanceRecord>> {
         self.entries.values().map(RecordEntry::visible_record)
     }
 
     /// Returns the instance with this ID, as [`HostRecords::instances`] shows it.
-    pub fn instance_by_id(&self, id: &str) -> Option<&Arc<Service>> {
+    pub fn instance_by_id(&self, id: &str) -> Option<&Arc<InstanceRecord>> {
         self.entries.get(id).map(RecordEntry::visible_record)
     }
 
     /// Returns the records as their own host wrote them, ordered by ID. Expired records are left
     /// out. If the host is dead, its live records are left out too.
-    pub fn records_as_announced(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn records_as_announced(&self) -> impl Iterator<Item = &Arc<InstanceRecord>> {
         let written = self
             .entries
             .values()
-            .filter(|entry| !entry.is_tombstoned_by_expiry_or_host_down());
+            .filter(|entry| !entry.is_inferred_tombstone());
         written.map(|entry| &entry.record)
     }
 
     /// Records of [`HostRecords::records_as_announced`] that are not tombstones.
-    pub fn live_records(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn live_records(&self) -> impl Iterator<Item = &Arc<InstanceRecord>> {
         self.records_as_announced()
             .filter(|record| !record.is_tombstone())
     }
@@ -127,7 +127,7 @@ pub struct Snapshot {
     pub cluster_name: Arc<str>,
     /// Name of the host that made the snapshot.
     pub hostname: Arc<str>,
-    pub(crate) recent: Option<Arc<RecordChangeLogNode>>,
+    pub(crate) change_log: Option<Arc<RecordChangeLogNode>>,
 }
 
 /// The old and new version of an instance that differs between two snapshots. At least one is
@@ -135,9 +135,9 @@ pub struct Snapshot {
 #[derive(Debug, Clone, Copy)]
 pub struct InstanceDiff<'a> {
     /// Instance in the older snapshot.
-    pub before: Option<&'a Arc<Service>>,
+    pub before: Option<&'a Arc<InstanceRecord>>,
     /// Instance in the newer snapshot.
-    pub after: Option<&'a Arc<Service>>,
+    pub after: Option<&'a Arc<InstanceRecord>>,
 }
 
 /// Pairs the items of two sequences that have the same key. Both must be sorted by `order`, which
@@ -179,35 +179,35 @@ impl Snapshot {
             last_changed: Timestamp::EPOCH,
             cluster_name: cluster_name.into(),
             hostname: hostname.into(),
-            recent: None,
+            change_log: None,
         }
     }
 
     /// All instances of all hosts, ordered by host and ID, tombstones included.
-    pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
-        self.hosts.values().flat_map(|host| host.services())
+    pub fn instances(&self) -> impl Iterator<Item = &Arc<InstanceRecord>> {
+        self.hosts.values().flat_map(|host| host.instances())
     }
 
     /// Returns the last known instances of hosts that were just declared dead and may still return.
     /// [`Snapshot::instances`] lists the same instances as tombstones.
-    pub fn instances_of_silent_hosts(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn instances_of_silent_hosts(&self) -> impl Iterator<Item = &Arc<InstanceRecord>> {
         self.silent.values().flat_map(|host| &host.instances)
     }
 
     /// Like [`Snapshot::instances`], but adds tombstones for the instances of dead hosts whose
     /// records were deleted or never reached this agent.
-    pub fn services_including_departed(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn instances_with_departed(&self) -> impl Iterator<Item = &Arc<InstanceRecord>> {
         let of_dead_hosts = self.departed.values().flat_map(|host| &host.instances);
-        let order = |left: &&Arc<Service>, right: &&Arc<Service>| {
+        let order = |left: &&Arc<InstanceRecord>, right: &&Arc<InstanceRecord>| {
             (&left.hostname, &left.id).cmp(&(&right.hostname, &right.id))
         };
-        let pairs = merge_join_by(self.services(), of_dead_hosts, order);
+        let pairs = merge_join_by(self.instances(), of_dead_hosts, order);
         pairs.filter_map(|(recorded, of_dead_host)| recorded.or(of_dead_host))
     }
 
-    /// Whether an instance of [`Snapshot::services_including_departed`] is a tombstone only because
+    /// Whether an instance of [`Snapshot::instances_with_departed`] is a tombstone only because
     /// its host is dead.
-    pub fn is_tombstoned_by_host_death(&self, instance: &Service) -> bool {
+    pub fn is_tombstoned_by_host_death(&self, instance: &InstanceRecord) -> bool {
         if !instance.is_tombstone() {
             return false;
         }
@@ -217,7 +217,10 @@ impl Snapshot {
 
     /// Returns the records in these digest buckets, as their own hosts wrote them, ordered by host
     /// and ID. Leaves out expired records and those of dead hosts.
-    pub fn records_in_buckets(&self, buckets: &BucketSet) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn records_in_buckets(
+        &self,
+        buckets: &BucketSet,
+    ) -> impl Iterator<Item = &Arc<InstanceRecord>> {
         let records = self
             .hosts
             .values()
@@ -226,25 +229,29 @@ impl Snapshot {
     }
 
     /// Returns the instance with this host and ID.
-    pub fn instance_by_host_and_id(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
+    pub fn instance_by_host_and_id(
+        &self,
+        hostname: &str,
+        id: &str,
+    ) -> Option<&Arc<InstanceRecord>> {
         self.hosts.get(hostname)?.instance_by_id(id)
     }
 
     /// Returns an instance's record as its own host wrote it; `None` if it is unknown, has expired,
     /// or its host is down.
-    pub fn record_as_announced(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
+    pub fn record_as_announced(&self, hostname: &str, id: &str) -> Option<&Arc<InstanceRecord>> {
         let entry = self.hosts.get(hostname)?.entries.get(id)?;
-        (!entry.is_tombstoned_by_expiry_or_host_down()).then_some(&entry.record)
+        (!entry.is_inferred_tombstone()).then_some(&entry.record)
     }
 
     /// Returns the digest's root hash without this host's own records. An agent that does not count
     /// this host as a member leaves those records out of its digest too, so its root hash can be
     /// compared with the result.
-    pub fn digest_root_of_other_hosts(&self) -> u64 {
+    pub fn root_hash_of_others(&self) -> u64 {
         let own = self.hosts.get(&self.hostname).into_iter();
         let own = own.flat_map(|host| &host.entries).map(|(id, entry)| {
-            let identity = RecordKeyHash::new(&self.hostname, id);
-            entry.digest_hash(identity, HostMembership::Up(RecordExpiryPolicy::Membership))
+            let key_hash = RecordKeyHash::new(&self.hostname, id);
+            entry.digest_hash(key_hash, HostMembership::Up(RecordExpiryPolicy::Membership))
         });
         own.fold(self.digest.root_hash(), |root, hash| root ^ hash)
     }
@@ -260,9 +267,9 @@ impl Snapshot {
     /// ordered by host and ID. If there were only a few changes, the cost does not depend on the
     /// size of the catalog.
     pub fn changes_since<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
-        match RecordChangeLogNode::record_keys_changed_between(
-            older.recent.as_ref(),
-            self.recent.as_ref(),
+        match RecordChangeLogNode::keys_changed_between(
+            older.change_log.as_ref(),
+            self.change_log.as_ref(),
         ) {
             Some(changed) => self.diff_instances(older, &changed),
             None => self.diff_by_full_scan(older),
@@ -291,15 +298,15 @@ impl Snapshot {
     pub(crate) fn diff_by_full_scan<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
         let mut differences = Vec::new();
         let by_name = |a: &&Arc<HostRecords>, b: &&Arc<HostRecords>| a.name.cmp(&b.name);
-        let by_id = |a: &&Arc<Service>, b: &&Arc<Service>| a.id.cmp(&b.id);
+        let by_id = |a: &&Arc<InstanceRecord>, b: &&Arc<InstanceRecord>| a.id.cmp(&b.id);
         for (before, after) in merge_join_by(older.hosts.values(), self.hosts.values(), by_name) {
             if let (Some(before), Some(after)) = (before, after)
                 && Arc::ptr_eq(before, after)
             {
                 continue;
             }
-            let before = before.into_iter().flat_map(|host| host.services());
-            let after = after.into_iter().flat_map(|host| host.services());
+            let before = before.into_iter().flat_map(|host| host.instances());
+            let after = after.into_iter().flat_map(|host| host.instances());
             for (before, after) in merge_join_by(before, after, by_id) {
                 if let (Some(before), Some(after)) = (before, after)
                     && Arc::ptr_eq(before, after)
@@ -314,10 +321,10 @@ impl Snapshot {
 
     /// Groups the instances by service name. Each group is sorted by timestamp, oldest first, and
     /// then by host and ID.
-    pub fn instances_by_service_name(&self) -> BTreeMap<&str, Vec<&Arc<Service>>> {
-        let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
-        for service in self.services() {
-            names.entry(&service.name).or_default().push(service);
+    pub fn instances_by_service(&self) -> BTreeMap<&str, Vec<&Arc<InstanceRecord>>> {
+        let mut names: BTreeMap<&str, Vec<&Arc<InstanceRecord>>> = BTreeMap::new();
+        for record in self.instances() {
+            names.entry(&record.name).or_default().push(record);
         }
         for list in names.values_mut() {
             list.sort_by(|a, b| {

@@ -27,8 +27,8 @@ use std::{
 
 use self::{deadlines::ExpiryDeadlines, host_update::HostRecordsUpdate};
 use crate::{
-    CatalogInstanceChange, HostRecords, Locality, RecordExpiryPolicy, Service, ServicePortClaim,
-    Snapshot, Status, TOMBSTONE_LIFESPAN, Timestamp, TunnelHost,
+    CatalogInstanceChange, HostRecords, InstanceRecord, Locality, RecordExpiryPolicy,
+    ServicePortClaim, Snapshot, Status, TOMBSTONE_LIFESPAN, Timestamp, TunnelHost,
     claims::{PortClaimantFilter, ServicePortClaimIndex},
     entry::{HostMembership, RecordEntry, RecordFreshness, lifespan_without_refresh},
 };
@@ -42,7 +42,7 @@ pub const TOMBSTONES_PER_HOST_MAX: usize = 256;
 /// Maximum age of a record whose host must refresh it periodically. An older record is rejected,
 /// because a tombstone that would override it may already have been deleted. As in Go Sidecar, the
 /// value is the tombstone lifespan plus one minute.
-pub const UNREFRESHED_RECORD_AGE_MAX: Duration = Duration::from_secs(3 * 3600 + 60);
+pub const UNREFRESHED_AGE_MAX: Duration = Duration::from_secs(3 * 3600 + 60);
 /// How far in the future a record's timestamp may be. A record beyond that is rejected, because
 /// records with correct timestamps could not override it.
 pub const FUTURE_CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
@@ -50,7 +50,7 @@ pub const FUTURE_CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
 /// The current time on both clocks. Record timestamps are compared with the wall clock, and ages
 /// are measured with the monotonic clock.
 #[derive(Debug, Clone, Copy)]
-pub struct WallAndMonotonicTime {
+pub struct Moment {
     /// Wall-clock time.
     pub wall: Timestamp,
     /// Time on the monotonic clock.
@@ -90,7 +90,7 @@ pub enum MergeOutcome {
 /// Reason for rejecting a record. The state is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordRejection {
-    /// The record is older than [`UNREFRESHED_RECORD_AGE_MAX`].
+    /// The record is older than [`UNREFRESHED_AGE_MAX`].
     #[error("its stamp {0} is more than 3 h 1 min old")]
     Stale(Timestamp),
     /// The record's timestamp is more than [`FUTURE_CLOCK_SKEW_MAX`] in the future.
@@ -101,7 +101,7 @@ pub enum RecordRejection {
     #[error("its stamp {0} is older than a dropped tombstone, and its host has not confirmed it")]
     Unconfirmed(Timestamp),
     /// The record's host already has
-    /// [`LIVE_INSTANCES_PER_HOST_MAX`](crate::LIVE_INSTANCES_PER_HOST_MAX) other instances.
+    /// [`INSTANCES_PER_HOST_MAX`](crate::INSTANCES_PER_HOST_MAX) other instances.
     #[error("its host has too many instances")]
     TooManyInstances,
 }
@@ -132,7 +132,7 @@ impl CatalogState {
     }
 
     /// Returns a clone of the state with `hostname` as the local host.
-    pub fn clone_with_local_hostname(&self, hostname: &str) -> Self {
+    pub fn clone_with_hostname(&self, hostname: &str) -> Self {
         let mut other = self.clone();
         other.view.hostname = hostname.into();
         other
@@ -148,16 +148,16 @@ impl CatalogState {
     ///
     /// # Errors
     /// The reason why the timestamp is rejected.
-    pub fn check_timestamp_plausible(
+    pub fn check_timestamp(
         &self,
-        record: &Service,
-        now: WallAndMonotonicTime,
+        record: &InstanceRecord,
+        now: Moment,
     ) -> Result<(), RecordRejection> {
         // Only members whose records need no refreshes are exempt from the age limit. A host that
         // is down is not in `members`, so the limit applies to any of its records that arrive late.
         let needs_no_refresh =
             self.view.members.get(&*record.hostname) == Some(&RecordExpiryPolicy::Membership);
-        if !needs_no_refresh && record.updated < now.wall.minus(UNREFRESHED_RECORD_AGE_MAX) {
+        if !needs_no_refresh && record.updated < now.wall.minus(UNREFRESHED_AGE_MAX) {
             return Err(RecordRejection::Stale(record.updated));
         }
         if record.updated > now.wall.plus(FUTURE_CLOCK_SKEW_MAX) {
@@ -174,13 +174,13 @@ impl CatalogState {
     /// instance limit. The state is then unchanged.
     pub fn merge_record(
         &mut self,
-        record: impl Into<Arc<Service>>,
+        record: impl Into<Arc<InstanceRecord>>,
         author: RecordAuthor,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Result<MergeOutcome, RecordRejection> {
         let mut record = record.into();
         if author != RecordAuthor::Own {
-            self.check_timestamp_plausible(&record, now)?;
+            self.check_timestamp(&record, now)?;
         }
         let host = self.view.hosts.get(&*record.hostname);
         if let Some(entry) = host.and_then(|host| host.entries.get(&*record.id)) {
@@ -230,7 +230,7 @@ impl CatalogState {
             // record.
             let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
             self.deadlines.set_deadline(&name, None, Some(forgotten));
-            self.remove_from_silent_host_if_changed(&record);
+            self.update_silent_host(&record);
         }
         let mut changes =
             self.update_host_records(&name, (membership, membership), updated, |update| {
@@ -252,8 +252,8 @@ impl CatalogState {
     /// The record's host is always marked as up, because the other agent has already turned the
     /// records of dead hosts into tombstones. The record's own timestamp is used as the current
     /// time, so that the record is never rejected as being in the future.
-    pub fn add_record_from_agent_snapshot(&mut self, record: Arc<Service>, monotonic: Instant) {
-        let now = WallAndMonotonicTime {
+    pub fn add_copied_record(&mut self, record: Arc<InstanceRecord>, monotonic: Instant) {
+        let now = Moment {
             wall: record.updated,
             monotonic,
         };
@@ -268,7 +268,7 @@ impl CatalogState {
         &mut self,
         name: &str,
         expiry_policy: RecordExpiryPolicy,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Vec<CatalogInstanceChange> {
         self.mark_up_and_reevaluate(name, expiry_policy, None, now)
     }
@@ -279,11 +279,11 @@ impl CatalogState {
     /// Docker may have reassigned ephemeral ports while the member was down. If a healthy instance
     /// has such a port and its record is older than `started`, snapshots therefore show the
     /// instance as `Unknown` until a newer record arrives. Peers still get the unchanged record.
-    pub fn mark_down_member_up_again(
+    pub fn revive_member(
         &mut self,
         name: &str,
         started: Timestamp,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Vec<CatalogInstanceChange> {
         if self.host_membership(name) != HostMembership::Down {
             return Vec::new();
@@ -296,7 +296,7 @@ impl CatalogState {
         name: &str,
         expiry_policy: RecordExpiryPolicy,
         valid_since: Option<Timestamp>,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Vec<CatalogInstanceChange> {
         let before = self.host_membership(name);
         if before == HostMembership::Up(expiry_policy) {
@@ -305,12 +305,12 @@ impl CatalogState {
         let name = self.intern_host_name(name);
         self.view.members.insert_mut(name.clone(), expiry_policy);
         self.view.departed.remove_mut(&name);
-        self.end_silent_host_grace_period(&name);
+        self.end_grace_period(&name);
         self.view.topology_version += 1;
         self.deadlines.set_deadline(&name, None, None);
         // Restart the lifespan of all the host's records, because no refresh could arrive while it
         // was down.
-        self.reevaluate_records_on_host_up_or_down(
+        self.reevaluate_host(
             &name,
             (before, HostMembership::Up(expiry_policy)),
             valid_since,
@@ -334,7 +334,7 @@ impl CatalogState {
     }
 
     /// Sets whether and where a member accepts tunnels.
-    pub fn set_member_tunnel_endpoint(&mut self, name: &str, host: Option<TunnelHost>) {
+    pub fn set_tunnel_endpoint(&mut self, name: &str, host: Option<TunnelHost>) {
         if self.view.tunnel_hosts.get(name) == host.as_ref() {
             return;
         }
@@ -349,11 +349,7 @@ impl CatalogState {
 
     /// Marks a member as down after it has died or left. Snapshots show its records as tombstones
     /// until the member returns.
-    pub fn mark_member_down(
-        &mut self,
-        name: &str,
-        now: WallAndMonotonicTime,
-    ) -> Vec<CatalogInstanceChange> {
+    pub fn mark_member_down(&mut self, name: &str, now: Moment) -> Vec<CatalogInstanceChange> {
         let before = self.host_membership(name);
         if before == HostMembership::Down {
             return Vec::new();
@@ -367,16 +363,13 @@ impl CatalogState {
         self.view.topology_version += 1;
         let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
         self.deadlines.set_deadline(&name, None, Some(forgotten));
-        self.reevaluate_records_on_host_up_or_down(&name, (before, HostMembership::Down), None, now)
+        self.reevaluate_host(&name, (before, HostMembership::Down), None, now)
     }
 
     /// Handles the deadlines that have passed. Records that were not refreshed in time appear as
     /// tombstones from now on, and old tombstones are deleted.
-    pub fn expire_records_and_tombstones(
-        &mut self,
-        now: WallAndMonotonicTime,
-    ) -> Vec<CatalogInstanceChange> {
-        self.advance_silent_host_grace_periods(now);
+    pub fn expire_records(&mut self, now: Moment) -> Vec<CatalogInstanceChange> {
+        self.advance_grace_periods(now);
         let mut changes = Vec::new();
         while let Some((at, (host, id))) = self.deadlines.pop_expired(now.monotonic) {
             let Some(id) = id else {
@@ -387,7 +380,7 @@ impl CatalogState {
                 self.view.version += 1;
                 // This removed an arbitrary number of records without adding them to the list of
                 // recent changes. Discard that list, so that readers compare the snapshots in full.
-                self.view.recent = None;
+                self.view.change_log = None;
                 continue;
             };
             let Some(entry) = self.entry(&host, &id) else {
@@ -398,7 +391,7 @@ impl CatalogState {
             let host_changes =
                 self.update_host_records(&host, (membership, membership), now.wall, |update| {
                     if gone {
-                        update.remove_record_without_tombstone(&id);
+                        update.forget_record(&id);
                     } else {
                         let received = at - lifespan_without_refresh(record.status);
                         update.store_record(record, RecordFreshness::Overdue, received);
@@ -415,21 +408,21 @@ impl CatalogState {
     pub fn forget_records_newer_than(
         &mut self,
         limit: Timestamp,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Vec<CatalogInstanceChange> {
-        self.remove_records_without_tombstones(now, |_, updated| updated > limit)
+        self.forget_records_where(now, |_, updated| updated > limit)
     }
 
     /// Removes all records, tombstones included, of every host except `hostname`, and forgets which
     /// hosts are down. The list of members is unchanged. Takes time linear in the number of
     /// records.
-    pub fn remove_records_of_other_hosts(
+    pub fn forget_other_hosts(
         &mut self,
         hostname: &str,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Vec<CatalogInstanceChange> {
         self.unmark_silent_hosts_where(|_| true);
-        let changes = self.remove_records_without_tombstones(now, |host, _| host != hostname);
+        let changes = self.forget_records_where(now, |host, _| host != hostname);
         let down: Vec<Arc<str>> = self.deadlines.down_hosts().cloned().collect();
         for name in down.iter().filter(|name| ***name != *hostname) {
             self.deadlines.set_deadline(name, None, None);
@@ -438,10 +431,10 @@ impl CatalogState {
     }
 
     /// Removes one record, as if never received.
-    pub fn remove_record_without_tombstone(
+    pub fn forget_record(
         &mut self,
-        record: &Service,
-        now: WallAndMonotonicTime,
+        record: &InstanceRecord,
+        now: Moment,
     ) -> Vec<CatalogInstanceChange> {
         let (name, membership) = (
             self.intern_host_name(&record.hostname),
@@ -449,13 +442,13 @@ impl CatalogState {
         );
         let id = Arc::from(record.id.as_str());
         self.update_host_records(&name, (membership, membership), now.wall, |update| {
-            update.remove_record_without_tombstone(&id);
+            update.forget_record(&id);
         })
     }
 
-    fn remove_records_without_tombstones(
+    fn forget_records_where(
         &mut self,
-        now: WallAndMonotonicTime,
+        now: Moment,
         should_remove: impl Fn(&str, Timestamp) -> bool,
     ) -> Vec<CatalogInstanceChange> {
         let mut changes = Vec::new();
@@ -477,8 +470,7 @@ impl CatalogState {
                 (membership, membership),
                 now.wall,
                 |update| {
-                    ids.into_iter()
-                        .for_each(|id| update.remove_record_without_tombstone(id));
+                    ids.into_iter().for_each(|id| update.forget_record(id));
                     update.recompute_last_updated();
                     update.host.newest_dropped_tombstone = dropped_until;
                 },
@@ -487,7 +479,7 @@ impl CatalogState {
         changes
     }
 
-    /// Time at which [`CatalogState::expire_records_and_tombstones`] next has work to do; `None`
+    /// Time at which [`CatalogState::expire_records`] next has work to do; `None`
     /// when nothing can expire.
     pub fn next_expiry(&self) -> Option<Instant> {
         let silences = self
@@ -499,12 +491,15 @@ impl CatalogState {
     }
 
     /// Returns a record as its own host wrote it, not as snapshots show it.
-    pub fn stored_record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
+    pub fn stored_record(&self, hostname: &str, id: &str) -> Option<&Arc<InstanceRecord>> {
         self.entry(hostname, id).map(|entry| &entry.record)
     }
 
     /// All records held for a host, as that host wrote them.
-    pub fn stored_records_of_host(&self, hostname: &str) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn stored_records_of_host(
+        &self,
+        hostname: &str,
+    ) -> impl Iterator<Item = &Arc<InstanceRecord>> {
         let host = self.view.hosts.get(hostname);
         host.into_iter()
             .flat_map(|host| host.entries.values().map(|entry| &entry.record))
@@ -513,17 +508,17 @@ impl CatalogState {
     /// Whether `claim` (a service's request to use a service port) conflicts with that of any
     /// instance that is not a tombstone. This includes instances that are still waiting to get
     /// their service port.
-    pub fn has_conflicting_port_claim(&self, claim: &ServicePortClaim) -> bool {
-        self.claims.has_conflicting_port_claim(claim)
+    pub fn has_conflicting_claim(&self, claim: &ServicePortClaim) -> bool {
+        self.claims.has_conflicting_claim(claim)
     }
 
     /// Returns the instances that `group` selects, such as those that own a given service port or
     /// wait for it. The records are as snapshots show them.
-    pub fn port_claiming_instances(
+    pub fn port_claimants(
         &self,
         group: PortClaimantFilter,
-    ) -> impl Iterator<Item = &Service> {
-        let keys = self.claims.port_claiming_instance_keys(group);
+    ) -> impl Iterator<Item = &InstanceRecord> {
+        let keys = self.claims.claimant_keys(group);
         keys.filter_map(|(host, id)| self.view.instance_by_host_and_id(host, id).map(Arc::as_ref))
     }
 
@@ -549,24 +544,25 @@ impl CatalogState {
     /// Re-evaluates all records of a host after it went up or down, as if they had just been
     /// received. A record that is older than `valid_since` and has an ephemeral port is marked as
     /// unverified, because Docker may have given that port to another container.
-    fn reevaluate_records_on_host_up_or_down(
+    fn reevaluate_host(
         &mut self,
         name: &Arc<str>,
         memberships: (HostMembership, HostMembership),
         valid_since: Option<Timestamp>,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Vec<CatalogInstanceChange> {
         self.view.version += 1;
-        let records: Vec<Arc<Service>> = self.stored_records_of_host(name).cloned().collect();
+        let records: Vec<Arc<InstanceRecord>> =
+            self.stored_records_of_host(name).cloned().collect();
         self.update_host_records(name, memberships, now.wall, |update| {
             for record in records {
-                let validity = match valid_since {
+                let freshness = match valid_since {
                     Some(since) if record.updated < since && record.has_ephemeral_port() => {
                         RecordFreshness::Unverified
                     }
                     _ => RecordFreshness::Valid,
                 };
-                update.store_record(record, validity, now.monotonic);
+                update.store_record(record, freshness, now.monotonic);
             }
         })
     }
@@ -592,7 +588,7 @@ impl CatalogState {
             digest: &mut view.digest,
             deadlines: &mut self.deadlines,
             claims: &mut self.claims,
-            recent: &mut view.recent,
+            recent: &mut view.change_log,
             changed: Vec::new(),
         };
         change(&mut update);
@@ -604,7 +600,7 @@ impl CatalogState {
             view.last_changed = at.max(view.last_changed.next_nanosecond());
             view.changes += 1;
         }
-        if host.is_at_instance_or_port_limit() {
+        if host.is_at_limit() {
             self.hosts_at_limit.insert(name.clone());
         }
         if host.entries.is_empty() {
@@ -613,8 +609,8 @@ impl CatalogState {
         view.version += 1;
         let time = view.last_changed;
         let changes = changed.into_iter();
-        let changes = changes.map(|(service, before)| {
-            CatalogInstanceChange::inferred_locally(before.as_deref(), service, time)
+        let changes = changes.map(|(record, before)| {
+            CatalogInstanceChange::inferred_locally(before.as_deref(), record, time)
         });
         changes.collect()
     }

@@ -1,8 +1,8 @@
 //! The IDs of the records that come from a static file.
 
-use crate::Service;
+use crate::InstanceRecord;
 
-impl Service {
+impl InstanceRecord {
     /// Whether the record comes from a static file.
     ///
     /// Returns false for a static record whose DNS name was replaced by an address.

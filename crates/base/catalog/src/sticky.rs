@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of the name of a cookie or header field, in bytes.
-const COOKIE_OR_HEADER_NAME_BYTES_MAX: usize = 128;
+const NAME_BYTES_MAX: usize = 128;
 
 /// How the proxy keeps a client on the same instance, as set by the label `Sticky`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,5 +56,5 @@ impl fmt::Display for StickyMode {
 /// Whether `name` is an HTTP token (RFC 9110, 5.6.2) of acceptable length.
 fn is_http_token(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
-    (1..=COOKIE_OR_HEADER_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }

@@ -17,13 +17,13 @@ use crate::{Port, PortReachability, ServicePortOwnership, StickyMode};
 
 /// Tags are gossiped as an extra entry in the `Ports` list. That entry's type starts with this
 /// prefix.
-const TAGS_GOSSIP_PORT_TYPE_PREFIX: &str = "traits ";
+const TAGS_PORT_TYPE_PREFIX: &str = "traits ";
 const COMPOSE_PROJECT_TAG: &str = "project";
 const STORES_LOCAL_DATA_TAG: &str = "data";
 const SEPARATE_COPY_TAG_VALUE: &str = "copy";
 const STICKY_TAG: &str = "sticky";
 const BACKUP_TAG: &str = "backup";
-const CLOSE_CONNECTIONS_ON_FAILURE_TAG: &str = "close";
+const CLOSE_ON_FAILURE_TAG: &str = "close";
 const FORMER_DNS_ADDRESSES_TAG: &str = "former";
 const ANY_LOCALITY_TAG: &str = "anywhere";
 const UNDECLARED_PORT_COUNT_TAG: &str = "observed";
@@ -32,9 +32,9 @@ const DRAINED_BY_DEPLOY_TAG: &str = "held";
 const WATCHED_BY_DEPLOY_TAG: &str = "watched";
 const LATE_TAG: &str = "late";
 /// Name of the tag that lets an instance get connections while its service has no healthy instance;
-/// see [`Tags::is_routable_when_all_unhealthy`]. Agents of version 0.5.0 route by the same tag, but
+/// see [`Tags::is_last_resort`]. Agents of version 0.5.0 route by the same tag, but
 /// they remove it as soon as the instance's health check has passed once. This version keeps it.
-const ROUTABLE_WHEN_ALL_UNHEALTHY_TAG: &str = "unproven";
+const LAST_RESORT_TAG: &str = "unproven";
 
 /// Space-separated tags of an instance, such as `data` or `project=db,web`. Most instances have
 /// none.
@@ -51,7 +51,7 @@ impl Tags {
 
     /// Returns the names of all services in the project's Compose file. A host uses them to tell
     /// apart projects with the same name.
-    pub fn compose_service_names(&self) -> impl Iterator<Item = &str> {
+    pub fn compose_services(&self) -> impl Iterator<Item = &str> {
         let names = self
             .tag_value(COMPOSE_PROJECT_TAG)
             .unwrap_or_default()
@@ -61,19 +61,18 @@ impl Tags {
 
     /// Marks the instance as part of a Compose project. `services` is a comma-separated list of the
     /// project's services.
-    pub fn set_compose_service_names(&mut self, services: &str) {
+    pub fn set_compose_services(&mut self, services: &str) {
         self.add_tag(COMPOSE_PROJECT_TAG, services);
     }
 
-    /// Removes the names of [`Self::compose_service_names`].
-    pub fn clear_compose_service_names(&mut self) {
-        self.retain_compose_service_names(|_| false);
+    /// Removes the names of [`Self::compose_services`].
+    pub fn clear_compose_services(&mut self) {
+        self.retain_compose_services(|_| false);
     }
 
-    /// Keeps only the [`Self::compose_service_names`] for which `is_kept` returns `true`.
-    pub fn retain_compose_service_names(&mut self, is_kept: impl Fn(&str) -> bool) {
-        let names =
-            Vec::from_iter(self.compose_service_names().filter(|name| is_kept(name))).join(",");
+    /// Keeps only the [`Self::compose_services`] for which `is_kept` returns `true`.
+    pub fn retain_compose_services(&mut self, is_kept: impl Fn(&str) -> bool) {
+        let names = Vec::from_iter(self.compose_services().filter(|name| is_kept(name))).join(",");
         let kept = format!("{COMPOSE_PROJECT_TAG}={names}");
         let words = self.0.split(' ').map(|word| match word.split_once('=') {
             Some((COMPOSE_PROJECT_TAG, _)) if names.is_empty() => COMPOSE_PROJECT_TAG,
@@ -95,20 +94,20 @@ impl Tags {
 
     /// Whether the instance stores its own copy of the data, and the user has chosen to let it
     /// serve alongside instances on other hosts anyway.
-    pub fn allows_separate_data_copies(&self) -> bool {
+    pub fn allows_data_copies(&self) -> bool {
         self.tag_value(STORES_LOCAL_DATA_TAG) == Some(SEPARATE_COPY_TAG_VALUE)
     }
 
     /// Marks the instance as having its own copy of the data, and as allowed to serve alongside
-    /// instances on other hosts; see [`Self::allows_separate_data_copies`].
-    pub fn set_allows_separate_data_copies(&mut self) {
+    /// instances on other hosts; see [`Self::allows_data_copies`].
+    pub fn allow_data_copies(&mut self) {
         self.add_tag(STORES_LOCAL_DATA_TAG, SEPARATE_COPY_TAG_VALUE);
     }
 
     /// Whether the instance gets traffic only if it runs on its service's [home](crate::Homes), the
     /// host that holds the service's data.
     pub fn is_routed_only_at_home(&self) -> bool {
-        self.stores_local_data() && !self.allows_separate_data_copies()
+        self.stores_local_data() && !self.allows_data_copies()
     }
 
     /// The service's sticky session mode, if any.
@@ -133,18 +132,18 @@ impl Tags {
 
     /// Whether proxies close open connections to an instance of this service when that instance
     /// fails.
-    pub fn closes_connections_on_failure(&self) -> bool {
-        self.tag_value(CLOSE_CONNECTIONS_ON_FAILURE_TAG).is_some()
+    pub fn closes_on_failure(&self) -> bool {
+        self.tag_value(CLOSE_ON_FAILURE_TAG).is_some()
     }
 
     /// Makes proxies close open connections to failed instances; see
-    /// [`Self::closes_connections_on_failure`].
-    pub fn set_closes_connections_on_failure(&mut self) {
-        self.add_tag(CLOSE_CONNECTIONS_ON_FAILURE_TAG, "");
+    /// [`Self::closes_on_failure`].
+    pub fn set_closes_on_failure(&mut self) {
+        self.add_tag(CLOSE_ON_FAILURE_TAG, "");
     }
 
     /// Returns the addresses that the instance's DNS names used to resolve to, but no longer do. If
-    /// [`Self::closes_connections_on_failure`] is true, proxies close their connections to these
+    /// [`Self::closes_on_failure`] is true, proxies close their connections to these
     /// addresses.
     pub fn former_dns_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let addresses = self
@@ -214,20 +213,20 @@ impl Tags {
     /// Whether the instance gets connections to its service name even when no instance of the
     /// service is healthy. This is set for an instance whose only check is a Docker `healthcheck`,
     /// because Docker Compose on its own would not block traffic when such a check fails.
-    pub fn is_routable_when_all_unhealthy(&self) -> bool {
-        self.tag_value(ROUTABLE_WHEN_ALL_UNHEALTHY_TAG).is_some()
+    pub fn is_last_resort(&self) -> bool {
+        self.tag_value(LAST_RESORT_TAG).is_some()
     }
 
     /// Lets the instance get connections while its service has no healthy one; see
-    /// [`Self::is_routable_when_all_unhealthy`].
+    /// [`Self::is_last_resort`].
     pub fn mark_as_last_resort(&mut self) {
-        self.add_tag(ROUTABLE_WHEN_ALL_UNHEALTHY_TAG, "");
+        self.add_tag(LAST_RESORT_TAG, "");
     }
 
-    /// Removes the tag that [`Self::is_routable_when_all_unhealthy`] reads. The instance then gets
+    /// Removes the tag that [`Self::is_last_resort`] reads. The instance then gets
     /// traffic only if its status allows it.
-    pub fn clear_routable_when_all_unhealthy(&mut self) {
-        self.remove_tag(ROUTABLE_WHEN_ALL_UNHEALTHY_TAG);
+    pub fn clear_last_resort(&mut self) {
+        self.remove_tag(LAST_RESORT_TAG);
     }
 
     /// Whether the instance is draining only because a deploy is keeping traffic away from it. A
@@ -269,7 +268,7 @@ impl Tags {
     /// Whether a failed health check must be announced even while the instance is draining. That is
     /// the case if a failure makes proxies close connections or move sticky sessions.
     pub fn announces_unhealthy_while_draining(&self) -> bool {
-        self.closes_connections_on_failure() || self.sticky_mode() == Some(StickyMode::OwnCookie)
+        self.closes_on_failure() || self.sticky_mode() == Some(StickyMode::OwnCookie)
     }
 
     fn tag_value(&self, name: &str) -> Option<&str> {
@@ -300,11 +299,11 @@ impl Tags {
     /// tags.
     pub(crate) fn to_gossip_port_entry(&self) -> Option<Port> {
         (!self.0.is_empty()).then(|| Port {
-            kind: format!("{TAGS_GOSSIP_PORT_TYPE_PREFIX}{}", self.0),
+            kind: format!("{TAGS_PORT_TYPE_PREFIX}{}", self.0),
             port: 0,
             service_port: 0,
             ip: String::new(),
-            access: PortReachability::Public,
+            reachability: PortReachability::Public,
             claim_state: ServicePortOwnership::Holding,
         })
     }
@@ -316,7 +315,7 @@ impl Tags {
             ports
                 .last()?
                 .kind
-                .strip_prefix(TAGS_GOSSIP_PORT_TYPE_PREFIX)?
+                .strip_prefix(TAGS_PORT_TYPE_PREFIX)?
                 .into(),
         );
         // Remove the entry only if encoding the tags reproduces it exactly. Otherwise keep it, so
@@ -330,14 +329,14 @@ impl Tags {
 #[cfg(test)]
 mod tests {
     use crate::{
-        Service, Status, content_hash,
-        json::{decode_service, encode_service},
-        service::tests::service,
+        InstanceRecord, Status, content_hash,
+        json::{decode_record, encode_record},
+        record::tests::service,
     };
 
-    fn database() -> Service {
+    fn database() -> InstanceRecord {
         let mut record = service("a", "1", 1, Status::Alive);
-        record.tags.set_compose_service_names("db, web");
+        record.tags.set_compose_services("db, web");
         record.tags.mark_as_storing_data();
         record
     }
@@ -350,8 +349,8 @@ mod tests {
         assert_eq!(entry.kind, "traits project=db,web data");
         older.ports.as_mut().unwrap().push(entry);
         assert_eq!(content_hash(&older), content_hash(&record));
-        assert_eq!(encode_service(&older), encode_service(&record));
-        let relayed = decode_service(encode_service(&older).as_bytes());
+        assert_eq!(encode_record(&older), encode_record(&record));
+        let relayed = decode_record(encode_record(&older).as_bytes());
         assert_eq!(relayed.unwrap(), record);
     }
 
@@ -359,17 +358,17 @@ mod tests {
     fn clients_of_the_api_see_no_further_port() {
         let document = serde_json::to_value(database()).unwrap();
         assert_eq!(document["Ports"].as_array().unwrap().len(), 1);
-        let read = decode_service(document.to_string().as_bytes());
+        let read = decode_record(document.to_string().as_bytes());
         assert_eq!(read.unwrap(), database());
     }
 
     #[test]
     fn host_without_a_key_gives_go_sidecar_no_port() {
         let mut record = database();
-        record.ports.as_mut().unwrap()[0].access = crate::PortReachability::Local;
-        let text = encode_service(&record);
+        record.ports.as_mut().unwrap()[0].reachability = crate::PortReachability::Local;
+        let text = encode_record(&record);
         assert!(text.contains(r#""Ports":[]"#), "{text}");
-        assert_eq!(decode_service(text.as_bytes()).unwrap(), record);
+        assert_eq!(decode_record(text.as_bytes()).unwrap(), record);
     }
 
     #[test]
@@ -378,7 +377,7 @@ mod tests {
         let addresses = ["10.0.0.1", "fd00::2"].map(|address| address.parse().unwrap());
         record.tags.set_former_dns_addresses(&addresses[..1]);
         record.tags.set_former_dns_addresses(&addresses);
-        let relayed = decode_service(encode_service(&record).as_bytes()).unwrap();
+        let relayed = decode_record(encode_record(&record).as_bytes()).unwrap();
         assert!(relayed.tags.former_dns_addresses().eq(addresses));
         record.tags.set_former_dns_addresses(&[]);
         assert_eq!(record, database());
@@ -386,10 +385,10 @@ mod tests {
 
     #[test]
     fn words_of_later_versions_are_kept() {
-        let text = encode_service(&database()).replace(" data", " colour=red data");
-        let record = decode_service(text.as_bytes()).unwrap();
+        let text = encode_record(&database()).replace(" data", " colour=red data");
+        let record = decode_record(text.as_bytes()).unwrap();
         assert!(record.tags.stores_local_data());
-        assert!(record.tags.compose_service_names().eq(["db", "web"]));
-        assert_eq!(encode_service(&record), text);
+        assert!(record.tags.compose_services().eq(["db", "web"]));
+        assert_eq!(encode_record(&record), text);
     }
 }

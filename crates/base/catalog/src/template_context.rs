@@ -1,7 +1,7 @@
 //! Instance as a template value, with the fields and methods of Go's type. Users' templates for
 //! check arguments and HAProxy configuration files are evaluated with it.
 
-use crate::{Port, Protocol, Service, Status, Timestamp};
+use crate::{InstanceRecord, Port, Protocol, Status, Timestamp};
 use gotemplate::{Object, PlainStruct, Time, Value};
 
 /// Name of the type in Go; error messages quote it, and template functions check for it.
@@ -10,50 +10,50 @@ pub const GO_TYPE_NAME: &str = "*service.Service";
 /// An instance as templates see it. Its fields are converted to template values once, on creation.
 #[derive(Debug)]
 pub struct TemplateInstance {
-    service: Service,
+    record: InstanceRecord,
     fields: PlainStruct,
 }
 
 impl TemplateInstance {
     /// Converts an instance record into a template value.
-    pub fn new(service: &Service) -> Self {
+    pub fn new(record: &InstanceRecord) -> Self {
         let fields = PlainStruct::new(
             GO_TYPE_NAME,
             [
-                ("ID", service.id.as_str().into()),
-                ("Name", service.name.as_str().into()),
-                ("Image", service.image.as_str().into()),
-                ("Created", timestamp_to_value(service.created)),
-                ("Hostname", service.hostname.as_str().into()),
+                ("ID", record.id.as_str().into()),
+                ("Name", record.name.as_str().into()),
+                ("Image", record.image.as_str().into()),
+                ("Created", timestamp_to_value(record.created)),
+                ("Hostname", record.hostname.as_str().into()),
                 (
                     "Ports",
-                    Value::list(service.port_list().iter().map(port_to_value)),
+                    Value::list(record.port_list().iter().map(port_to_value)),
                 ),
-                ("Updated", timestamp_to_value(service.updated)),
-                ("ProxyMode", service.proxy_mode.as_str().into()),
-                ("Status", Value::Int(service.status.to_wire_number().into())),
+                ("Updated", timestamp_to_value(record.updated)),
+                ("ProxyMode", record.proxy_mode.as_str().into()),
+                ("Status", Value::Int(record.status.to_wire_number().into())),
             ],
         );
         Self {
-            service: service.clone(),
+            record: record.clone(),
             fields,
         }
     }
 
     /// The underlying record.
-    pub fn service(&self) -> &Service {
-        &self.service
+    pub fn record(&self) -> &InstanceRecord {
+        &self.record
     }
 
     fn call_getter(&self, method: &str) -> Option<Value> {
-        let service = &self.service;
+        let record = &self.record;
         Some(match method {
-            "IsAlive" => service.is_alive().into(),
-            "IsTombstone" => service.is_tombstone().into(),
-            "IsDraining" => (service.status == Status::Draining).into(),
-            "StatusString" => service.status.to_string().into(),
-            "Version" => service.image_version().into(),
-            "ListenerName" => format!("Service({}-{})", service.name, service.id).into(),
+            "IsAlive" => record.is_alive().into(),
+            "IsTombstone" => record.is_tombstone().into(),
+            "IsDraining" => (record.status == Status::Draining).into(),
+            "StatusString" => record.status.to_string().into(),
+            "Version" => record.image_version().into(),
+            "ListenerName" => format!("Service({}-{})", record.name, record.id).into(),
             _ => return None,
         })
     }
@@ -68,7 +68,7 @@ impl TemplateInstance {
         match (number.as_int(), kind.as_str()) {
             (Some(number), Some(kind)) => Ok(Protocol::parse(kind)
                 .map_or(Value::Int64(-1), |protocol| {
-                    port_behind_service_port(&self.service, Some(number), protocol)
+                    port_behind_service_port(&self.record, Some(number), protocol)
                 })),
             _ => Err("wrong type of args: want an integer and a string".to_owned()),
         }
@@ -125,12 +125,12 @@ pub fn timestamp_to_value(timestamp: Timestamp) -> Value {
 
 /// Returns the instance's actual port for a service port, or -1 if it has none.
 pub fn port_behind_service_port(
-    service: &Service,
+    record: &InstanceRecord,
     service_port: Option<i64>,
     protocol: Protocol,
 ) -> Value {
     let port = service_port
         .and_then(|number| u16::try_from(number).ok())
-        .and_then(|number| service.port_for_service_port(number, protocol));
+        .and_then(|number| record.port_for_service_port(number, protocol));
     Value::Int64(port.map_or(-1, |port| i64::from(port.port)))
 }

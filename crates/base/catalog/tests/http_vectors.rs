@@ -16,8 +16,8 @@ use std::{
 };
 
 use catalog::{
-    CatalogInstanceChange, CatalogState, RecordAuthor, RecordExpiryPolicy, Service, Snapshot,
-    Status, Timestamp, WallAndMonotonicTime, json,
+    CatalogInstanceChange, CatalogState, InstanceRecord, Moment, RecordAuthor, RecordExpiryPolicy,
+    Snapshot, Status, Timestamp, json,
 };
 use serde_json::Value;
 
@@ -37,10 +37,10 @@ fn time(value: &Value) -> Timestamp {
 }
 
 /// State that received `records` at the time of the newest one, and that time.
-fn received(members: &[&str], records: Vec<Service>) -> (CatalogState, WallAndMonotonicTime) {
+fn received(members: &[&str], records: Vec<InstanceRecord>) -> (CatalogState, Moment) {
     let wall = records.iter().map(|record| record.updated).max().unwrap();
     let monotonic = Instant::now();
-    let now = WallAndMonotonicTime { wall, monotonic };
+    let now = Moment { wall, monotonic };
     let mut state = CatalogState::new("web-01", "lab");
     for member in members {
         state.mark_member_up(member, RecordExpiryPolicy::Refresh, now);
@@ -52,22 +52,22 @@ fn received(members: &[&str], records: Vec<Service>) -> (CatalogState, WallAndMo
 }
 
 /// Snapshot of `records`, with web-01 to web-03 as members.
-fn merged(records: Vec<Service>) -> Snapshot {
+fn merged(records: Vec<InstanceRecord>) -> Snapshot {
     let (state, _) = received(&["web-01", "web-02", "web-03"], records);
     state.snapshot().clone()
 }
 
-fn records_of_state(document: &str) -> Vec<Service> {
+fn records_of_state(document: &str) -> Vec<InstanceRecord> {
     let records = json::decode_state_records(document.as_bytes()).unwrap();
     records.into_iter().map(Result::unwrap).collect()
 }
 
 /// Records of a document of services by name.
-fn records_by_name(document: &Value) -> Vec<Service> {
+fn records_by_name(document: &Value) -> Vec<InstanceRecord> {
     let lists = document.as_object().unwrap().values();
     let records = lists.flat_map(|list| list.as_array().unwrap());
     records
-        .map(|record| json::decode_service(record.to_string().as_bytes()).unwrap())
+        .map(|record| json::decode_record(record.to_string().as_bytes()).unwrap())
         .collect()
 }
 
@@ -193,7 +193,7 @@ fn single_service_documents_match_recordings() {
             .skip(1)
             .map(|block| block.split("\n      }").next().unwrap())
             .collect();
-        let order = snapshot.services().map(|service| by_id[&service.id]);
+        let order = snapshot.instances().map(|service| by_id[&service.id]);
         let list: Vec<String> = order
             .map(|place| format!("      {{\n        \"ID\"{}\n      }}", blocks[place]))
             .collect();
@@ -215,7 +215,7 @@ fn listener_event_matches_recording() {
     let document: Value = serde_json::from_str(&recorded).unwrap();
     let event = &document["ChangeEvent"];
     let change = CatalogInstanceChange {
-        service: Arc::new(json::decode_service(event["Service"].to_string().as_bytes()).unwrap()),
+        record: Arc::new(json::decode_record(event["Service"].to_string().as_bytes()).unwrap()),
         previous: Status::from_wire(event["PreviousStatus"].as_i64().unwrap()),
         address_changes: Vec::new(),
         time: time(&event["Time"]),
@@ -259,12 +259,12 @@ fn gossiped_records_match_captures() {
         user_messages(&parsed(&format!("sidecar/{file}")), &mut messages);
         assert_eq!(messages.len(), count, "{file}");
         for message in messages {
-            let record = json::decode_service(&message).unwrap();
+            let record = json::decode_record(&message).unwrap();
             assert!(
                 status.is_none_or(|status| record.status == status),
                 "{file}"
             );
-            assert_eq!(json::encode_service(&record).as_bytes(), message, "{file}");
+            assert_eq!(json::encode_record(&record).as_bytes(), message, "{file}");
         }
     }
 }
@@ -273,7 +273,7 @@ fn gossiped_records_match_captures() {
 fn decoding_is_as_tolerant_as_go() {
     let odd = br#"{"iD":"a","NAME":"web","Hostname":"h","Updated":"2026-02-03T10:15:27.5+01:00",
         "Created":null,"Ports":[{"type":"TCP","Port":1}],"Status":9,"Extra":{"deep":[1,2.5]}}"#;
-    let record = json::decode_service(odd).unwrap();
+    let record = json::decode_record(odd).unwrap();
     assert_eq!((record.id.as_str(), record.name.as_str()), ("a", "web"));
     assert_eq!(record.updated.to_string(), "2026-02-03T09:15:27.5Z");
     assert_eq!(record.created, Timestamp::go_zero());
@@ -291,7 +291,7 @@ fn decoding_is_as_tolerant_as_go() {
         (br#"{"ID":"a"}"#, "Hostname"),
         (br#"["ID"]"#, "Service"),
     ] {
-        let error = json::decode_service(bad).unwrap_err().to_string();
+        let error = json::decode_record(bad).unwrap_err().to_string();
         assert!(error.contains(named), "{error}");
     }
 }
@@ -299,7 +299,7 @@ fn decoding_is_as_tolerant_as_go() {
 #[test]
 fn invalid_utf8_decodes_as_replacement_character() {
     let record =
-        json::decode_service(b"{\"ID\":\"a\",\"Name\":\"w\xff\",\"Hostname\":\"h\"}").unwrap();
+        json::decode_record(b"{\"ID\":\"a\",\"Name\":\"w\xff\",\"Hostname\":\"h\"}").unwrap();
     assert_eq!(record.name, "w\u{fffd}");
     let state =
         b"{\"Servers\":{\"h\":{\"Services\":{\"a\":{\"ID\":\"a\xfe\",\"Hostname\":\"h\"}}}}}";
@@ -356,7 +356,7 @@ fn expired_record_is_left_out_of_the_replica() {
     let records = records_of_state(&vector("http/api-state.json"));
     let (mut state, start) = received(&[], records);
     let later = Duration::from_secs(80);
-    state.expire_records_and_tombstones(WallAndMonotonicTime {
+    state.expire_records(Moment {
         wall: start.wall.plus(later),
         monotonic: start.monotonic + later,
     });

@@ -30,13 +30,13 @@ use tokio::io::AsyncRead;
 use tokio_util::io::StreamReader;
 
 use crate::{
-    endpoint::EngineEndpoint,
-    error::{EngineError, with_timeout},
+    endpoint::DaemonEndpoint,
+    error::{DaemonError, with_timeout},
     response::Response,
     transport::{RequestBody, Transport},
     types::{
-        self, Container, ContainerDetails, ContainerInspect, ContainerListing, DaemonInfo,
-        EngineEvent, EventAction, IdResponse, Image, LastContainerRun, Network, Volume,
+        self, Container, ContainerDetails, ContainerInspect, ContainerListing, DaemonEvent,
+        DaemonInfo, EventAction, IdResponse, Image, LastContainerRun, Network, Volume,
         VolumeListResponse, short_id,
     },
 };
@@ -66,11 +66,11 @@ const NANOS_PER_SECOND: i64 = 1_000_000_000;
 ///
 /// # Errors
 /// Fails if the daemon does not respond successfully to the ping within `timeout`.
-pub async fn ping_engine(
-    endpoint: &EngineEndpoint,
+pub async fn ping_daemon(
+    endpoint: &DaemonEndpoint,
     resolver: &Resolver,
     timeout: Duration,
-) -> Result<Option<String>, EngineError> {
+) -> Result<Option<String>, DaemonError> {
     let client = DockerClient {
         timeout,
         ..DockerClient::new(endpoint.clone(), resolver.clone())
@@ -99,7 +99,7 @@ pub struct DockerClient {
 
 impl DockerClient {
     /// A client for the Docker daemon at an endpoint.
-    pub fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
+    pub fn new(endpoint: DaemonEndpoint, resolver: Resolver) -> Self {
         Self::with_transport(Transport::Socket { endpoint, resolver }, RESPONSE_TIMEOUT)
     }
 
@@ -124,14 +124,14 @@ impl DockerClient {
 
     /// Selects the API version for the paths of later requests, and determines whether the Docker
     /// daemon is on this host.
-    pub async fn negotiate_api_version(&mut self) -> Result<(), EngineError> {
+    pub async fn negotiate_api_version(&mut self) -> Result<(), DaemonError> {
         let version = match self.get("/_ping").await {
             Ok(response) => {
                 self.software = response.daemon_name_and_version();
                 response.api_version()
             }
             // A Docker socket proxy may deny pings but allow other requests.
-            Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => None,
+            Err(DaemonError::Status { .. } | DaemonError::NotFound { .. }) => None,
             Err(error) => return Err(error),
         };
         self.version_prefix = version.map_or_else(String::new, |version| format!("/v{version}"));
@@ -167,7 +167,7 @@ impl DockerClient {
 
     /// Whether the Docker daemon runs without root, and so has its bridges in a network namespace
     /// of its own.
-    pub async fn is_rootless(&mut self) -> Result<bool, EngineError> {
+    pub async fn is_rootless(&mut self) -> Result<bool, DaemonError> {
         if self.is_rootless.is_none() {
             self.refresh_daemon_settings().await?;
         }
@@ -182,9 +182,9 @@ impl DockerClient {
 
     /// Fetches the daemon's settings. If a Docker socket proxy denies the request, the previously
     /// known settings are kept.
-    pub async fn refresh_daemon_settings(&mut self) -> Result<(), EngineError> {
+    pub async fn refresh_daemon_settings(&mut self) -> Result<(), DaemonError> {
         let info = match self.daemon_info().await {
-            Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => return Ok(()),
+            Err(DaemonError::Status { .. } | DaemonError::NotFound { .. }) => return Ok(()),
             described => described?,
         };
         self.reassigns_ports_on_restart = info.reassigns_ports_on_restart();
@@ -193,7 +193,7 @@ impl DockerClient {
     }
 
     /// Fetches the daemon's `/info`.
-    pub async fn daemon_info(&self) -> Result<DaemonInfo, EngineError> {
+    pub async fn daemon_info(&self) -> Result<DaemonInfo, DaemonError> {
         let response = self.get(&format!("{}/info", self.version_prefix)).await?;
         let software = response.daemon_name_and_version();
         let body = response.read_body(DAEMON_INFO_BYTES_MAX).await?;
@@ -206,7 +206,7 @@ impl DockerClient {
     }
 
     /// All containers, stopped ones included.
-    pub async fn list_containers(&mut self) -> Result<ContainerListing, EngineError> {
+    pub async fn list_containers(&mut self) -> Result<ContainerListing, DaemonError> {
         let listing = self
             .fetch_container_listing("/containers/json?all=1")
             .await?;
@@ -216,10 +216,7 @@ impl DockerClient {
     }
 
     /// Lists only the container with this full ID. The listing is empty if it is not running.
-    pub async fn list_running_container_by_id(
-        &mut self,
-        id: &str,
-    ) -> Result<ContainerListing, EngineError> {
+    pub async fn list_running_by_id(&mut self, id: &str) -> Result<ContainerListing, DaemonError> {
         let path = format!(
             "/containers/json?{}",
             filters_query_string(&[Filter::Id(id)])
@@ -228,16 +225,13 @@ impl DockerClient {
         // Docker's `id` filter matches by prefix, so keep only the exact match.
         listing.containers.retain(|container| container.id == id);
         listing
-            .unreadable
+            .undecodable
             .retain(|skipped| skipped.id.as_deref() == Some(id));
         Ok(listing)
     }
 
     /// All containers with this label, stopped ones included.
-    pub async fn list_containers_with_label(
-        &self,
-        label: &str,
-    ) -> Result<Vec<Container>, EngineError> {
+    pub async fn list_with_label(&self, label: &str) -> Result<Vec<Container>, DaemonError> {
         let path = format!(
             "/containers/json?all=1&{}",
             filters_query_string(&[Filter::Label(label)])
@@ -250,14 +244,14 @@ impl DockerClient {
     pub async fn watch_discovery_events(
         &self,
         since: Option<i64>,
-    ) -> Result<EventStream, EngineError> {
+    ) -> Result<EventStream, DaemonError> {
         const DISCOVERY_EVENT_FILTER: &str = r#"{"type":["container","network","daemon","volume"],"event":["reload","create","start","die","died","stop","kill","destroy","remove","pause","unpause","rename","oom","health_status","connect","disconnect"]}"#;
         self.watch_events_with_filter(DISCOVERY_EVENT_FILTER, since)
             .await
     }
 
     /// Subscribes to the create and remove events of all containers.
-    pub async fn watch_creations_and_removals(&self) -> Result<EventStream, EngineError> {
+    pub async fn watch_creations_and_removals(&self) -> Result<EventStream, DaemonError> {
         const CREATE_REMOVE_EVENT_FILTER: &str =
             r#"{"type":["container"],"event":["create","destroy","remove"]}"#;
         self.watch_events_with_filter(CREATE_REMOVE_EVENT_FILTER, None)
@@ -265,7 +259,7 @@ impl DockerClient {
     }
 
     /// Subscribes to the create, start, exit and remove events of containers with this label.
-    pub async fn watch_lifecycle_by_label(&self, label: &str) -> Result<EventStream, EngineError> {
+    pub async fn watch_lifecycle_by_label(&self, label: &str) -> Result<EventStream, DaemonError> {
         let actions = [
             "create", "start", "die", "died", "stop", "destroy", "remove",
         ];
@@ -281,7 +275,7 @@ impl DockerClient {
         &self,
         label: &str,
         since: Option<i64>,
-    ) -> Result<EventStream, EngineError> {
+    ) -> Result<EventStream, DaemonError> {
         let actions = [&CONTAINER_RUN_EVENTS[..], &["destroy", "remove"]].concat();
         let filter = json!({ "type": ["container"], "event": actions, "label": [label] });
         self.watch_events_with_filter(&filter.to_string(), since)
@@ -316,7 +310,7 @@ impl DockerClient {
         &self,
         filter: &str,
         since: Option<i64>,
-    ) -> Result<EventStream, EngineError> {
+    ) -> Result<EventStream, DaemonError> {
         let prefix = &self.version_prefix;
         let since = since.map_or_else(String::new, |at| {
             let (seconds, nanos) = (
@@ -332,32 +326,32 @@ impl DockerClient {
     }
 
     /// Checks that the daemon still responds.
-    pub async fn ping(&self, limit: Duration) -> Result<(), EngineError> {
+    pub async fn ping(&self, limit: Duration) -> Result<(), DaemonError> {
         match with_timeout(limit, self.get("/_ping")).await {
             // A Docker socket proxy may deny pings, but that still counts as a response.
-            Ok(_) | Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => Ok(()),
+            Ok(_) | Err(DaemonError::Status { .. } | DaemonError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     /// Inspects a container, running or not.
-    pub async fn inspect_container(&self, id: &str) -> Result<ContainerInspect, EngineError> {
+    pub async fn inspect_container(&self, id: &str) -> Result<ContainerInspect, DaemonError> {
         self.get_json(&container_api_path(id, "/json"), INSPECT_RESPONSE_BYTES_MAX)
             .await
     }
 
     /// Inspects all containers that match these filters, newest first. Containers that are removed
     /// in the meantime are left out.
-    pub async fn inspect_matching_containers(
+    pub async fn inspect_matching(
         &self,
         filters: &[Filter<'_>],
-    ) -> Result<Vec<ContainerInspect>, EngineError> {
+    ) -> Result<Vec<ContainerInspect>, DaemonError> {
         let path = format!("/containers/json?all=1&{}", filters_query_string(filters));
         let listed: Option<Vec<IdResponse>> = self.get_json(&path, LIST_RESPONSE_BYTES_MAX).await?;
         let mut descriptions = Vec::new();
         for container in listed.unwrap_or_default() {
             match self.inspect_container(&container.id).await {
-                Err(EngineError::NotFound { .. }) => {}
+                Err(DaemonError::NotFound { .. }) => {}
                 described => descriptions.push(described?),
             }
         }
@@ -368,7 +362,7 @@ impl DockerClient {
     pub async fn inspect_container_details(
         &self,
         id: &str,
-    ) -> Result<ContainerDetails, EngineError> {
+    ) -> Result<ContainerDetails, DaemonError> {
         self.inspect_container(id).await.map(ContainerDetails::from)
     }
 
@@ -381,16 +375,13 @@ impl DockerClient {
     }
 
     /// Returns a container's complete inspection as raw JSON, for copying its settings.
-    pub async fn inspect_container_json(&self, id: &str) -> Result<Value, EngineError> {
+    pub async fn inspect_container_json(&self, id: &str) -> Result<Value, DaemonError> {
         self.get_json(&container_api_path(id, "/json"), INSPECT_RESPONSE_BYTES_MAX)
             .await
     }
 
     /// Returns the raw inspections of a container and of its image.
-    pub async fn inspect_container_and_image_json(
-        &self,
-        id: &str,
-    ) -> Result<(Value, Value), EngineError> {
+    pub async fn inspect_raw_with_image(&self, id: &str) -> Result<(Value, Value), DaemonError> {
         let container = self.inspect_container_json(id).await?;
         let path = image_api_path(container["Image"].as_str().unwrap_or_default(), "/json");
         Ok((
@@ -401,7 +392,7 @@ impl DockerClient {
 
     /// The last lines of a container's log: first those of standard output, then those of standard
     /// error.
-    pub async fn tail_logs(&self, id: &str, lines: usize) -> Result<String, EngineError> {
+    pub async fn tail_logs(&self, id: &str, lines: usize) -> Result<String, DaemonError> {
         let path = container_api_path(id, &format!("/logs?stdout=1&stderr=1&tail={lines}"));
         Ok(types::demultiplex_log(
             &self.get_body(&path, LOG_TAIL_BYTES_MAX).await?,
@@ -414,7 +405,7 @@ impl DockerClient {
         &self,
         id: &str,
         path: &str,
-    ) -> Result<impl AsyncRead + Unpin + use<>, EngineError> {
+    ) -> Result<impl AsyncRead + Unpin + use<>, DaemonError> {
         let path = container_api_path(id, &format!("/archive?path={}", percent_encoded(path)));
         let response = self.get(&format!("{}{path}", self.version_prefix)).await?;
         let pieces = try_unfold(response, |mut response| async move {
@@ -425,7 +416,7 @@ impl DockerClient {
     }
 
     /// The names, with their tags, of the images that pass these filters.
-    pub async fn image_names(&self, filters: &[Filter<'_>]) -> Result<Vec<String>, EngineError> {
+    pub async fn image_names(&self, filters: &[Filter<'_>]) -> Result<Vec<String>, DaemonError> {
         let path = format!("/images/json?{}", filters_query_string(filters));
         let listed: Option<Vec<Image>> = self.get_json(&path, LIST_RESPONSE_BYTES_MAX).await?;
         Ok(listed
@@ -436,31 +427,31 @@ impl DockerClient {
     }
 
     /// The image with this name.
-    pub async fn inspect_image(&self, name: &str) -> Result<Image, EngineError> {
+    pub async fn inspect_image(&self, name: &str) -> Result<Image, DaemonError> {
         self.get_json(&image_api_path(name, "/json"), INSPECT_RESPONSE_BYTES_MAX)
             .await
     }
 
     /// The volumes that pass these filters, in no order.
-    pub async fn list_volumes(&self, filters: &[Filter<'_>]) -> Result<Vec<Volume>, EngineError> {
+    pub async fn list_volumes(&self, filters: &[Filter<'_>]) -> Result<Vec<Volume>, DaemonError> {
         let path = format!("/volumes?{}", filters_query_string(filters));
         let listed: VolumeListResponse = self.get_json(&path, LIST_RESPONSE_BYTES_MAX).await?;
         Ok(listed.volumes.unwrap_or_default())
     }
 
     /// The volume with this name.
-    pub async fn inspect_volume(&self, name: &str) -> Result<Volume, EngineError> {
+    pub async fn inspect_volume(&self, name: &str) -> Result<Volume, DaemonError> {
         let path = format!("/volumes/{}", percent_encoded(name));
         self.get_json(&path, INSPECT_RESPONSE_BYTES_MAX).await
     }
 
     /// All networks.
-    pub async fn list_networks(&self) -> Result<Vec<Network>, EngineError> {
+    pub async fn list_networks(&self) -> Result<Vec<Network>, DaemonError> {
         self.get_json("/networks", LIST_RESPONSE_BYTES_MAX).await
     }
 
     /// The network with this name.
-    pub async fn inspect_network(&self, name: &str) -> Result<Network, EngineError> {
+    pub async fn inspect_network(&self, name: &str) -> Result<Network, DaemonError> {
         let path = format!("/networks/{}", percent_encoded(name));
         self.get_json(&path, INSPECT_RESPONSE_BYTES_MAX).await
     }
@@ -469,14 +460,14 @@ impl DockerClient {
         &self,
         path: &str,
         bytes_max: usize,
-    ) -> Result<T, EngineError> {
+    ) -> Result<T, DaemonError> {
         Ok(serde_json::from_slice(
             &self.get_body(path, bytes_max).await?,
         )?)
     }
 
     /// GETs a path under the API version prefix, and returns the response body.
-    async fn get_body(&self, path: &str, bytes_max: usize) -> Result<Bytes, EngineError> {
+    async fn get_body(&self, path: &str, bytes_max: usize) -> Result<Bytes, DaemonError> {
         let response = self.get(&format!("{}{path}", self.version_prefix)).await?;
         response.read_body(bytes_max).await
     }
@@ -484,7 +475,7 @@ impl DockerClient {
     async fn fetch_container_listing(
         &mut self,
         path: &str,
-    ) -> Result<ContainerListing, EngineError> {
+    ) -> Result<ContainerListing, DaemonError> {
         let mut listing =
             types::parse_listing(&self.get_body(path, LIST_RESPONSE_BYTES_MAX).await?)?;
         let untagged = listing.containers.iter_mut();
@@ -508,7 +499,7 @@ impl DockerClient {
     }
 
     /// Sends a GET, and returns a successful response whose body is still unread.
-    async fn get(&self, path: &str) -> Result<Response, EngineError> {
+    async fn get(&self, path: &str) -> Result<Response, DaemonError> {
         self.transport
             .send(Method::GET, path, RequestBody::None, self.timeout)
             .await
@@ -524,14 +515,14 @@ pub struct EventStream {
 
 impl EventStream {
     /// Waits for the next event. Cancel safe.
-    pub async fn next(&mut self) -> Result<EngineEvent, EngineError> {
+    pub async fn next(&mut self) -> Result<DaemonEvent, DaemonError> {
         loop {
             match self.lines.pop() {
                 Some(Line::Whole(line)) => return Ok(types::parse_event(&line)),
                 Some(Line::TooLong) => {
                     let reason = format!("it is longer than {EVENT_BYTES_MAX} bytes");
                     let action = EventAction::Unreadable(reason);
-                    return Ok(EngineEvent { action, at: None });
+                    return Ok(DaemonEvent { action, at: None });
                 }
                 None => {}
             }
@@ -539,7 +530,7 @@ impl EventStream {
                 .response
                 .next_chunk()
                 .await?
-                .ok_or(EngineError::Closed)?;
+                .ok_or(DaemonError::Closed)?;
             self.lines.push(&data);
         }
     }

@@ -24,7 +24,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::error::EngineError;
+use crate::error::DaemonError;
 
 /// Value of the `Host` header, which the Docker daemon ignores.
 pub(crate) const HOST_HEADER_VALUE: &str = "docker";
@@ -77,7 +77,7 @@ impl CliConnectionPool {
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: Request<Full<Bytes>>,
-    ) -> Result<((Parts, Body), PooledConnection), EngineError> {
+    ) -> Result<((Parts, Body), PooledConnection), DaemonError> {
         if let Some(mut kept) = self.take_idle_connection(request.method()).await {
             match kept.http.send(request.clone()).await {
                 Ok(response) => return Ok((response, self.wrap_as_pooled(kept))),
@@ -118,14 +118,14 @@ impl CliConnectionPool {
         &self,
         connection: DialStdioConnection,
         error: hyper::Error,
-    ) -> EngineError {
+    ) -> DaemonError {
         let reason = self.dial_stdio_error_message(connection.process).await;
-        reason.map_or_else(|| error.into(), EngineError::CommandLine)
+        reason.map_or_else(|| error.into(), DaemonError::CommandLine)
     }
 
-    async fn spawn_dial_stdio(&self) -> Result<DialStdioConnection, EngineError> {
+    async fn spawn_dial_stdio(&self) -> Result<DialStdioConnection, DaemonError> {
         let cannot_run =
-            |error: io::Error| EngineError::CommandLine(format!("cannot run docker: {error}"));
+            |error: io::Error| DaemonError::CommandLine(format!("cannot run docker: {error}"));
         let mut command = self.docker_command(&["system", "dial-stdio"]);
         // Use a separate process group, so that Ctrl-C in the terminal does not kill this
         // connection. The caller may still need it to finish or undo a step.

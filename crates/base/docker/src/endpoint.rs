@@ -13,7 +13,7 @@ const TLS_PORT_DEFAULT: u16 = 2376;
 
 /// Address of a Docker daemon, or of another server with the same API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EngineEndpoint {
+pub enum DaemonEndpoint {
     /// A socket in the file system.
     Unix(PathBuf),
     /// HTTP over TCP.
@@ -54,7 +54,7 @@ pub struct InvalidEndpoint {
     pub reason: &'static str,
 }
 
-impl EngineEndpoint {
+impl DaemonEndpoint {
     /// Parses `unix:///path`, `tcp://host:port`, `http://host:port` or `https://host:port`.
     ///
     /// # Errors
@@ -68,7 +68,7 @@ impl EngineEndpoint {
     /// [`Encryption::None`], `https://` still uses TLS, with the system's root certificates.
     ///
     /// # Errors
-    /// Fails in the same cases as [`EngineEndpoint::parse`].
+    /// Fails in the same cases as [`DaemonEndpoint::parse`].
     pub fn parse_with_encryption(
         text: &str,
         encryption: &Encryption,
@@ -153,7 +153,7 @@ fn parse_host_and_port(text: &str, default: u16) -> Result<(&str, u16), &'static
     Ok((host, port))
 }
 
-impl FromStr for EngineEndpoint {
+impl FromStr for DaemonEndpoint {
     type Err = InvalidEndpoint;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -161,7 +161,7 @@ impl FromStr for EngineEndpoint {
     }
 }
 
-impl fmt::Display for EngineEndpoint {
+impl fmt::Display for DaemonEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unix(path) => write!(f, "unix://{}", path.display()),
@@ -188,11 +188,11 @@ mod tests {
             ("TCP://[fd00::1]:2375", "tcp://[fd00::1]:2375"),
             ("tcp://[::1]", "tcp://[::1]:2375"),
         ] {
-            assert_eq!(EngineEndpoint::parse(url).unwrap().to_string(), printed);
+            assert_eq!(DaemonEndpoint::parse(url).unwrap().to_string(), printed);
         }
         assert_eq!(
-            EngineEndpoint::parse("tcp://[::1]:1").unwrap(),
-            EngineEndpoint::Tcp {
+            DaemonEndpoint::parse("tcp://[::1]:1").unwrap(),
+            DaemonEndpoint::Tcp {
                 host: "::1".into(),
                 port: 1,
                 encryption: Encryption::None,
@@ -210,18 +210,18 @@ mod tests {
             ("https://a:1", &tls, "https://a:1", Some("/certificates")),
             ("tcp://a", &tls, "https://a:2376", Some("/certificates")),
         ] {
-            let endpoint = EngineEndpoint::parse_with_encryption(url, given).unwrap();
+            let endpoint = DaemonEndpoint::parse_with_encryption(url, given).unwrap();
             assert_eq!(endpoint.to_string(), printed, "{url}");
             let wanted = Encryption::Tls {
                 certificates: certificates.map(Into::into),
             };
             assert!(
-                matches!(&endpoint, EngineEndpoint::Tcp { encryption, .. } if *encryption == wanted),
+                matches!(&endpoint, DaemonEndpoint::Tcp { encryption, .. } if *encryption == wanted),
                 "{endpoint:?}"
             );
         }
         for (url, printed) in [("http://a", "tcp://a:2375"), ("unix:///a", "unix:///a")] {
-            let endpoint = EngineEndpoint::parse_with_encryption(url, &tls).unwrap();
+            let endpoint = DaemonEndpoint::parse_with_encryption(url, &tls).unwrap();
             assert_eq!(endpoint.to_string(), printed);
         }
     }
@@ -246,7 +246,7 @@ mod tests {
             ("tcp://a:1/v1.40", "only host and port"),
             ("ssh://a", "unknown"),
         ] {
-            let error = EngineEndpoint::parse(url).unwrap_err().to_string();
+            let error = DaemonEndpoint::parse(url).unwrap_err().to_string();
             assert!(error.contains(reason), "{url}: {error}");
             assert!(error.contains(&format!("{url:?}")), "{error}");
             assert!(error.contains("unix:///var/run/docker.sock"), "{error}");

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 /// Reason for a failed request to a Docker daemon.
 #[derive(Debug, thiserror::Error)]
-pub enum EngineError {
+pub enum DaemonError {
     /// The host name of a TCP endpoint could not be resolved.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
@@ -82,13 +82,13 @@ fn root_cause(error: &hyper::Error) -> String {
     error.to_string()
 }
 
-/// Runs one or more Docker requests, and fails with [`EngineError::Timeout`] after `time_limit`.
+/// Runs one or more Docker requests, and fails with [`DaemonError::Timeout`] after `time_limit`.
 pub async fn with_timeout<T>(
-    limit: Duration,
-    requests: impl Future<Output = Result<T, EngineError>>,
-) -> Result<T, EngineError> {
-    let result = timeout(limit, requests).await;
-    result.map_err(|_| EngineError::Timeout(limit))?
+    time_limit: Duration,
+    requests: impl Future<Output = Result<T, DaemonError>>,
+) -> Result<T, DaemonError> {
+    let result = timeout(time_limit, requests).await;
+    result.map_err(|_| DaemonError::Timeout(time_limit))?
 }
 
 #[cfg(test)]

@@ -23,9 +23,9 @@ mod transport;
 mod types;
 
 pub use self::{
-    client::{DockerClient, EventStream, Filter, LIST_RESPONSE_BYTES_MAX, ping_engine},
-    endpoint::{Encryption, EngineEndpoint, InvalidEndpoint},
-    error::{EngineError, with_timeout},
+    client::{DockerClient, EventStream, Filter, LIST_RESPONSE_BYTES_MAX, ping_daemon},
+    endpoint::{DaemonEndpoint, Encryption, InvalidEndpoint},
+    error::{DaemonError, with_timeout},
     signal::{SIGKILL, is_stop_signal},
     types::*,
 };

@@ -11,7 +11,7 @@ use std::{
 use problem::{Problem, shell_quote};
 use sys::process::container;
 
-use crate::{endpoint::EngineEndpoint, error::EngineError, types::short_id};
+use crate::{endpoint::DaemonEndpoint, error::DaemonError, types::short_id};
 
 /// The socket paths of the standard `docker` service.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
@@ -26,13 +26,13 @@ const CHECK_DAEMON_REMEDY: &str = "check that Docker is running and DOCKER_URL i
 /// The read and write permission bits of a file's group.
 const GROUP_READ_WRITE_BITS: u32 = 0o060;
 
-impl EngineError {
+impl DaemonError {
     /// Converts the error to a problem with a remedy, for the daemon at `endpoint`.
-    pub fn to_problem(&self, endpoint: &EngineEndpoint) -> Problem {
+    pub fn to_problem(&self, endpoint: &DaemonEndpoint) -> Problem {
         let summary = format!("Docker is unreachable at {endpoint}");
         let problem = Problem::failed("docker", summary).with_cause(self);
         let remedy = match (self, endpoint) {
-            (Self::Connect(error), EngineEndpoint::Unix(socket)) => {
+            (Self::Connect(error), DaemonEndpoint::Unix(socket)) => {
                 return match error.kind() {
                     ErrorKind::PermissionDenied => with_permission_remedy(problem, socket),
                     _ => with_missing_socket_remedy(
@@ -76,7 +76,7 @@ impl EngineError {
     }
 }
 
-impl EngineEndpoint {
+impl DaemonEndpoint {
     /// Whether this is the standard Docker socket. Any other endpoint may belong to a socket proxy.
     pub fn is_default(&self) -> bool {
         matches!(self, Self::Unix(socket) if DEFAULT_SOCKETS.map(Path::new).contains(&&**socket))
@@ -116,7 +116,7 @@ fn with_missing_socket_remedy(
     found: SocketPathState,
     is_in_container: bool,
 ) -> Problem {
-    let (endpoint, path) = (EngineEndpoint::Unix(socket.to_owned()), socket.display());
+    let (endpoint, path) = (DaemonEndpoint::Unix(socket.to_owned()), socket.display());
     let [default, _] = DEFAULT_SOCKETS;
     match (found, endpoint.is_default()) {
         (SocketPathState::OtherFile, _) => problem
@@ -142,7 +142,7 @@ fn with_missing_socket_remedy(
 }
 
 /// Returns the remedy for a non-default endpoint on which nothing listens.
-fn no_listener_remedy(endpoint: &EngineEndpoint) -> String {
+fn no_listener_remedy(endpoint: &DaemonEndpoint) -> String {
     format!("start the Docker daemon or socket proxy that serves {endpoint}")
 }
 
@@ -264,8 +264,8 @@ mod tests {
                 path.display()
             );
         }
-        let refused = EngineError::Connect(ErrorKind::ConnectionRefused.into());
-        let problem = refused.to_problem(&EngineEndpoint::Unix("/dev/null".into()));
+        let refused = DaemonError::Connect(ErrorKind::ConnectionRefused.into());
+        let problem = refused.to_problem(&DaemonEndpoint::Unix("/dev/null".into()));
         assert_eq!(problem.cause, "/dev/null is not a socket");
     }
 }

@@ -7,7 +7,7 @@ use hyper::{StatusCode, header::SERVER, http::response::Parts};
 use net::http_connection::{Body, BodyError};
 use serde_json::Value;
 
-use crate::{command_line::PooledConnection, error::EngineError};
+use crate::{command_line::PooledConnection, error::DaemonError};
 
 /// Maximum length of a Docker daemon's name and version, in characters.
 const DAEMON_NAME_CHARS_MAX: usize = 64;
@@ -43,7 +43,7 @@ impl Response {
     }
 
     /// Fails with the Docker daemon's message unless the request for `path` has succeeded.
-    pub(crate) async fn error_for_status(self, path: &str) -> Result<Self, EngineError> {
+    pub(crate) async fn error_for_status(self, path: &str) -> Result<Self, DaemonError> {
         let status = self.head.status;
         if status.is_success() {
             return Ok(self);
@@ -56,8 +56,8 @@ impl Response {
         );
         let path = path.split('?').next().unwrap_or(path).to_owned();
         Err(match status {
-            StatusCode::NOT_FOUND => EngineError::NotFound { path, message },
-            _ => EngineError::Status {
+            StatusCode::NOT_FOUND => DaemonError::NotFound { path, message },
+            _ => DaemonError::Status {
                 path,
                 status,
                 message,
@@ -66,16 +66,16 @@ impl Response {
     }
 
     /// Returns the next chunk of the body, without a timeout; `None` at the end. Cancel safe.
-    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, EngineError> {
+    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, DaemonError> {
         Ok(self.body.next_chunk().await?)
     }
 
-    pub(crate) async fn read_body(self, bytes_max: usize) -> Result<Bytes, EngineError> {
+    pub(crate) async fn read_body(self, bytes_max: usize) -> Result<Bytes, DaemonError> {
         let whole = self.body.read_to_end(bytes_max, Some(self.timeout)).await;
         let whole = whole.map_err(|error| match error {
             BodyError::Http(error) => error.into(),
-            BodyError::TooLong(bytes_max) => EngineError::TooLong(bytes_max),
-            BodyError::IdleTimeout(limit) => EngineError::Timeout(limit),
+            BodyError::TooLong(bytes_max) => DaemonError::TooLong(bytes_max),
+            BodyError::IdleTimeout(limit) => DaemonError::Timeout(limit),
         })?;
         if let Some(lease) = self.pooled_connection {
             lease.return_to_pool();

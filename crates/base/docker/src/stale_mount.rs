@@ -8,7 +8,7 @@ use std::{fs, os::unix::fs::MetadataExt, path::Path};
 /// Whether a socket that refuses connections is a bind mount of a deleted file, or is inside a bind
 /// mount of a deleted directory. The test looks for a link count of zero, which marks a deleted
 /// file. Such a file can be reached by a path only if it is mounted there.
-pub(crate) fn is_bind_mount_of_deleted_path(socket: &Path) -> bool {
+pub(crate) fn is_stale_bind_mount(socket: &Path) -> bool {
     let is_deleted = |path: &Path| fs::metadata(path).is_ok_and(|file| file.nlink() == 0);
     is_deleted(socket) || socket.parent().is_some_and(is_deleted)
 }
@@ -21,9 +21,9 @@ mod tests {
     fn existing_file_is_no_old_mount() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("docker.sock");
-        assert!(!is_bind_mount_of_deleted_path(&socket));
+        assert!(!is_stale_bind_mount(&socket));
         fs::write(&socket, "").unwrap();
-        assert!(!is_bind_mount_of_deleted_path(&socket));
+        assert!(!is_stale_bind_mount(&socket));
     }
 
     /// Like a bind mount, a file descriptor keeps a deleted directory reachable.
@@ -35,8 +35,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mounted = fs::File::open(directory.path()).unwrap();
         let socket = format!("/proc/self/fd/{}/docker.sock", mounted.as_raw_fd());
-        assert!(!is_bind_mount_of_deleted_path(Path::new(&socket)));
+        assert!(!is_stale_bind_mount(Path::new(&socket)));
         directory.close().unwrap();
-        assert!(is_bind_mount_of_deleted_path(Path::new(&socket)));
+        assert!(is_stale_bind_mount(Path::new(&socket)));
     }
 }

@@ -16,10 +16,10 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::{
     command_line::{self, CliConnectionPool},
-    endpoint::{Encryption, EngineEndpoint},
-    error::{EngineError, with_timeout},
+    endpoint::{DaemonEndpoint, Encryption},
+    error::{DaemonError, with_timeout},
     response::Response,
-    stale_mount::is_bind_mount_of_deleted_path,
+    stale_mount::is_stale_bind_mount,
     tls,
 };
 
@@ -31,7 +31,7 @@ const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 pub(crate) enum Transport {
     /// Connects directly to the daemon's socket, with a new connection for each request.
     Socket {
-        endpoint: EngineEndpoint,
+        endpoint: DaemonEndpoint,
         resolver: Resolver,
     },
     CommandLine(Arc<CliConnectionPool>),
@@ -51,11 +51,11 @@ impl Transport {
         &'a self,
         method: Method,
         path: &'a str,
-        content: RequestBody,
+        request_body: RequestBody,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Response, EngineError>> {
+    ) -> BoxFuture<'a, Result<Response, DaemonError>> {
         let exchange = async move {
-            let request = self.build_request(method, path, content)?;
+            let request = self.build_request(method, path, request_body)?;
             let ((head, body), lease) = match self {
                 Self::Socket { endpoint, resolver } => {
                     let mut connection = connect(endpoint, resolver).await?;
@@ -82,11 +82,11 @@ impl Transport {
     }
 
     /// Whether the Docker daemon is known to be at an address of this host.
-    pub(crate) async fn is_daemon_local(&self) -> Result<bool, EngineError> {
+    pub(crate) async fn is_daemon_local(&self) -> Result<bool, DaemonError> {
         let Self::Socket { endpoint, resolver } = self else {
             return Ok(false);
         };
-        let EngineEndpoint::Tcp { host, port, .. } = endpoint else {
+        let DaemonEndpoint::Tcp { host, port, .. } = endpoint else {
             return Ok(true);
         };
         let is_own = |ip: IpAddr| {
@@ -100,8 +100,8 @@ impl Transport {
         &self,
         method: Method,
         path: &str,
-        content: RequestBody,
-    ) -> Result<Request<Full<Bytes>>, EngineError> {
+        request_body: RequestBody,
+    ) -> Result<Request<Full<Bytes>>, DaemonError> {
         let authority = match self {
             Self::Socket { endpoint, .. } => endpoint.authority(),
             Self::CommandLine(_) => command_line::HOST_HEADER_VALUE.to_owned(),
@@ -111,7 +111,7 @@ impl Transport {
             .uri(path)
             .header(HOST, authority)
             .header(USER_AGENT, concat!("sidecar/", env!("CARGO_PKG_VERSION")));
-        let (head, body) = match content {
+        let (head, body) = match request_body {
             RequestBody::None if method == Method::POST => {
                 (head.header(CONTENT_LENGTH, "0"), Vec::new())
             }
@@ -123,22 +123,22 @@ impl Transport {
             RequestBody::Tar(archive) => (head.header(CONTENT_TYPE, "application/x-tar"), archive),
         };
         head.body(body.into()).map_err(|error| {
-            EngineError::Connect(io::Error::new(io::ErrorKind::InvalidInput, error))
+            DaemonError::Connect(io::Error::new(io::ErrorKind::InvalidInput, error))
         })
     }
 }
 
 async fn connect(
-    endpoint: &EngineEndpoint,
+    endpoint: &DaemonEndpoint,
     resolver: &Resolver,
-) -> Result<HttpConnection, EngineError> {
+) -> Result<HttpConnection, DaemonError> {
     Ok(match endpoint {
-        EngineEndpoint::Unix(socket) => match UnixStream::connect(socket).await {
+        DaemonEndpoint::Unix(socket) => match UnixStream::connect(socket).await {
             Ok(stream) => HttpConnection::open(stream).await?,
-            Err(_) if is_bind_mount_of_deleted_path(socket) => return Err(EngineError::StaleMount),
-            Err(error) => return Err(EngineError::Connect(error)),
+            Err(_) if is_stale_bind_mount(socket) => return Err(DaemonError::StaleMount),
+            Err(error) => return Err(DaemonError::Connect(error)),
         },
-        EngineEndpoint::Tcp {
+        DaemonEndpoint::Tcp {
             host,
             port,
             encryption,
@@ -148,14 +148,14 @@ async fn connect(
                 Encryption::None => HttpConnection::open(stream).await?,
                 Encryption::Tls { certificates } => {
                     let encrypted = tls::connect_tls(stream, host, certificates.as_deref()).await;
-                    HttpConnection::open(encrypted.map_err(EngineError::Tls)?).await?
+                    HttpConnection::open(encrypted.map_err(DaemonError::Tls)?).await?
                 }
             }
         }
     })
 }
 
-async fn connect_tcp(resolver: &Resolver, host: &str, port: u16) -> Result<TcpStream, EngineError> {
+async fn connect_tcp(resolver: &Resolver, host: &str, port: u16) -> Result<TcpStream, DaemonError> {
     let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for address in resolver.lookup(host).await? {
         match TcpStream::connect((address, port)).await {
@@ -166,11 +166,11 @@ async fn connect_tcp(resolver: &Resolver, host: &str, port: u16) -> Result<TcpSt
                 let socket = socket2::SockRef::from(&stream);
                 socket
                     .set_tcp_keepalive(&keepalive)
-                    .map_err(EngineError::Connect)?;
+                    .map_err(DaemonError::Connect)?;
                 return Ok(stream);
             }
             Err(error) => failure = error,
         }
     }
-    Err(EngineError::Connect(failure))
+    Err(DaemonError::Connect(failure))
 }

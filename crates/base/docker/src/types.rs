@@ -32,7 +32,7 @@ pub use self::{
         UndecodableContainer, parse_listing, short_id,
     },
     description::ContainerInspect,
-    event::{EngineEvent, EventAction, PLACEMENT_VOLUME_PREFIX},
+    event::{DaemonEvent, EventAction, PLACEMENT_VOLUME_PREFIX},
     exec::ExecCommand,
     host_address::{HostAddress, without_brackets},
     image::Image,

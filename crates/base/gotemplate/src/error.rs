@@ -14,7 +14,7 @@ pub enum ParseError {
         /// Description of the error.
         message: String,
     },
-    /// The source is longer than [`TEMPLATE_SOURCE_BYTES_MAX`](crate::TEMPLATE_SOURCE_BYTES_MAX).
+    /// The source is longer than [`SOURCE_BYTES_MAX`](crate::SOURCE_BYTES_MAX).
     #[error("template: {template}: source has {size_bytes} bytes; at most {limit_bytes} are read")]
     TooLarge {
         /// Name given to the template.

@@ -76,14 +76,14 @@ impl<'t> Executor<'t, '_> {
         &mut self,
         dot: &Value,
         operand: &'t Operand,
-        given: CallArguments<'t, '_>,
+        call_arguments: CallArguments<'t, '_>,
     ) -> ExecResult<Value> {
         let callable = match &operand.expression {
             Expression::Field(_) | Expression::Function(_) | Expression::Chain(..) => true,
             Expression::Variable(_, fields) => !fields.is_empty(),
             _ => false,
         };
-        if !callable && given.count() > 0 {
+        if !callable && call_arguments.count() > 0 {
             let message = format!(
                 "can't give argument to non-function {}",
                 self.source_text(operand.span)
@@ -97,22 +97,24 @@ impl<'t> Executor<'t, '_> {
             Expression::Number(number) => Ok(literal_to_default_type(*number)),
             Expression::String(text) => Ok(Value::String(text.clone())),
             Expression::Field(fields) => {
-                self.eval_field_chain(dot, dot.clone(), fields, operand.span, given)
+                self.eval_field_chain(dot, dot.clone(), fields, operand.span, call_arguments)
             }
             Expression::Variable(name, fields) => {
                 let Some(value) = self.lookup_variable(name).cloned() else {
                     let message = format!("undefined variable: {name}");
                     return Err(self.evaluation_error(operand.span, message));
                 };
-                self.eval_field_chain(dot, value, fields, operand.span, given)
+                self.eval_field_chain(dot, value, fields, operand.span, call_arguments)
             }
-            Expression::Function(name) => self.eval_function_call(dot, name, operand.span, given),
+            Expression::Function(name) => {
+                self.eval_function_call(dot, name, operand.span, call_arguments)
+            }
             Expression::Pipeline(pipeline) => self.run_nested(pipeline.span, |executor| {
                 executor.eval_pipeline(dot, pipeline)
             }),
             Expression::Chain(inner, fields) => {
                 let value = self.eval_operand(dot, inner, CallArguments::empty(inner.span))?;
-                self.eval_field_chain(dot, value, fields, operand.span, given)
+                self.eval_field_chain(dot, value, fields, operand.span, call_arguments)
             }
         }
     }
@@ -125,17 +127,17 @@ impl<'t> Executor<'t, '_> {
         receiver: Value,
         fields: &'t [String],
         span: Span,
-        given: CallArguments<'t, '_>,
+        call_arguments: CallArguments<'t, '_>,
     ) -> ExecResult<Value> {
         let mut value = receiver;
         for (index, name) in fields.iter().enumerate() {
             let is_last = index + 1 == fields.len();
-            let given = if is_last {
-                given
+            let call_arguments = if is_last {
+                call_arguments
             } else {
                 CallArguments::empty(span)
             };
-            value = self.eval_field(dot, &value, name, span, given)?;
+            value = self.eval_field(dot, &value, name, span, call_arguments)?;
         }
         Ok(value)
     }
@@ -146,17 +148,17 @@ impl<'t> Executor<'t, '_> {
         receiver: &Value,
         name: &str,
         span: Span,
-        given: CallArguments<'t, '_>,
+        call_arguments: CallArguments<'t, '_>,
     ) -> ExecResult<Value> {
         self.count_step_against_limit(span, 0)?;
         if matches!(receiver, Value::Nil) {
             return Ok(Value::Nil);
         }
-        let mut arguments = Vec::with_capacity(given.count());
-        for operand in given.operands {
+        let mut arguments = Vec::with_capacity(call_arguments.count());
+        for operand in call_arguments.operands {
             arguments.push(self.eval_argument(dot, operand, ParameterType::Any)?);
         }
-        arguments.extend(given.last.cloned());
+        arguments.extend(call_arguments.last.cloned());
         let called = match receiver {
             Value::Object(object) => object.call_method(name, &arguments),
             Value::Time(time) => time.call_method(name, &arguments),
@@ -167,7 +169,7 @@ impl<'t> Executor<'t, '_> {
             _ => None,
         };
         match called {
-            Some(Ok(value)) => return self.count_result_against_limits(value, given.span),
+            Some(Ok(value)) => return self.charge_result(value, call_arguments.span),
             Some(Err(message)) => {
                 return Err(self.evaluation_error(span, format!("error calling {name}: {message}")));
             }
@@ -201,14 +203,14 @@ impl<'t> Executor<'t, '_> {
         dot: &Value,
         name: &str,
         span: Span,
-        given: CallArguments<'t, '_>,
+        call_arguments: CallArguments<'t, '_>,
     ) -> ExecResult<Value> {
         let custom = self.functions.find(name);
         let arity = custom.map(|function| (function.parameters.len(), false));
         let Some((least, takes_more)) = arity.or_else(|| builtins::arity(name)) else {
             return Err(self.evaluation_error(span, format!("{name:?} is not a defined function")));
         };
-        let count = given.count();
+        let count = call_arguments.count();
         if count < least || (count > least && !takes_more) {
             let bound = if takes_more { "at least " } else { "" };
             let message =
@@ -216,14 +218,14 @@ impl<'t> Executor<'t, '_> {
             return Err(self.evaluation_error(span, message));
         }
         if custom.is_none() && matches!(name, "and" | "or") {
-            return self.eval_and_or(dot, name == "or", given);
+            return self.eval_and_or(dot, name == "or", call_arguments);
         }
         let parameter = |position: usize| match custom {
             Some(function) => function.parameters[position],
             None if name == "printf" && position == 0 => ParameterType::String,
             None => ParameterType::Any,
         };
-        let arguments = self.eval_arguments(dot, span, given, parameter)?;
+        let arguments = self.eval_arguments(dot, span, call_arguments, parameter)?;
         if let (None, "slice", Some(Value::List(items))) = (custom, name, arguments.first()) {
             // Slicing a list copies it, so count its size against the step limit.
             self.count_step_against_limit(span, size_of_val::<[Value]>(items))?;
@@ -233,11 +235,14 @@ impl<'t> Executor<'t, '_> {
             None => builtins::call_builtin(name, &arguments),
         };
         match result {
-            Ok(value) => self.count_result_against_limits(value, given.span),
-            Err(BuiltinError::Overflow) => Err(self.limit_error(given.span, ExecLimit::Output)),
-            Err(BuiltinError::Message(message)) => {
-                Err(self.evaluation_error(given.span, format!("error calling {name}: {message}")))
+            Ok(value) => self.charge_result(value, call_arguments.span),
+            Err(BuiltinError::Overflow) => {
+                Err(self.limit_error(call_arguments.span, ExecLimit::Output))
             }
+            Err(BuiltinError::Message(message)) => Err(self.evaluation_error(
+                call_arguments.span,
+                format!("error calling {name}: {message}"),
+            )),
         }
     }
 
@@ -247,16 +252,16 @@ impl<'t> Executor<'t, '_> {
         &mut self,
         dot: &Value,
         short_circuits_on: bool,
-        given: CallArguments<'t, '_>,
+        call_arguments: CallArguments<'t, '_>,
     ) -> ExecResult<Value> {
         let mut value = Value::Nil;
-        for operand in given.operands {
+        for operand in call_arguments.operands {
             value = self.eval_argument(dot, operand, ParameterType::Any)?;
             if value.is_truthy() == short_circuits_on {
                 return Ok(value);
             }
         }
-        Ok(given.last.cloned().unwrap_or(value))
+        Ok(call_arguments.last.cloned().unwrap_or(value))
     }
 
     /// Evaluates the arguments of a function call. `parameter` returns the type that the function
@@ -265,17 +270,17 @@ impl<'t> Executor<'t, '_> {
         &mut self,
         dot: &Value,
         span: Span,
-        given: CallArguments<'t, '_>,
+        call_arguments: CallArguments<'t, '_>,
         parameter: impl Fn(usize) -> ParameterType,
     ) -> ExecResult<Vec<Value>> {
-        let mut arguments = Vec::with_capacity(given.count());
-        for (position, operand) in given.operands.iter().enumerate() {
+        let mut arguments = Vec::with_capacity(call_arguments.count());
+        for (position, operand) in call_arguments.operands.iter().enumerate() {
             arguments.push(self.eval_argument(dot, operand, parameter(position))?);
         }
-        if let Some(last) = given.last {
+        if let Some(last) = call_arguments.last {
             arguments.push(self.check_argument_type(
                 last.clone(),
-                parameter(given.operands.len()),
+                parameter(call_arguments.operands.len()),
                 span,
             )?);
         }
@@ -352,7 +357,7 @@ impl<'t> Executor<'t, '_> {
 
     /// Charges a call's resulting text against the step and size limits, so that no loop can
     /// produce unlimited text.
-    fn count_result_against_limits(&mut self, value: Value, span: Span) -> ExecResult<Value> {
+    fn charge_result(&mut self, value: Value, span: Span) -> ExecResult<Value> {
         let bytes = string_byte_len(&value);
         if bytes > OUTPUT_BYTES_MAX {
             return Err(self.limit_error(span, ExecLimit::Output));

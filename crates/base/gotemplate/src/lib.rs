@@ -53,7 +53,7 @@ pub use time::{Duration, Time};
 pub use value::{Map, NamedInt, Object, PlainStruct, Value};
 
 /// Maximum size of a source, in bytes. Far above any HAProxy template written by hand.
-pub const TEMPLATE_SOURCE_BYTES_MAX: usize = 1024 * 1024;
+pub const SOURCE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Maximum size of the output and of every intermediate string, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 16 * 1024 * 1024;

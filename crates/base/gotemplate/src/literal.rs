@@ -111,8 +111,8 @@ pub(crate) fn parse_char_constant(text: &str) -> Result<NumberLiteral, String> {
         return Err(malformed());
     }
     let code = match unit {
-        CharOrByte::Char(c) => i64::from(u32::from(c)),
-        CharOrByte::Byte(b) => i64::from(b),
+        Unescaped::Char(c) => i64::from(u32::from(c)),
+        Unescaped::Byte(b) => i64::from(b),
     };
     Ok(code.into())
 }
@@ -127,8 +127,8 @@ pub(crate) fn parse_quoted_string(text: &str) -> Result<String, String> {
     while !rest.is_empty() {
         let (unit, after) = unquote_char(rest, '"').ok_or_else(invalid)?;
         match unit {
-            CharOrByte::Char(c) => bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
-            CharOrByte::Byte(b) => bytes.push(b),
+            Unescaped::Char(c) => bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
+            Unescaped::Byte(b) => bytes.push(b),
         }
         rest = after;
     }
@@ -140,24 +140,24 @@ pub(crate) fn parse_raw_string(text: &str) -> String {
     text.trim_matches('`').replace('\r', "")
 }
 
-enum CharOrByte {
+enum Unescaped {
     Char(char),
     /// A single byte from a `\x` or octal escape. It need not be a whole UTF-8 character.
     Byte(u8),
 }
 
-fn unquote_char(text: &str, quote: char) -> Option<(CharOrByte, &str)> {
+fn unquote_char(text: &str, quote: char) -> Option<(Unescaped, &str)> {
     let mut chars = text.chars();
     let first = chars.next()?;
     if first == quote {
         return None;
     }
     if first != '\\' {
-        return Some((CharOrByte::Char(first), chars.as_str()));
+        return Some((Unescaped::Char(first), chars.as_str()));
     }
     let escape = chars.next()?;
     let rest = chars.as_str();
-    let simple = |c| Some((CharOrByte::Char(c), rest));
+    let simple = |c| Some((Unescaped::Char(c), rest));
     match escape {
         'a' => simple('\u{7}'),
         'b' => simple('\u{8}'),
@@ -170,15 +170,15 @@ fn unquote_char(text: &str, quote: char) -> Option<(CharOrByte, &str)> {
         '\'' | '"' if escape == quote => simple(quote),
         'x' => {
             let (code, rest) = parse_fixed_digits(rest, 2, 16)?;
-            Some((CharOrByte::Byte(u8::try_from(code).ok()?), rest))
+            Some((Unescaped::Byte(u8::try_from(code).ok()?), rest))
         }
         'u' | 'U' => {
             let (code, rest) = parse_fixed_digits(rest, if escape == 'u' { 4 } else { 8 }, 16)?;
-            Some((CharOrByte::Char(char::from_u32(code)?), rest))
+            Some((Unescaped::Char(char::from_u32(code)?), rest))
         }
         '0'..='7' => {
             let (code, rest) = parse_fixed_digits(&text[1..], 3, 8)?;
-            Some((CharOrByte::Byte(u8::try_from(code).ok()?), rest))
+            Some((Unescaped::Byte(u8::try_from(code).ok()?), rest))
         }
         _ => None,
     }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use crate::ast::{Branch, Condition, Node, NodeList, Pipeline, Range, Span, TemplateCall};
 use crate::error::ParseError;
 use crate::lexer::{Token, TokenKind, Tokens, tokenize};
-use crate::{NESTING_DEPTH_MAX, TEMPLATE_SOURCE_BYTES_MAX, literal};
+use crate::{NESTING_DEPTH_MAX, SOURCE_BYTES_MAX, literal};
 
 /// Maximum number of variables in scope. Each use of a variable searches them, so the limit bounds
 /// the parsing time.
@@ -22,11 +22,11 @@ pub(crate) fn parse(
     source: &str,
     functions: &[&str],
 ) -> Result<HashMap<String, NodeList>, ParseError> {
-    if source.len() > TEMPLATE_SOURCE_BYTES_MAX {
+    if source.len() > SOURCE_BYTES_MAX {
         return Err(ParseError::TooLarge {
             template: name.to_owned(),
             size_bytes: source.len(),
-            limit_bytes: TEMPLATE_SOURCE_BYTES_MAX,
+            limit_bytes: SOURCE_BYTES_MAX,
         });
     }
     let tokens = tokenize(source);
@@ -76,7 +76,7 @@ impl Terminator {
     }
 }
 
-enum NodeOrTerminator {
+enum ListItem {
     Node(Node),
     Terminator(Terminator),
 }
@@ -196,8 +196,8 @@ impl<'s> Parser<'s> {
                 continue;
             }
             match self.parse_text_or_action()? {
-                NodeOrTerminator::Node(node) => list.push(node),
-                NodeOrTerminator::Terminator(terminator) => {
+                ListItem::Node(node) => list.push(node),
+                ListItem::Terminator(terminator) => {
                     return Err(self.syntax_error(format!("unexpected {}", terminator.text())));
                 }
             }
@@ -279,18 +279,18 @@ impl<'s> Parser<'s> {
             let mut list = NodeList::new();
             while parser.peek_non_space().kind != TokenKind::Eof {
                 match parser.parse_text_or_action()? {
-                    NodeOrTerminator::Node(node) => list.push(node),
-                    NodeOrTerminator::Terminator(terminator) => return Ok((list, terminator)),
+                    ListItem::Node(node) => list.push(node),
+                    ListItem::Terminator(terminator) => return Ok((list, terminator)),
                 }
             }
             Err(parser.unexpected_token_error(parser.peek(), "template"))
         })
     }
 
-    fn parse_text_or_action(&mut self) -> ParseResult<NodeOrTerminator> {
+    fn parse_text_or_action(&mut self) -> ParseResult<ListItem> {
         let token = self.next_non_space();
         match token.kind {
-            TokenKind::Text => Ok(NodeOrTerminator::Node(Node::Text(Span {
+            TokenKind::Text => Ok(ListItem::Node(Node::Text(Span {
                 start: token.start,
                 end: token.end,
             }))),
@@ -299,7 +299,7 @@ impl<'s> Parser<'s> {
         }
     }
 
-    fn parse_action(&mut self) -> ParseResult<NodeOrTerminator> {
+    fn parse_action(&mut self) -> ParseResult<ListItem> {
         let before = self.position;
         let token = self.next_non_space();
         let node = match token.kind {
@@ -310,11 +310,11 @@ impl<'s> Parser<'s> {
                 if !matches!(self.peek_non_space().kind, TokenKind::If | TokenKind::With) {
                     self.expect(TokenKind::RightDelim, "else")?;
                 }
-                return Ok(NodeOrTerminator::Terminator(Terminator::Else));
+                return Ok(ListItem::Terminator(Terminator::Else));
             }
             TokenKind::End => {
                 self.expect(TokenKind::RightDelim, "end")?;
-                return Ok(NodeOrTerminator::Terminator(Terminator::End));
+                return Ok(ListItem::Terminator(Terminator::End));
             }
             TokenKind::If | TokenKind::With => self.parse_condition(token.kind)?,
             TokenKind::Range => self.parse_range()?,
@@ -324,7 +324,7 @@ impl<'s> Parser<'s> {
                 Node::Action(self.parse_pipeline("command", TokenKind::RightDelim)?)
             }
         };
-        Ok(NodeOrTerminator::Node(node))
+        Ok(ListItem::Node(node))
     }
 
     fn parse_loop_keyword(&mut self, word: &str, node: Node) -> ParseResult<Node> {

@@ -28,7 +28,7 @@ const LAYOUT_ELEMENTS: [LayoutElement; 34] = [
     ("Mon", |time| format!("{:.3}", time.weekday_name())),
     // Only UTC has a zone name here. Any other zone is written as its offset, as Go does for
     // unnamed zones.
-    ("MST", |time| format_utc_name_or_offset("UTC", time, 2, "")),
+    ("MST", |time| format_utc_zone("UTC", time, 2, "")),
     ("002", |time| {
         format!("{:03}", time.civil_datetime().day_of_year())
     }),
@@ -65,17 +65,11 @@ const LAYOUT_ELEMENTS: [LayoutElement; 34] = [
     ("-0700", |time| format_utc_offset(time, 2, "")),
     ("-07:00", |time| format_utc_offset(time, 2, ":")),
     ("-07", |time| format_utc_offset(time, 1, "")),
-    ("Z070000", |time| {
-        format_utc_name_or_offset("Z", time, 3, "")
-    }),
-    ("Z07:00:00", |time| {
-        format_utc_name_or_offset("Z", time, 3, ":")
-    }),
-    ("Z0700", |time| format_utc_name_or_offset("Z", time, 2, "")),
-    ("Z07:00", |time| {
-        format_utc_name_or_offset("Z", time, 2, ":")
-    }),
-    ("Z07", |time| format_utc_name_or_offset("Z", time, 1, "")),
+    ("Z070000", |time| format_utc_zone("Z", time, 3, "")),
+    ("Z07:00:00", |time| format_utc_zone("Z", time, 3, ":")),
+    ("Z0700", |time| format_utc_zone("Z", time, 2, "")),
+    ("Z07:00", |time| format_utc_zone("Z", time, 2, ":")),
+    ("Z07", |time| format_utc_zone("Z", time, 1, "")),
 ];
 
 /// Formats `time` according to `layout`.
@@ -84,7 +78,7 @@ pub(crate) fn format(time: Time, layout: &str) -> String {
     let mut rest = layout;
     while let Some(first) = rest.chars().next() {
         if let Some((formatted, after)) =
-            format_layout_element(time, rest).or_else(|| format_fractional_seconds(time, rest))
+            format_layout_element(time, rest).or_else(|| format_fraction(time, rest))
         {
             text.push_str(&formatted);
             rest = after;
@@ -112,7 +106,7 @@ fn format_layout_element(time: Time, layout: &str) -> Option<(String, &str)> {
 /// Like [`format_layout_element`], but for fractional seconds such as `.000` or `,999`. The run of
 /// zeros or nines must not be followed by another digit. With nines, trailing zeros are dropped
 /// from the output.
-fn format_fractional_seconds(time: Time, layout: &str) -> Option<(String, &str)> {
+fn format_fraction(time: Time, layout: &str) -> Option<(String, &str)> {
     let digits = layout.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|c| matches!(c, '0' | '9'))?;
     let after = digits.trim_start_matches(digit);
@@ -161,7 +155,7 @@ fn format_utc_offset(time: Time, count: usize, separator: &str) -> String {
     format!("{sign}{}", fields[..count].join(separator))
 }
 
-fn format_utc_name_or_offset(utc: &str, time: Time, count: usize, separator: &str) -> String {
+fn format_utc_zone(utc: &str, time: Time, count: usize, separator: &str) -> String {
     match time.offset_seconds() {
         0 => utc.to_owned(),
         _ => format_utc_offset(time, count, separator),

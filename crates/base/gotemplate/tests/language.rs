@@ -228,7 +228,7 @@ fn source_is_bounded() {
     let branches = "{{ else if false }}".repeat(10_000);
     render(&["{{ if false }}", &branches, "{{ else }}x{{ end }}"].concat()).gives("x");
     render(&"{{ $x := 1 }}".repeat(1_001)).fails("more than 1000 variables in scope");
-    let large = " ".repeat(gotemplate::TEMPLATE_SOURCE_BYTES_MAX + 1);
+    let large = " ".repeat(gotemplate::SOURCE_BYTES_MAX + 1);
     let error = Template::parse("t", &large, &[]).unwrap_err();
     assert!(matches!(error, ParseError::TooLarge { .. }), "{error}");
 }

@@ -22,7 +22,7 @@ static LOG_QUEUE: Mutex<LogQueue> = Mutex::new(LogQueue {
     bytes: 0,
 });
 static QUEUE_CHANGED: Condvar = Condvar::new();
-static LOG_WRITER_THREAD_STARTED: LazyLock<bool> = LazyLock::new(|| {
+static WRITER_STARTED: LazyLock<bool> = LazyLock::new(|| {
     thread::Builder::new()
         .name("log".to_owned())
         .spawn(run_log_writer_thread)
@@ -41,7 +41,7 @@ pub struct QueuedStderr;
 
 impl Write for QueuedStderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if !*LOG_WRITER_THREAD_STARTED {
+        if !*WRITER_STARTED {
             return io::stderr().write(line);
         }
         let mut queue = lock(&LOG_QUEUE);

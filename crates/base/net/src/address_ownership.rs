@@ -1,4 +1,4 @@
-//! Checks that a container still owns its IP address; see [`ContainerIpOwnershipEvidence`]. The
+//! Checks that a container still owns its IP address; see [`AddressOwnership`]. The
 //! check needs no privilege, Docker daemon or agent, takes two system calls, and waits for no
 //! kernel lock.
 //!
@@ -11,7 +11,7 @@ use std::{
     os::{fd::AsFd, unix::net::UnixDatagram},
 };
 
-use catalog::{BridgeMemberInterface, ContainerIpOwnershipEvidence};
+use catalog::{AddressOwnership, BridgeMemberInterface};
 use rustix::{
     io::Errno,
     process::{Pid, test_kill_process},
@@ -25,16 +25,11 @@ use rustix::{
 ///
 /// # Errors
 /// `ConnectionRefused` if the container has lost the address, or Docker has not confirmed it.
-pub fn verify_container_owns_address(
-    ownership: Option<ContainerIpOwnershipEvidence>,
-    socket: impl AsFd,
-) -> io::Result<()> {
+pub fn verify_ownership(ownership: Option<AddressOwnership>, socket: impl AsFd) -> io::Result<()> {
     let reason = match ownership {
         None => return Ok(()),
-        Some(ContainerIpOwnershipEvidence::Unknown) => {
-            "Docker has not confirmed the address of its container"
-        }
-        Some(ContainerIpOwnershipEvidence::Known { port, process }) => {
+        Some(AddressOwnership::Unknown) => "Docker has not confirmed the address of its container",
+        Some(AddressOwnership::Known { port, process }) => {
             let has_port = port.is_none_or(|port| {
                 bridge_port_by_index(port.index, port.bridge, socket) == Some(port)
             });
@@ -50,13 +45,9 @@ pub fn verify_container_owns_address(
 /// Binds `socket`, which is about to connect to a container at `address`, to that container's
 /// bridge interface. Otherwise a route added later, for example by a VPN, could send the socket's
 /// packets to another machine. Linux before 5.7 requires `CAP_NET_RAW` for this.
-pub fn bind_socket_to_container_bridge(
-    ownership: Option<ContainerIpOwnershipEvidence>,
-    socket: impl AsFd,
-    address: SocketAddr,
-) {
+pub fn bind_to_bridge(ownership: Option<AddressOwnership>, socket: impl AsFd, address: SocketAddr) {
     #[cfg(target_os = "linux")]
-    if let Some(ContainerIpOwnershipEvidence::Known {
+    if let Some(AddressOwnership::Known {
         port: Some(port), ..
     }) = ownership
     {
@@ -74,14 +65,13 @@ pub fn bind_socket_to_container_bridge(
 }
 
 /// Returns whether the container was known to own its address, and no longer does.
-pub fn container_has_lost_address(ownership: ContainerIpOwnershipEvidence) -> bool {
+pub fn has_lost_address(ownership: AddressOwnership) -> bool {
     // The check needs a socket. If none can be opened, as when file descriptors run out, assume
     // that the container still has its address.
     let Ok(socket) = UnixDatagram::unbound() else {
         return false;
     };
-    ownership != ContainerIpOwnershipEvidence::Unknown
-        && verify_container_owns_address(Some(ownership), socket).is_err()
+    ownership != AddressOwnership::Unknown && verify_ownership(Some(ownership), socket).is_err()
 }
 
 /// Looks up the interface with this index, and returns it as a [`BridgeMemberInterface`] of
@@ -115,9 +105,9 @@ mod tests {
     use super::*;
     use crate::interfaces::LOOPBACK_INDEX;
 
-    fn is_confirmed(ownership: Option<ContainerIpOwnershipEvidence>) -> bool {
+    fn is_confirmed(ownership: Option<AddressOwnership>) -> bool {
         let socket = UnixDatagram::unbound().expect("a socket");
-        verify_container_owns_address(ownership, socket).is_ok()
+        verify_ownership(ownership, socket).is_ok()
     }
 
     #[test]
@@ -142,22 +132,16 @@ mod tests {
                 false,
             ),
         ] {
-            let ownership = ContainerIpOwnershipEvidence::Known { port, process };
+            let ownership = AddressOwnership::Known { port, process };
             assert_eq!(is_confirmed(Some(ownership)), is_there, "{ownership:?}");
-            assert_eq!(
-                container_has_lost_address(ownership),
-                !is_there,
-                "{ownership:?}"
-            );
+            assert_eq!(has_lost_address(ownership), !is_there, "{ownership:?}");
         }
     }
 
     #[test]
     fn unknown_residence_is_refused_but_has_not_ended() {
         assert!(is_confirmed(None));
-        assert!(!is_confirmed(Some(ContainerIpOwnershipEvidence::Unknown)));
-        assert!(!container_has_lost_address(
-            ContainerIpOwnershipEvidence::Unknown
-        ));
+        assert!(!is_confirmed(Some(AddressOwnership::Unknown)));
+        assert!(!has_lost_address(AddressOwnership::Unknown));
     }
 }

@@ -55,7 +55,7 @@ pub struct AdvertisedAddress {
 
 /// A seed's address, and the source address of packets to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SeedAndSourceAddress {
+pub struct SeedRoute {
     /// The address of the seed.
     pub seed: IpAddr,
     /// The source address of packets to the seed; `None` if there is no route to it.
@@ -69,7 +69,7 @@ pub struct SeedAndSourceAddress {
 /// at which the proxy serves the service ports, which is the same on every host.
 pub fn choose_advertised_address(
     interfaces: &[Interface],
-    seeds: &[SeedAndSourceAddress],
+    seeds: &[SeedRoute],
     exclude: &[IpAddr],
     current: Option<IpAddr>,
 ) -> Option<AdvertisedAddress> {
@@ -90,7 +90,7 @@ pub fn choose_advertised_address(
         .or_else(|| pick(routed, AdvertisedAddressSource::Route))
         .or_else(|| {
             pick(
-                top_ranked_interface_addresses(interfaces, fits),
+                top_ranked_addresses(interfaces, fits),
                 AdvertisedAddressSource::Interface,
             )
         })
@@ -100,14 +100,11 @@ pub fn choose_advertised_address(
 /// Without seeds, [`choose_advertised_address`] takes the first of them. That choice is a guess,
 /// since only the operator knows which network connects the hosts.
 pub fn best_advertise_candidates(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
-    top_ranked_interface_addresses(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
+    top_ranked_addresses(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
 }
 
 /// Returns all interface addresses that share the best rank.
-fn top_ranked_interface_addresses(
-    interfaces: &[Interface],
-    fits: impl Fn(&IpAddr) -> bool,
-) -> Vec<IpAddr> {
+fn top_ranked_addresses(interfaces: &[Interface], fits: impl Fn(&IpAddr) -> bool) -> Vec<IpAddr> {
     let mut ranked: Vec<((InterfaceReachability, AdvertiseAddressRank), IpAddr)> = Vec::new();
     for interface in interfaces.iter().filter(|interface| interface.is_up) {
         let reach = reachability(interface, interfaces);
@@ -157,8 +154,8 @@ mod tests {
     }
 
     /// Seeds with the source addresses towards them; empty without a route.
-    fn seeds(seeds: &[(&str, &str)]) -> Vec<SeedAndSourceAddress> {
-        let routes = seeds.iter().map(|(seed, source)| SeedAndSourceAddress {
+    fn seeds(seeds: &[(&str, &str)]) -> Vec<SeedRoute> {
+        let routes = seeds.iter().map(|(seed, source)| SeedRoute {
             seed: seed.parse().unwrap(),
             source: source.parse().ok(),
         });

@@ -54,10 +54,7 @@ impl ApiLoopbackAlias {
     ///
     /// The predicate lists the host's other addresses at most once, and not until it is given an
     /// address with the API's port.
-    pub fn connection_reaches_api_matcher(
-        self,
-        advertised: Option<IpAddr>,
-    ) -> impl Fn(SocketAddr) -> bool {
+    pub fn api_address_matcher(self, advertised: Option<IpAddr>) -> impl Fn(SocketAddr) -> bool {
         let own = LazyCell::new(own_addresses);
         move |to| self.is_api_destination(to, |ip| advertised == Some(ip) || own.contains(&ip))
     }

@@ -30,13 +30,13 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// If `wanted` cannot be added, returns a loopback address instead, together with a problem report.
 /// `plane` is the name of the data plane, for the log.
-pub fn assign_bind_address_or_fall_back(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
-    let place = match add_to_loopback_if_missing(wanted) {
+pub fn assign_or_fall_back(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
+    let place = match ensure_on_loopback(wanted) {
         Err(problem) => return (loopback_of_same_family(wanted), Some(problem)),
         Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
         Ok(true) => {
             #[cfg(target_os = "linux")]
-            write_added_address_marker(wanted);
+            write_added_marker(wanted);
             let interface = loopback_interface_name(Platform::CURRENT);
             format!("{wanted}, which was added to {interface}")
         }
@@ -49,12 +49,12 @@ pub fn assign_bind_address_or_fall_back(wanted: IpAddr, plane: &str) -> (IpAddr,
 /// Watches `bind`, the address at which clients reach services, and adds it to the loopback
 /// interface again whenever it disappears, as in a network restart. If that is not possible,
 /// reports the address as missing. Also reports `startup_problem`, from
-/// [`assign_bind_address_or_fall_back`]. Never returns.
+/// [`assign_or_fall_back`]. Never returns.
 ///
 /// An address that was ever seen on an interface other than loopback is not restored, because it
 /// may have moved to another host. Any other address is restored even if this agent did not add it,
 /// because an earlier agent may have.
-pub async fn keep_bind_address_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
+pub async fn keep_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
     let mut may_restore = is_on_loopback(bind);
     let mut reporter = ProblemReporter::default();
     loop {
@@ -62,7 +62,7 @@ pub async fn keep_bind_address_assigned(bind: IpAddr, startup_problem: Option<Pr
         reporter.replace_problems(
             startup_problem
                 .clone()
-                .or_else(|| restore_bind_address_if_missing(bind, may_restore)),
+                .or_else(|| restore_if_missing(bind, may_restore)),
         );
         tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
     }
@@ -70,16 +70,16 @@ pub async fn keep_bind_address_assigned(bind: IpAddr, startup_problem: Option<Pr
 
 /// Checks once that this host still has the address `bind`, and adds it again if `may_restore` is
 /// set. Returns a problem if the address is still missing afterwards.
-fn restore_bind_address_if_missing(bind: IpAddr, may_restore: bool) -> Option<Problem> {
+fn restore_if_missing(bind: IpAddr, may_restore: bool) -> Option<Problem> {
     const ADDRESS_REMOVED_MESSAGE: &str = "it was removed, so services are unreachable";
     if host_has_address(bind) {
         return None;
     }
     if !may_restore {
-        return Some(missing_bind_address_problem(bind).with_cause(ADDRESS_REMOVED_MESSAGE));
+        return Some(missing_address_problem(bind).with_cause(ADDRESS_REMOVED_MESSAGE));
     }
     if let Err(reason) = add_to_loopback(bind) {
-        return Some(missing_bind_address_problem(bind).with_cause(format!(
+        return Some(missing_address_problem(bind).with_cause(format!(
             "{ADDRESS_REMOVED_MESSAGE}; adding it again failed: {reason}"
         )));
     }
@@ -97,7 +97,7 @@ pub fn is_on_loopback(address: IpAddr) -> bool {
 /// runtime directory. Uninstalling the package removes only the addresses that have such a file,
 /// and leaves those that an operator added. The file and the address both last until the next boot.
 #[cfg(target_os = "linux")]
-fn write_added_address_marker(address: IpAddr) {
+fn write_added_marker(address: IpAddr) {
     if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
         // Ignore a failed write. Without the marker file, uninstalling merely leaves the address in
         // place until the next boot.
@@ -127,18 +127,18 @@ pub fn reachable_ip_for_bound(ip: IpAddr, advertised: IpAddr) -> IpAddr {
 ///
 /// # Errors
 /// The host lacks the address, and this process cannot add it.
-pub fn add_to_loopback_if_missing(wanted: IpAddr) -> Result<bool, Problem> {
+pub fn ensure_on_loopback(wanted: IpAddr) -> Result<bool, Problem> {
     if host_has_address(wanted) {
         return Ok(false);
     }
-    add_to_loopback(wanted).map_err(|reason| cannot_add_address_problem(wanted, &reason))?;
+    add_to_loopback(wanted).map_err(|reason| cannot_add_problem(wanted, &reason))?;
     Ok(true)
 }
 
 /// Builds the problem report for a bind address that could not be added to an interface.
-pub fn cannot_add_address_problem(wanted: IpAddr, reason: &str) -> Problem {
+pub fn cannot_add_problem(wanted: IpAddr, reason: &str) -> Problem {
     let used = loopback_of_same_family(wanted);
-    missing_bind_address_problem(wanted)
+    missing_address_problem(wanted)
         .with_cause(format!(
             "it cannot be added, so services are at {used}: {reason}"
         ))
@@ -160,18 +160,18 @@ fn loopback_interface_name(platform: Platform) -> &'static str {
 }
 
 /// Builds the problem report for a bind address that no interface has.
-pub fn missing_bind_address_problem(wanted: IpAddr) -> Problem {
+pub fn missing_address_problem(wanted: IpAddr) -> Problem {
     Problem::failed(
         "bind-ip",
         format!("no interface has the bind address {wanted}"),
     )
     .with_command(format!(
         "sudo {}",
-        shell_command_to_add_address(wanted, Platform::CURRENT)
+        add_address_command(wanted, Platform::CURRENT)
     ))
 }
 
-/// Whether this host already has the address. Unlike [`add_to_loopback_if_missing`], this never
+/// Whether this host already has the address. Unlike [`ensure_on_loopback`], this never
 /// adds it.
 pub fn host_has_address(wanted: IpAddr) -> bool {
     is_always_assigned(wanted) || is_assigned(wanted)
@@ -183,7 +183,7 @@ pub fn is_present_or_addable(wanted: IpAddr) -> bool {
 }
 
 /// Returns the shell command with which a privileged user can add the address to this host.
-fn shell_command_to_add_address(wanted: IpAddr, platform: Platform) -> String {
+fn add_address_command(wanted: IpAddr, platform: Platform) -> String {
     let prefix_bits = if wanted.is_ipv4() { 32 } else { 128 };
     match platform {
         Platform::Linux => format!("ip address add {wanted}/{prefix_bits} dev lo"),
@@ -206,7 +206,7 @@ fn ifconfig_arguments(wanted: IpAddr) -> String {
 pub fn check_can_add_address() -> Result<(), String> {
     #[cfg(target_os = "linux")]
     {
-        let tried = crate::linux::rtnetlink::check_may_change_ip_addresses();
+        let tried = crate::linux::rtnetlink::check_may_change_ips();
         tried.map_err(|error| error.to_string())
     }
     #[cfg(not(target_os = "linux"))]
@@ -300,7 +300,7 @@ mod tests {
     fn loopback_and_unspecified_addresses_are_always_present() {
         for text in ["127.0.0.1", "0.0.0.0", "::", "::1"] {
             let wanted = text.parse().unwrap();
-            assert_eq!(add_to_loopback_if_missing(wanted), Ok(false));
+            assert_eq!(ensure_on_loopback(wanted), Ok(false));
         }
     }
 
@@ -309,16 +309,11 @@ mod tests {
         let removed = "192.0.2.1".parse().unwrap();
         assert!(!is_on_loopback(removed));
         assert_eq!(
-            restore_bind_address_if_missing(removed, false)
-                .unwrap()
-                .what,
-            missing_bind_address_problem(removed).what
+            restore_if_missing(removed, false).unwrap().what,
+            missing_address_problem(removed).what
         );
         assert!(!host_has_address(removed));
-        assert_eq!(
-            restore_bind_address_if_missing(Ipv4Addr::LOCALHOST.into(), false),
-            None
-        );
+        assert_eq!(restore_if_missing(Ipv4Addr::LOCALHOST.into(), false), None);
     }
 
     #[test]
@@ -346,7 +341,7 @@ mod tests {
                 "ifconfig lo0 inet 192.168.168.168/32 alias",
             ),
         ] {
-            assert_eq!(shell_command_to_add_address(wanted, platform), command);
+            assert_eq!(add_address_command(wanted, platform), command);
         }
     }
 

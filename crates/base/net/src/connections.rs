@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 pub use crate::linux::sock_diag::socket_cgroup_id;
 
 #[cfg(target_os = "linux")]
-pub use self::tables::connection_ports_of_process;
+pub use self::tables::connection_ports;
 
 /// Always returns `None`: only Linux has cgroups.
 #[cfg(not(target_os = "linux"))]

@@ -244,7 +244,7 @@ pub(super) fn split_authority(authority: &str) -> Result<(String, Option<u16>), 
 /// Tries the addresses in order, and returns the first connection that succeeds. Stops at once if
 /// this host runs out of file descriptors or memory. Otherwise an error from a later address could
 /// hide that local cause, and wrongly blame the peer.
-async fn connect_to_first_accepting<T, F: Future<Output = io::Result<T>>>(
+async fn connect_to_any<T, F: Future<Output = io::Result<T>>>(
     addresses: &[SocketAddr],
     deadline: Deadline,
     connect: impl Fn(SocketAddr) -> F,
@@ -347,7 +347,7 @@ impl Dialer {
             let (socket, address) = tcp_socket(address, self.network_namespace_for(address))?;
             socket.connect(address).await
         };
-        connect_to_first_accepting(&endpoints, deadline, connect).await
+        connect_to_any(&endpoints, deadline, connect).await
     }
 
     /// Like [`Dialer::connect`], but only probes the port, so the server application sees no
@@ -366,7 +366,7 @@ impl Dialer {
                 half_open::probe_in_namespace(address, self.network_namespace_for(address)).await;
             tested.map(|()| address)
         };
-        connect_to_first_accepting(&endpoints, deadline, test).await
+        connect_to_any(&endpoints, deadline, test).await
     }
 
     fn network_namespace_for(&self, address: SocketAddr) -> Option<NetworkNamespace> {
@@ -453,7 +453,7 @@ mod tests {
                 _ => Errno::CONNREFUSED.into(),
             })
         };
-        let error = connect_to_first_accepting(&addresses, deadline, connect)
+        let error = connect_to_any(&addresses, deadline, connect)
             .await
             .unwrap_err();
         assert!(is_caused_by_resource_exhaustion(&error), "{error}");

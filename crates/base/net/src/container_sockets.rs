@@ -24,7 +24,7 @@ pub const HOST_PROCFS_MOUNT: &str = "/host/proc";
 const SOCKET_TABLE_LINES_MAX: usize = 4096;
 /// Size of the buffer for reading `sockstat`, `sockstat6` or `snmp` from `/proc/PID/net`. The
 /// largest of these files has about 1,500 bytes.
-const PROC_NET_STATS_FILE_BYTES_MAX: usize = 4096;
+const STATS_FILE_BYTES_MAX: usize = 4096;
 
 static PROC_ROOT: LazyLock<&str> =
     LazyLock::new(
@@ -145,7 +145,7 @@ impl ContainerPid {
     /// Reads the statistics file `/proc/PID/net/NAME`, such as `sockstat`. The kernel returns the
     /// whole file in a single read.
     fn read_proc_net_stats_file(self, name: &str) -> Option<String> {
-        let mut buffer = [0; PROC_NET_STATS_FILE_BYTES_MAX];
+        let mut buffer = [0; STATS_FILE_BYTES_MAX];
         let length = self.open_proc_net_file(name).ok()?.read(&mut buffer).ok()?;
         str::from_utf8(&buffer[..length]).ok().map(str::to_owned)
     }

@@ -10,7 +10,7 @@ use std::{
 use catalog::Protocol;
 
 #[cfg(target_os = "linux")]
-use crate::linux::sock_diag::{has_tcp_connection_between_ports, is_udp_address_bound};
+use crate::linux::sock_diag::{has_tcp_connection, is_udp_address_bound};
 use crate::{
     half_open,
     interfaces::{InterfaceReachability, interfaces, reachability, source_address_for},
@@ -35,7 +35,7 @@ pub async fn is_listening(protocol: Protocol, address: SocketAddr) -> bool {
 /// If `connect` fails.
 pub async fn is_hairpinned(public: SocketAddr) -> io::Result<bool> {
     let stream = half_open::connect_delaying_final_ack(public, None).await?;
-    Ok(has_tcp_connection_between_ports(
+    Ok(has_tcp_connection(
         stream.local_addr()?.port(),
         public.port(),
     ))
@@ -58,6 +58,6 @@ fn is_udp_address_bound(_address: SocketAddr) -> bool {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn has_tcp_connection_between_ports(_from: u16, _to: u16) -> bool {
+fn has_tcp_connection(_from: u16, _to: u16) -> bool {
     false
 }

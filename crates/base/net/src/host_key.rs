@@ -41,7 +41,7 @@ use subtle::ConstantTimeEq as _;
 /// Salt of the keys that are derived from gossip keys.
 const KEY_DERIVATION_SALT: &[u8] = b"sidecar-tunnel/1";
 /// Domain-separation prefix of the HMAC input for a [`GossipKeyProof`].
-const GOSSIP_KEY_PROOF_HMAC_PREFIX: &[u8] = b"sidecar-pass/1";
+const PROOF_HMAC_PREFIX: &[u8] = b"sidecar-pass/1";
 /// The bytes that precede the seed in the PKCS #8 encoding of an Ed25519 key (RFC 8410, section 7).
 const ED25519_PKCS8_PREFIX: &[u8] =
     b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
@@ -118,7 +118,7 @@ impl GossipKeyProof {
     /// Computes the proof that the host with this fingerprint has `key`.
     pub fn new(key: &TunnelKey, host: Fingerprint) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key.0);
-        let tag = hmac::sign(&key, &[GOSSIP_KEY_PROOF_HMAC_PREFIX, &host.0].concat());
+        let tag = hmac::sign(&key, &[PROOF_HMAC_PREFIX, &host.0].concat());
         Self(first_half_of_sha256(tag.as_ref()))
     }
 }

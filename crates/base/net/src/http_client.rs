@@ -34,7 +34,7 @@ use tokio::{
 use tokio_util::io::InspectReader;
 
 use self::target::HttpUrl;
-pub use self::target::{redact_reason_if_url_has_secret, without_credentials};
+pub use self::target::{redact_reason, without_credentials};
 use super::{
     connector::{AlpnProtocol, Deadline, DialError, Dialer, TimedOut},
     http_connection::{Body, HttpConnection},
@@ -92,7 +92,7 @@ pub struct Response {
 
 /// Parts of a request besides its URL.
 #[derive(Debug, Clone, Default)]
-struct RequestBodyAndHeaders {
+struct RequestParts {
     /// The JSON request body. If it is set, the request is a POST.
     json: Option<Bytes>,
     cookie: String,
@@ -222,7 +222,7 @@ impl StreamingResponse {
 }
 
 /// Result of a single request in the redirect loop.
-enum ResponseOrRedirect {
+enum HopOutcome {
     Done(StreamingResponse),
     /// The server redirected the request. `keeps_body` is set if the body must be sent again.
     Redirect {
@@ -253,11 +253,11 @@ impl HttpClient {
         headers: HeaderMap,
         limit: Duration,
     ) -> Result<Response, HttpError> {
-        let content = RequestBodyAndHeaders {
+        let parts = RequestParts {
             headers,
-            ..RequestBodyAndHeaders::default()
+            ..RequestParts::default()
         };
-        self.send_and_read_preview(url, content, limit).await
+        self.send_and_read_preview(url, parts, limit).await
     }
 
     /// Like [`HttpClient::get`], but sends a JSON document by POST, with a `Cookie` header unless
@@ -273,12 +273,12 @@ impl HttpClient {
         document: String,
         limit: Duration,
     ) -> Result<Response, HttpError> {
-        let content = RequestBodyAndHeaders {
+        let parts = RequestParts {
             json: Some(document.into()),
             cookie: cookie.to_owned(),
-            ..RequestBodyAndHeaders::default()
+            ..RequestParts::default()
         };
-        self.send_and_read_preview(url, content, limit).await
+        self.send_and_read_preview(url, parts, limit).await
     }
 
     /// Requests `url` like [`HttpClient::get`], but returns as soon as the response headers have
@@ -292,7 +292,7 @@ impl HttpClient {
         limit: Duration,
     ) -> Result<StreamingResponse, HttpError> {
         let deadline = Deadline::after(limit);
-        self.follow_redirects(url, RequestBodyAndHeaders::default(), deadline)
+        self.follow_redirects(url, RequestParts::default(), deadline)
             .await
     }
 
@@ -309,7 +309,7 @@ impl HttpClient {
     ) -> Result<(u16, Bytes), HttpError> {
         let deadline = Deadline::after(limit);
         let response = self
-            .follow_redirects(url, RequestBodyAndHeaders::default(), deadline)
+            .follow_redirects(url, RequestParts::default(), deadline)
             .await?;
         let status = response.status;
         Ok((status, response.read_body(bytes_max, deadline).await?))
@@ -331,15 +331,15 @@ impl HttpClient {
         deadline: Deadline,
     ) -> Result<StreamingResponse, HttpError> {
         let target = HttpUrl::parse(url)?;
-        let content = RequestBodyAndHeaders {
+        let parts = RequestParts {
             force_post,
             headers,
             json: json.map(Bytes::from),
-            ..RequestBodyAndHeaders::default()
+            ..RequestParts::default()
         };
-        match self.connect_and_send(&target, &content, deadline).await? {
-            ResponseOrRedirect::Done(response) => Ok(response),
-            ResponseOrRedirect::Redirect { to, .. } => Err(HttpError::InvalidResponse {
+        match self.connect_and_send(&target, &parts, deadline).await? {
+            HopOutcome::Done(response) => Ok(response),
+            HopOutcome::Redirect { to, .. } => Err(HttpError::InvalidResponse {
                 url: target.to_string(),
                 reason: format!("it redirects to {:?}", without_credentials(&to)),
             }),
@@ -349,11 +349,11 @@ impl HttpClient {
     async fn send_and_read_preview(
         &self,
         url: &str,
-        content: RequestBodyAndHeaders,
+        parts: RequestParts,
         limit: Duration,
     ) -> Result<Response, HttpError> {
         let deadline = Deadline::after(limit);
-        let response = self.follow_redirects(url, content, deadline).await?;
+        let response = self.follow_redirects(url, parts, deadline).await?;
         let body_deadline = deadline.at.min(Instant::now() + BODY_PREVIEW_TIMEOUT);
         Ok(Response {
             status: response.status,
@@ -366,12 +366,12 @@ impl HttpClient {
     async fn follow_redirects(
         &self,
         url: &str,
-        content: RequestBodyAndHeaders,
+        parts: RequestParts,
         deadline: Deadline,
     ) -> Result<StreamingResponse, HttpError> {
-        let has_headers = !content.headers.is_empty();
+        let has_headers = !parts.headers.is_empty();
         let mut is_redirected = false;
-        let response = self.send_until_not_redirected(url, content, deadline, &mut is_redirected);
+        let response = self.send_until_not_redirected(url, parts, deadline, &mut is_redirected);
         response
             .await
             .map_err(|error| match is_redirected && has_headers {
@@ -386,22 +386,22 @@ impl HttpClient {
     async fn send_until_not_redirected(
         &self,
         url: &str,
-        mut content: RequestBodyAndHeaders,
+        mut parts: RequestParts,
         deadline: Deadline,
         is_redirected: &mut bool,
     ) -> Result<StreamingResponse, HttpError> {
         let mut target = HttpUrl::parse(url)?;
         for _ in 0..=REDIRECTS_MAX {
-            match self.connect_and_send(&target, &content, deadline).await? {
-                ResponseOrRedirect::Done(response) => return Ok(response),
-                ResponseOrRedirect::Redirect { to, keeps_body } => {
+            match self.connect_and_send(&target, &parts, deadline).await? {
+                HopOutcome::Done(response) => return Ok(response),
+                HopOutcome::Redirect { to, keeps_body } => {
                     *is_redirected = true;
                     let next = target.join(&to)?;
                     if !next.is_same_origin(&target) {
-                        content.headers.clear();
+                        parts.headers.clear();
                     }
                     target = next;
-                    content.json = content.json.filter(|_| keeps_body);
+                    parts.json = parts.json.filter(|_| keeps_body);
                 }
             }
         }
@@ -416,22 +416,22 @@ impl HttpClient {
     fn connect_and_send<'a>(
         &'a self,
         target: &'a HttpUrl,
-        content: &'a RequestBodyAndHeaders,
+        parts: &'a RequestParts,
         deadline: Deadline,
-    ) -> BoxFuture<'a, Result<ResponseOrRedirect, HttpError>> {
+    ) -> BoxFuture<'a, Result<HopOutcome, HttpError>> {
         Box::pin(async move {
             let fail = |error| dial_error(target, error);
             let stream = self.dialer.connect(&target.address, deadline).await;
             let stream = stream.map_err(fail)?;
             if target.scheme == Scheme::HTTP {
-                return send_request(stream, target, content, deadline).await;
+                return send_request(stream, target, parts, deadline).await;
             }
             let stream = self
                 .dialer
                 .start_tls(stream, &target.address.host, AlpnProtocol::Http1, deadline)
                 .await
                 .map_err(fail)?;
-            send_request(stream, target, content, deadline).await
+            send_request(stream, target, parts, deadline).await
         })
     }
 }
@@ -452,9 +452,9 @@ fn dial_error(target: &HttpUrl, error: DialError) -> HttpError {
 async fn send_request<S>(
     stream: S,
     target: &HttpUrl,
-    content: &RequestBodyAndHeaders,
+    parts: &RequestParts,
     deadline: Deadline,
-) -> Result<ResponseOrRedirect, HttpError>
+) -> Result<HopOutcome, HttpError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -478,7 +478,7 @@ where
             },
         }
     };
-    let request = build_request(target, content)?;
+    let request = build_request(target, parts)?;
     let mut settings = http1::Builder::new();
     settings.max_buf_size(RESPONSE_HEAD_BYTES_MAX);
     settings.max_headers(RESPONSE_HEADERS_MAX);
@@ -494,13 +494,13 @@ where
             head.status,
             StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
         );
-        return Ok(ResponseOrRedirect::Redirect { to, keeps_body });
+        return Ok(HopOutcome::Redirect { to, keeps_body });
     }
     let status = head.status.as_u16();
     let cookies = head.headers.get_all(SET_COOKIE).iter();
     let cookies = cookies.filter_map(|cookie| cookie.to_str().ok().map(str::to_owned));
     let cookies = cookies.take(RESPONSE_COOKIES_MAX).collect();
-    Ok(ResponseOrRedirect::Done(StreamingResponse {
+    Ok(HopOutcome::Done(StreamingResponse {
         status,
         cookies,
         url: target.to_string(),
@@ -516,12 +516,12 @@ fn may_be_http_response(bytes: &[u8]) -> bool {
 
 fn build_request(
     target: &HttpUrl,
-    content: &RequestBodyAndHeaders,
+    parts: &RequestParts,
 ) -> Result<Request<Full<Bytes>>, HttpError> {
     let path = target.path.as_str();
-    let mut request = match content.json {
+    let mut request = match parts.json {
         Some(_) => Request::post(path).header(CONTENT_TYPE, "application/json"),
-        None if content.force_post => Request::post(path),
+        None if parts.force_post => Request::post(path),
         None => Request::get(path),
     };
     request = request
@@ -531,15 +531,15 @@ fn build_request(
     if let Some(credentials) = target.authorization_header() {
         request = request.header(AUTHORIZATION, credentials);
     }
-    if !content.cookie.is_empty() {
-        request = request.header(COOKIE, &content.cookie);
+    if !parts.cookie.is_empty() {
+        request = request.header(COOKIE, &parts.cookie);
     }
-    let request = request.body(Full::new(content.json.clone().unwrap_or_default()));
+    let request = request.body(Full::new(parts.json.clone().unwrap_or_default()));
     let mut request = request.map_err(|error| HttpError::InvalidUrl {
         url: target.to_string(),
         reason: error.to_string(),
     })?;
-    request.headers_mut().extend(content.headers.clone());
+    request.headers_mut().extend(parts.headers.clone());
     Ok(request)
 }
 

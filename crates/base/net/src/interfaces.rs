@@ -38,7 +38,7 @@ const OVERLAY_INTERFACE_KINDS: [&str; 8] = [
 /// network card.
 const UPLINK_INTERFACE_KINDS: [&str; 4] = ["", "bond", "team", "vlan"];
 /// Name prefixes of the host-only interfaces of VirtualBox and VMware, which report no kind.
-const HOST_ONLY_INTERFACE_PREFIXES: [&str; 2] = ["vboxnet", "vmnet"];
+const HOST_ONLY_PREFIXES: [&str; 2] = ["vboxnet", "vmnet"];
 /// Interface kinds that come in pairs and connect two network namespaces.
 const VETH_KINDS: [&str; 2] = ["netkit", "veth"];
 
@@ -53,7 +53,7 @@ pub fn reachability(interface: &Interface, all: &[Interface]) -> InterfaceReacha
             .any(|port| UPLINK_INTERFACE_KINDS.contains(&port.kind.as_str()))
     };
     let name = &interface.name;
-    let is_host_only = HOST_ONLY_INTERFACE_PREFIXES
+    let is_host_only = HOST_ONLY_PREFIXES
         .iter()
         .any(|prefix| name.starts_with(prefix));
     if is_host_only || (interface.kind == "bridge" && !has_uplink()) {
@@ -102,7 +102,7 @@ pub fn member_interfaces<'a>(
 pub fn interfaces() -> Vec<Interface> {
     rtnetlink::interfaces().unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot list interfaces; using the default route's address");
-        placeholder_interface_list()
+        placeholder_interfaces()
     })
 }
 
@@ -110,10 +110,10 @@ pub fn interfaces() -> Vec<Interface> {
 /// can only be listed on Linux.
 #[cfg(not(target_os = "linux"))]
 pub fn interfaces() -> Vec<Interface> {
-    placeholder_interface_list()
+    placeholder_interfaces()
 }
 
-fn placeholder_interface_list() -> Vec<Interface> {
+fn placeholder_interfaces() -> Vec<Interface> {
     // Look up the route to an arbitrary external address, which selects the default route.
     // 192.0.2.1 is reserved for documentation.
     let address = source_address_for(Ipv4Addr::new(192, 0, 2, 1).into());
@@ -126,7 +126,7 @@ fn placeholder_interface_list() -> Vec<Interface> {
 }
 
 /// Local address for a socket that sends to `destination`: any address of its family, and any port.
-pub fn wildcard_bind_address_for(destination: IpAddr) -> SocketAddr {
+pub fn wildcard_address_for(destination: IpAddr) -> SocketAddr {
     match destination {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         IpAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -136,7 +136,7 @@ pub fn wildcard_bind_address_for(destination: IpAddr) -> SocketAddr {
 /// The source address of packets to `destination`; `None` without a route. Connecting a UDP socket
 /// only looks up the route and sends nothing.
 pub fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
-    let socket = match UdpSocket::bind(wildcard_bind_address_for(destination)) {
+    let socket = match UdpSocket::bind(wildcard_address_for(destination)) {
         // All UDP ports are in use, so ask the kernel for the route through netlink instead.
         #[cfg(target_os = "linux")]
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {

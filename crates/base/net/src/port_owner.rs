@@ -33,7 +33,7 @@ pub fn find_owner(protocol: Protocol, address: SocketAddr) -> Option<PortOwner> 
     };
     let read =
         |version| fs::read_to_string(format!("/proc/net/{name}{version}")).unwrap_or_default();
-    let sockets = conflicting_socket_inodes(&(read("") + &read("6")), protocol, address);
+    let sockets = conflicting_inodes(&(read("") + &read("6")), protocol, address);
     if sockets.is_empty() {
         return None;
     }
@@ -81,7 +81,7 @@ pub fn find_owner(_protocol: Protocol, _address: SocketAddr) -> Option<PortOwner
 /// Returns the inodes of the sockets that prevent binding `address`. `tables` is the text of socket
 /// tables such as `/proc/net/tcp`.
 #[cfg(target_os = "linux")]
-fn conflicting_socket_inodes(tables: &str, protocol: Protocol, address: SocketAddr) -> Vec<u64> {
+fn conflicting_inodes(tables: &str, protocol: Protocol, address: SocketAddr) -> Vec<u64> {
     let wanted = address.ip().to_canonical();
     let (mut certain, mut possible) = (Vec::new(), Vec::new());
     let has_port = |socket: &SocketEntry| {
@@ -142,7 +142,7 @@ mod tests {
             (Protocol::Tcp, "[::]:82", &[6]),
             (Protocol::Tcp, "10.0.0.1:82", &[]),
         ] {
-            let seen = conflicting_socket_inodes(&tables, protocol, address.parse().unwrap());
+            let seen = conflicting_inodes(&tables, protocol, address.parse().unwrap());
             assert_eq!(seen, inodes, "{protocol:?} {address}");
         }
     }

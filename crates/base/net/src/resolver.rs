@@ -71,13 +71,13 @@ struct ReloadableResolverConfig {
     port: u16,
     /// `None` on Linux.
     split_dns: Option<SplitDnsReader>,
-    system: Mutex<Option<Arc<ResolverConfigAndCache>>>,
+    system: Mutex<Option<Arc<LoadedConfig>>>,
 }
 
 /// The parsed `/etc/resolv.conf` and `/etc/hosts`, with the DNS answers cached under that
 /// configuration.
 #[derive(Debug)]
-struct ResolverConfigAndCache {
+struct LoadedConfig {
     fingerprints: [Option<FileFingerprint>; 2],
     split_dns: Option<Arc<SplitDns>>,
     settings: ResolvConf,
@@ -95,7 +95,7 @@ struct ResolvedAddresses {
 }
 
 impl ResolvedAddresses {
-    fn from_all_address_families(listed: Vec<IpAddr>) -> Self {
+    fn complete(listed: Vec<IpAddr>) -> Self {
         Self {
             ips: listed,
             is_partial: false,
@@ -158,7 +158,7 @@ impl Resolver {
         self
     }
 
-    fn static_addresses_overriding_dns(&self, name: &str) -> Option<Vec<IpAddr>> {
+    fn static_addresses(&self, name: &str) -> Option<Vec<IpAddr>> {
         let (host, name) = (self.host_rx.as_ref()?.borrow(), name.to_ascii_lowercase());
         let address = *host.static_addresses.get(&name)?;
         if host.own_dns_names.contains(&name) {
@@ -188,17 +188,17 @@ impl Resolver {
             .and_then(|rest| rest.strip_suffix(']'))
             .unwrap_or(name);
         if let Ok(address) = bare.parse() {
-            return Ok(ResolvedAddresses::from_all_address_families(vec![address]));
+            return Ok(ResolvedAddresses::complete(vec![address]));
         }
         let mut system = self.inner.system_config();
         let listed = self
-            .static_addresses_overriding_dns(name)
+            .static_addresses(name)
             .or_else(|| system.lookup_without_dns(name));
         if listed.is_none() {
             system = self.inner.with_current_split_dns(system).await;
         }
         let known = listed
-            .map(ResolvedAddresses::from_all_address_families)
+            .map(ResolvedAddresses::complete)
             .or_else(|| system.cached_addresses(name));
         let mut addresses = match known {
             Some(addresses) => addresses,
@@ -277,10 +277,7 @@ fn is_srv_name(name: &str) -> bool {
 
 impl ReloadableResolverConfig {
     /// Returns `system`, or its successor if a VPN has changed the name servers.
-    async fn with_current_split_dns(
-        &self,
-        system: Arc<ResolverConfigAndCache>,
-    ) -> Arc<ResolverConfigAndCache> {
+    async fn with_current_split_dns(&self, system: Arc<LoadedConfig>) -> Arc<LoadedConfig> {
         let Some(reader) = &self.split_dns else {
             return system;
         };
@@ -289,7 +286,7 @@ impl ReloadableResolverConfig {
     }
 
     /// Returns the system's resolver configuration, rereading its files if they have changed.
-    fn system_config(&self) -> Arc<ResolverConfigAndCache> {
+    fn system_config(&self) -> Arc<LoadedConfig> {
         let fingerprints =
             [&self.resolv_conf, &self.hosts].map(|path| FileFingerprint::from_path(path));
         let mut system = sys::lock(&self.system);
@@ -317,7 +314,7 @@ impl ReloadableResolverConfig {
         if let Some(split_dns) = &split_dns {
             split_dns.add_to(&mut settings);
         }
-        let fresh = Arc::new(ResolverConfigAndCache {
+        let fresh = Arc::new(LoadedConfig {
             fingerprints,
             split_dns,
             settings,
@@ -331,7 +328,7 @@ impl ReloadableResolverConfig {
     }
 }
 
-impl ResolverConfigAndCache {
+impl LoadedConfig {
     /// The addresses of a name in `/etc/hosts`, or of `localhost`.
     fn lookup_without_dns(&self, name: &str) -> Option<Vec<IpAddr>> {
         if let Some(addresses) = self.hosts.addresses(name) {
@@ -420,14 +417,14 @@ async fn query_addresses(settings: &ResolvConf, name: &Name) -> Result<QueryAnsw
     }
     let mut v6 = std::pin::pin!(query(settings, name, RecordType::AAAA));
     tokio::select! {
-        first = &mut v4 => merge_ipv4_and_ipv6_answers(first, v6).await,
-        first = &mut v6 => merge_ipv4_and_ipv6_answers(first, v4).await,
+        first = &mut v4 => merge_answers(first, v6).await,
+        first = &mut v6 => merge_answers(first, v4).await,
     }
 }
 
 /// Merges the answers of an A and an AAAA query. If the answer that arrived `first` has addresses,
 /// waits only briefly for the `second`.
-async fn merge_ipv4_and_ipv6_answers(
+async fn merge_answers(
     first: Result<QueryAnswer, QueryError>,
     second: impl Future<Output = Result<QueryAnswer, QueryError>>,
 ) -> Result<QueryAnswer, QueryError> {

@@ -162,7 +162,7 @@ impl Problem {
     /// health check. Unauthorised readers see only `headline`, which must therefore quote neither
     /// the arguments nor the output.
     #[must_use]
-    pub fn redact_for_unauthorized_readers(mut self, headline: &str) -> Self {
+    pub fn confidential(mut self, headline: &str) -> Self {
         self.headline = Some(headline.into());
         self
     }

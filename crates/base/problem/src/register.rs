@@ -158,22 +158,22 @@ mod tests {
                 .with_cause(cause)
                 .with_remedy(remedy)
         };
-        let (mut labels, mut engine) = (ProblemReporter::default(), ProblemReporter::default());
+        let (mut labels, mut daemon) = (ProblemReporter::default(), ProblemReporter::default());
         let typo = Problem::warning("docker", "typo");
         labels.replace_problems([typo.clone()]);
         for _ in 0..1000 {
-            engine.replace_problems([outage("refused", "start it")]);
-            engine.replace_problems([outage("reset", "start it")]);
-            engine.replace_problems([outage("denied", "allow it")]);
+            daemon.replace_problems([outage("refused", "start it")]);
+            daemon.replace_problems([outage("reset", "start it")]);
+            daemon.replace_problems([outage("denied", "allow it")]);
         }
         assert_eq!(
             current_problems(),
             [outage("denied", "allow it"), typo.clone()]
         );
-        engine.replace_problems(None);
+        daemon.replace_problems(None);
         assert_eq!(current_problems(), [typo]);
-        engine.replace_problems([outage("reset", "start it")]);
-        drop((labels, engine));
+        daemon.replace_problems([outage("reset", "start it")]);
+        drop((labels, daemon));
         assert_eq!(current_problems(), []);
 
         let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();

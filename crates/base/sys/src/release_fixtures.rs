@@ -73,7 +73,7 @@ pub fn assert_messages_round_trip<T: Serialize + DeserializeOwned>(
         let [recorded, ours] =
             [&text, &ours].map(|json| serde_json::from_str(json).expect("it is JSON"));
         assert_eq!(
-            missing_or_changed_json_paths(&recorded, &ours, Value::eq),
+            differing_json_paths(&recorded, &ours, Value::eq),
             [""; 0],
             "{text}"
         );
@@ -82,14 +82,14 @@ pub fn assert_messages_round_trip<T: Serialize + DeserializeOwned>(
 
 /// Returns the JSON paths in `recorded` that are missing from `ours`, or whose values `is_same`
 /// rejects. `ours` may have additional keys.
-pub fn missing_or_changed_json_paths(
+pub fn differing_json_paths(
     recorded: &Value,
     ours: &Value,
     is_same: fn(&Value, &Value) -> bool,
 ) -> Vec<String> {
     let below = |step: String, recorded: &Value, ours: Option<&Value>| match ours {
         Some(ours) => {
-            let places = missing_or_changed_json_paths(recorded, ours, is_same).into_iter();
+            let places = differing_json_paths(recorded, ours, is_same).into_iter();
             places.map(|place| format!("{step}{place}")).collect()
         }
         None => vec![step],
@@ -123,7 +123,7 @@ pub fn assert_state_round_trips(file: StateFile, rewrite: impl Fn(&StateDirector
         fs::write(path.path().join(file.name), &text).expect("it is writable");
         let ours = values(&rewrite(&StateDirectory::open(path.path(), true)));
         let recorded = values(text.as_bytes());
-        let lost = missing_or_changed_json_paths(&recorded, &ours, Value::eq);
+        let lost = differing_json_paths(&recorded, &ours, Value::eq);
         assert_eq!(lost, [""; 0], "{} of {release}", file.name);
         let version = |values: &Value| values[0]["version"].as_u64().unwrap_or(1);
         assert_eq!(
@@ -145,9 +145,6 @@ mod tests {
         let recorded = json!({ "kept": 1, "gone": 2, "list": [{ "port": 80 }, 4] });
         let ours = json!({ "kept": 1, "added": 2, "list": [{ "port": "80" }] });
         let places = [".gone", ".list[0].port: 80 became \"80\"", ".list[1]"];
-        assert_eq!(
-            missing_or_changed_json_paths(&recorded, &ours, Value::eq),
-            places
-        );
+        assert_eq!(differing_json_paths(&recorded, &ours, Value::eq), places);
     }
 }

@@ -18,7 +18,7 @@ use super::{
 /// are often lost and can be forged.
 pub const UDP_RESPONSE_BYTES_MAX: u16 = 1232;
 /// Maximum length of a UDP response, in bytes, if the client does not announce a limit with EDNS.
-const NON_EDNS_RESPONSE_BYTES_MAX: u16 = 512;
+const NON_EDNS_BYTES_MAX: u16 = 512;
 /// Maximum number of address or SRV records in one answer. If a name has more, successive answers
 /// contain different subsets.
 pub const ANSWER_RECORDS_MAX: usize = 256;
@@ -27,7 +27,7 @@ const EDNS_RECORD_BYTES: u16 = 11;
 /// Byte offset of the queried name in every DNS message: right after the header.
 const QUESTION_NAME_OFFSET: usize = 12;
 /// Highest offset that a compression pointer can have.
-const COMPRESSION_POINTER_OFFSET_MAX: usize = 0x3fff;
+const POINTER_OFFSET_MAX: usize = 0x3fff;
 
 /// How a query reached the server, which limits the size of its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,8 +90,8 @@ fn write_response(
         (QueryTransport::Stream, _) => u16::MAX,
         (_, Some(edns)) => edns
             .max_payload()
-            .clamp(NON_EDNS_RESPONSE_BYTES_MAX, UDP_RESPONSE_BYTES_MAX),
-        (_, None) => NON_EDNS_RESPONSE_BYTES_MAX,
+            .clamp(NON_EDNS_BYTES_MAX, UDP_RESPONSE_BYTES_MAX),
+        (_, None) => NON_EDNS_BYTES_MAX,
     };
     let mut encoder = BinEncoder::new(out);
     encoder.set_max_size(longest);
@@ -162,17 +162,17 @@ impl ResponseWriter<'_> {
         kind: RecordType,
         rotation: usize,
     ) -> Result<QueryOutcome, ProtoError> {
-        let (apex, node) = match found {
-            ZoneLookup::InZone { apex, node }
+        let (apex, name_records) = match found {
+            ZoneLookup::InZone { apex, name_records }
                 if !matches!(kind, RecordType::AXFR | RecordType::IXFR) =>
             {
-                (*apex, node)
+                (*apex, name_records)
             }
             _ => return Ok(self.refuse_query()),
         };
         self.head.authoritative = true;
-        if let Some(node) = node {
-            self.write_records_of_name(zone, node, kind, rotation)?;
+        if let Some(name_records) = name_records {
+            self.write_records_of_name(zone, name_records, kind, rotation)?;
             if self.counts.answers > 0 || self.head.truncation {
                 return Ok(QueryOutcome::Answered);
             }
@@ -182,7 +182,7 @@ impl ResponseWriter<'_> {
         let apex = self.encoder.offset() - 4 - apex;
         self.write_record(apex, &zone.soa)?;
         self.counts.authorities = 1;
-        if node.is_some() {
+        if name_records.is_some() {
             return Ok(QueryOutcome::NoData);
         }
         self.head.response_code = ResponseCode::NXDomain;
@@ -192,11 +192,11 @@ impl ResponseWriter<'_> {
     fn write_records_of_name(
         &mut self,
         zone: &Zone,
-        node: &NameRecords<'_>,
+        name_records: &NameRecords<'_>,
         kind: RecordType,
         rotation: usize,
     ) -> Result<(), ProtoError> {
-        match (kind, node) {
+        match (kind, name_records) {
             (RecordType::ANY, _) => {
                 // RFC 8482: a minimal answer instead of all records.
                 let info = HINFO::new("RFC8482".to_owned(), String::new());
@@ -223,7 +223,7 @@ impl ResponseWriter<'_> {
                 if self.head.truncation {
                     return Ok(());
                 }
-                self.write_srv_target_addresses(rotate_records(wanted, rotation), first)
+                self.write_srv_targets(rotate_records(wanted, rotation), first)
             }
             _ => Ok(()),
         }
@@ -247,7 +247,7 @@ impl ResponseWriter<'_> {
     /// Adds the A and AAAA records of the SRV targets to the additional section. `at` is the offset
     /// of the first SRV record in the response. Addresses that do not fit are left out, and clients
     /// query them separately.
-    fn write_srv_target_addresses<'a>(
+    fn write_srv_targets<'a>(
         &mut self,
         endpoints: impl Iterator<Item = &'a super::service::EndpointRecords>,
         mut at: usize,
@@ -263,9 +263,7 @@ impl ResponseWriter<'_> {
             if last.replace(endpoint.ip) == Some(endpoint.ip) {
                 continue;
             }
-            if target > COMPRESSION_POINTER_OFFSET_MAX
-                || !self.write_record(target, &endpoint.address)?
-            {
+            if target > POINTER_OFFSET_MAX || !self.write_record(target, &endpoint.address)? {
                 break;
             }
             self.counts.additionals += 1;
@@ -280,8 +278,7 @@ impl ResponseWriter<'_> {
         if self.encoder.offset() + 2 + bytes.len() > self.max_len {
             return Ok(false);
         }
-        let pointer =
-            u16::try_from(owner & COMPRESSION_POINTER_OFFSET_MAX).unwrap_or_default() | 0xc000;
+        let pointer = u16::try_from(owner & POINTER_OFFSET_MAX).unwrap_or_default() | 0xc000;
         self.encoder.emit_u16(pointer)?;
         self.encoder.emit_vec(bytes)?;
         Ok(true)

@@ -106,7 +106,7 @@ impl UdpServer {
             let length = self.out.len();
             if !self
                 .rate_limiter
-                .try_spend_client_byte_budget(source, packet.len(), length, second)
+                .try_charge(source, packet.len(), length, second)
             {
                 let again = answer_query(
                     packet,

@@ -31,7 +31,7 @@ pub mod limits {
     pub use crate::{
         answer::{ANSWER_RECORDS_MAX, UDP_RESPONSE_BYTES_MAX},
         names::LABEL_BYTES_MAX,
-        rate_limit::BYTES_PER_SECOND_PER_CLIENT_MAX,
+        rate_limit::BYTES_PER_SECOND_MAX,
         streams::TCP_CONNECTIONS_MAX,
     };
 }

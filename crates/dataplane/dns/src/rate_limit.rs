@@ -9,7 +9,7 @@ use std::{
 
 /// Number of UDP response bytes that one source address may receive per second, enough for 50 long
 /// responses. Only the part of a response that exceeds twice the size of its query counts.
-pub const BYTES_PER_SECOND_PER_CLIENT_MAX: usize = 64 * 1024;
+pub const BYTES_PER_SECOND_MAX: usize = 64 * 1024;
 /// Number of rate counters. Each source address is hashed to one of them. A collision at worst
 /// makes a client retry over TCP needlessly.
 const RATE_COUNTER_SLOTS: usize = 1024;
@@ -40,7 +40,7 @@ impl Default for ResponseRateLimiter {
 impl ResponseRateLimiter {
     /// Charges a response to the byte budget of the client at `source`, and returns whether the
     /// response may be sent. `now_secs` returns the current time in seconds, on any clock.
-    pub(super) fn try_spend_client_byte_budget(
+    pub(super) fn try_charge(
         &mut self,
         source: IpAddr,
         query_bytes: usize,
@@ -69,7 +69,7 @@ impl ResponseRateLimiter {
             };
         }
         slot.sent = slot.sent.saturating_add(sent - free);
-        slot.sent <= BYTES_PER_SECOND_PER_CLIENT_MAX
+        slot.sent <= BYTES_PER_SECOND_MAX
     }
 }
 
@@ -82,11 +82,10 @@ mod tests {
         let mut rate_limiter = ResponseRateLimiter::default();
         let mut long = |source: &str, second| {
             let source = source.parse().unwrap();
-            let mut allows =
-                || rate_limiter.try_spend_client_byte_budget(source, 50, 1232, || second);
+            let mut allows = || rate_limiter.try_charge(source, 50, 1232, || second);
             (0..1000).take_while(|_| allows()).count()
         };
-        let permitted = BYTES_PER_SECOND_PER_CLIENT_MAX / (1232 + 28 - 2 * (50 + 28));
+        let permitted = BYTES_PER_SECOND_MAX / (1232 + 28 - 2 * (50 + 28));
         assert_eq!(long("10.0.0.1", 1), permitted);
         assert_eq!(long("10.0.0.1", 1), 0);
         assert_eq!(long("10.0.0.1", 2), permitted);
@@ -95,6 +94,6 @@ mod tests {
         assert_eq!(long("2001:db8::2", 3), 0);
         assert_eq!(long("127.0.0.1", 3), 1000);
         let source = "10.0.0.1".parse().unwrap();
-        assert!(rate_limiter.try_spend_client_byte_budget(source, 50, 128, || 2));
+        assert!(rate_limiter.try_charge(source, 50, 128, || 2));
     }
 }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::{answer::AnswerStatsSample, zone::Zone};
 
 /// Maximum number of services without a DNS name that the status lists.
-const LISTED_SERVICES_WITHOUT_DNS_MAX: usize = 1024;
+const LISTED_SERVICES_MAX: usize = 1024;
 
 /// Record types that have their own query counter. One more counter covers all other types, and
 /// queries that could not be parsed.
@@ -102,7 +102,7 @@ impl SharedDnsStatus {
         state.nameless = zone
             .nameless
             .iter()
-            .take(LISTED_SERVICES_WITHOUT_DNS_MAX)
+            .take(LISTED_SERVICES_MAX)
             .cloned()
             .collect();
     }

@@ -5,8 +5,8 @@ mod foreign_bytes;
 use std::{net::IpAddr, time::Instant};
 
 use catalog::{
-    CatalogState, LocalHost, Port, PortReachability, RecordAuthor, Service, Status, Timestamp,
-    TunnelHost, TunnelKey, WallAndMonotonicTime,
+    CatalogState, InstanceRecord, LocalHost, Moment, Port, PortReachability, RecordAuthor, Status,
+    Timestamp, TunnelHost, TunnelKey,
 };
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
@@ -23,16 +23,16 @@ use super::{
 use routes::{Router, Routes};
 
 /// An alive instance at `ip`, with ports as (kind, service port, real port).
-fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> Service {
+fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> InstanceRecord {
     let port = |&(kind, service_port, port): &(&str, u16, u16)| Port {
         kind: kind.into(),
         port,
         service_port,
         ip: ip.into(),
-        access: PortReachability::Public,
+        reachability: PortReachability::Public,
         claim_state: catalog::ServicePortOwnership::Holding,
     };
-    Service {
+    InstanceRecord {
         id: id.into(),
         name: name.into(),
         image: "image:1".into(),
@@ -58,26 +58,26 @@ fn zone_settings() -> ZoneSettings {
     }
 }
 
-fn now() -> WallAndMonotonicTime {
-    WallAndMonotonicTime {
+fn now() -> Moment {
+    Moment {
         wall: Timestamp::from_unix_nanos(3),
         monotonic: Instant::now(),
     }
 }
 
-fn next(zone: &Zone, services: &[Service]) -> Zone {
+fn next(zone: &Zone, records: &[InstanceRecord]) -> Zone {
     let mut state = CatalogState::new("here", "test");
 
-    for service in services {
+    for record in records {
         state
-            .merge_record(service.clone(), RecordAuthor::Own, now())
+            .merge_record(record.clone(), RecordAuthor::Own, now())
             .unwrap();
     }
     zone.rebuild(&Routes::from_snapshot(state.snapshot()), state.snapshot())
 }
 
-fn zone(services: &[Service]) -> Zone {
-    next(&Zone::new(zone_settings()), services)
+fn zone(records: &[InstanceRecord]) -> Zone {
+    next(&Zone::new(zone_settings()), records)
 }
 
 /// A zone with every kind of record.
@@ -198,7 +198,7 @@ fn service_name_resolves_while_the_service_owns_a_port() {
 #[test]
 fn starting_service_has_a_name_unless_its_port_is_not_its_own() {
     for (kind, mode) in [("tcp", "http"), ("tcp", "tcp"), ("udp", "tcp")] {
-        let starting = |name: &str, service_port| Service {
+        let starting = |name: &str, service_port| InstanceRecord {
             status: Status::Unknown,
             proxy_mode: mode.into(),
             ..instance(name, name, "10.0.0.1", &[(kind, service_port, 80)])
@@ -206,8 +206,7 @@ fn starting_service_has_a_name_unless_its_port_is_not_its_own() {
         let zone = zone(&[
             starting("api", 9000),
             starting("rival", 9000),
-            starting("waiting", 9001)
-                .with_service_port_ownership(catalog::ServicePortOwnership::Waiting),
+            starting("waiting", 9001).with_claim_state(catalog::ServicePortOwnership::Waiting),
             starting("unrouted", 0),
         ]);
         let answers = ["api", "rival", "waiting", "unrouted"]
@@ -229,7 +228,7 @@ fn contacts(
         let mut record = instance("web", "1", ip, &[("tcp", 9500, 80), ("udp", 9500, 80)]);
         record.hostname = hostname.into();
         let ports = record.ports.iter_mut().flatten();
-        ports.for_each(|port| port.access = access);
+        ports.for_each(|port| port.reachability = access);
         state
             .merge_record(record, RecordAuthor::Own, now())
             .unwrap();
@@ -238,7 +237,7 @@ fn contacts(
         address: ([10, 0, 0, 2], 7946).into(),
         is_private: is_peer_private,
     };
-    state.set_member_tunnel_endpoint("there", Some(peer));
+    state.set_tunnel_endpoint("there", Some(peer));
     let mut router = Router::default();
     router.set_host(&LocalHost {
         tunnel_keys: vec![TunnelKey([1; 32])],
@@ -383,7 +382,7 @@ fn case_of_the_query_name_is_preserved() {
 
 #[test]
 fn long_answers_are_truncated_by_udp_and_rotated() {
-    let many: Vec<Service> = (0..600)
+    let many: Vec<InstanceRecord> = (0..600)
         .map(|number| {
             let ip = IpAddr::from([10, 0, (number / 250) as u8, (number % 250) as u8 + 1]);
             let port = [("tcp", 10080, 8000)];

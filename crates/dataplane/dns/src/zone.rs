@@ -83,7 +83,7 @@ pub(super) enum ZoneLookup<'a> {
     InZone {
         apex: usize,
         /// Node of the name; `None` if the name does not exist.
-        node: Option<NameRecords<'a>>,
+        name_records: Option<NameRecords<'a>>,
     },
 }
 
@@ -103,7 +103,7 @@ pub(super) enum NameRecords<'a> {
 
 /// Whether an instance has a port that DNS lists while the instance is healthy: a UDP port, or a
 /// TCP port with a service port.
-fn has_ports_listed_in_dns(instance: &catalog::Service) -> bool {
+fn has_ports_listed_in_dns(instance: &catalog::InstanceRecord) -> bool {
     let mut ports = instance.port_list().iter();
     ports.any(|port| match port.protocol() {
         Some(Protocol::Tcp) => port.service_port != 0,
@@ -115,10 +115,7 @@ fn has_ports_listed_in_dns(instance: &catalog::Service) -> bool {
 /// Returns the services to which the cluster has assigned at least one service port. Unhealthy
 /// services are included so that their names keep resolving: programs such as nginx resolve a name
 /// once, at startup, and exit if it does not exist.
-fn services_owning_service_ports<'a>(
-    routes: &'a Routes,
-    snapshot: &'a Snapshot,
-) -> BTreeSet<&'a str> {
+fn service_port_owners<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTreeSet<&'a str> {
     let routed = routes.by_port.values().chain(routes.udp.values());
     let mut owners = BTreeSet::from_iter(routed.map(|route| &*route.service));
     if routes.vacant.is_empty() {
@@ -130,16 +127,16 @@ fn services_owning_service_ports<'a>(
     let excluded = routes.excluded.iter();
     let excluded = excluded.map(|claim| (claim.protocol, claim.service_port, &*claim.service));
     let excluded: HashSet<_> = excluded.collect();
-    for service in snapshot.services().filter(|record| !record.is_tombstone()) {
+    for instance in snapshot.instances().filter(|record| !record.is_tombstone()) {
         let is_owned = |port: &catalog::Port| {
             port.protocol().is_some_and(|protocol| {
                 port.claim_state != ServicePortOwnership::Waiting
                     && routes.vacant.contains_key(&(protocol, port.service_port))
-                    && !excluded.contains(&(protocol, port.service_port, &*service.name))
+                    && !excluded.contains(&(protocol, port.service_port, &*instance.name))
             })
         };
-        if service.port_list().iter().any(is_owned) {
-            owners.insert(&service.name);
+        if instance.port_list().iter().any(is_owned) {
+            owners.insert(&instance.name);
         }
     }
     owners
@@ -170,11 +167,10 @@ impl Zone {
         let datagrams = udp_endpoints(snapshot, &routes.excluded, self.settings.one_machine);
         let mut inputs_by_service: BTreeMap<&str, ServiceRecordInputs> = BTreeMap::new();
         let is_direct = |protocol, port, route: &Route, endpoint: &Endpoint| {
-            let is_public =
-                || endpoint.is_reachable_from_outside_cluster((protocol, port), snapshot);
+            let is_public = || endpoint.is_externally_reachable((protocol, port), snapshot);
             !route.is_private || (!self.settings.is_private && is_public())
         };
-        for owner in services_owning_service_ports(routes, snapshot) {
+        for owner in service_port_owners(routes, snapshot) {
             inputs_by_service.entry(owner).or_default().owns_port = true;
         }
         for (port, route) in routes.tcp_routes_with_endpoints() {
@@ -206,8 +202,8 @@ impl Zone {
                 relayed.filter_map(|endpoint| self.client_facing_address(*port, endpoint, false)),
             );
         }
-        for (service, endpoints) in &datagrams {
-            let inputs = inputs_by_service.entry(service).or_default();
+        for (instance, endpoints) in &datagrams {
+            let inputs = inputs_by_service.entry(instance).or_default();
             let direct = endpoints.iter().filter(|(_, endpoint)| {
                 let host = snapshot.tunnel_hosts.get(&*endpoint.hostname);
                 !self.settings.is_private && !host.is_some_and(|host| host.is_private)
@@ -218,30 +214,30 @@ impl Zone {
                 }),
             );
         }
-        let existing = || snapshot.services().filter(|record| !record.is_tombstone());
+        let existing = || snapshot.instances().filter(|record| !record.is_tombstone());
         let oldest = |name: &str| {
-            let services = existing().filter(|service| service.name == name);
-            let created = services.map(|service| service.created);
+            let records = existing().filter(|instance| instance.name == name);
+            let created = records.map(|instance| instance.created);
             created.min().unwrap_or(Timestamp::EPOCH)
         };
         // Include services without healthy instances, so that another service cannot take their DNS
         // label. Such services keep their service ports in the same way.
         let unhealthy =
-            existing().filter(|service| !service.is_alive() && has_ports_listed_in_dns(service));
-        let unhealthy = unhealthy.map(|service| service.name.as_str());
+            existing().filter(|instance| !instance.is_alive() && has_ports_listed_in_dns(instance));
+        let unhealthy = unhealthy.map(|instance| instance.name.as_str());
         let names: BTreeSet<&str> = inputs_by_service.keys().copied().chain(unhealthy).collect();
         let names = assign_dns_labels(names, oldest);
         let instances = parse_name("instances.service.sidecar.");
         let ttl = self.settings.ttl;
-        let services = names.by_label.into_iter().filter_map(|(label, service)| {
-            let inputs = inputs_by_service.remove(service)?;
+        let records = names.by_label.into_iter().filter_map(|(label, instance)| {
+            let inputs = inputs_by_service.remove(instance)?;
             let key: Box<[u8]> = label.as_bytes().into();
             let before = self.services.get(&key);
-            let service = ServiceRecords::build_or_reuse(&label, &instances, ttl, inputs, before);
-            Some((key, service))
+            let instance = ServiceRecords::build_or_reuse(&label, &instances, ttl, inputs, before);
+            Some((key, instance))
         });
         Self {
-            services: services.collect(),
+            services: records.collect(),
             soa: build_soa_record(ttl, snapshot.last_changed),
             nameless: names.nameless,
             settings: self.settings.clone(),
@@ -289,7 +285,7 @@ impl Zone {
             *slot = label;
             count += 1;
         }
-        let (apex, node) = match &labels[..count] {
+        let (apex, name_records) = match &labels[..count] {
             [b"local", b"sidecar"] => (15, Some(NameRecords::Apex)),
             [b"local", b"sidecar", rest @ ..] => (15, self.find_in_service_domain(rest)),
             [b"sidecar"] => (9, Some(NameRecords::Apex)),
@@ -305,7 +301,7 @@ impl Zone {
             [b"sidecar", ..] => (9, None),
             _ => return ZoneLookup::OutsideZone,
         };
-        ZoneLookup::InZone { apex, node }
+        ZoneLookup::InZone { apex, name_records }
     }
 
     /// Looks up a name under `service.sidecar`. `labels` are the name's remaining labels, from

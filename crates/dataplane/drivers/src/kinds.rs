@@ -47,7 +47,7 @@ impl BuiltinProxyPortScope {
     pub fn filter_to_served_routes(self, routes: &Routes) -> Routes {
         match self {
             Self::All => routes.clone(),
-            Self::Fallback => routes.subset_served_by_builtin_proxy(),
+            Self::Fallback => routes.builtin_subset(),
             Self::None => Routes {
                 tunnels: routes.tunnels.clone(),
                 named: routes.named.clone(),
@@ -137,7 +137,7 @@ impl DataPlaneKind {
         match self {
             Self::Kernel => start_kernel(setup),
             Self::Haproxy => start_haproxy(setup),
-            Self::Envoy => register_envoy_call_counters(setup),
+            Self::Envoy => register_envoy_counters(setup),
             Self::Builtin | Self::None => {}
         }
     }
@@ -178,7 +178,7 @@ fn start_haproxy(setup: DataPlaneSetup<'_>) {
 
 /// Registers only Envoy's counters. The xDS server is started elsewhere, as it runs with every kind
 /// of data plane.
-fn register_envoy_call_counters(setup: DataPlaneSetup<'_>) {
+fn register_envoy_counters(setup: DataPlaneSetup<'_>) {
     let counters = Arc::new(setup.envoy_admin);
     setup
         .planes

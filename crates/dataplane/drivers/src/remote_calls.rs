@@ -17,7 +17,7 @@ use proxy::{
 use sys::lock;
 use tokio::{sync::mpsc, time::timeout};
 
-const CALL_COUNTS_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of late replies to queue. A reply that arrives after its timeout is added to the
 /// next reading.
 const QUEUED_LATE_REPLIES_MAX: usize = 8;
@@ -80,14 +80,14 @@ impl PlaneCounters for RemoteCallCounters {
             while let Ok(reply) = replies_rx.try_recv() {
                 late.add(reply);
             }
-            let mut sample = without_open_and_waiting_counts(late);
+            let mut sample = without_gauges(late);
             // If the channel is full, an earlier request is still pending, and its reply will do.
             let _ = self.requests_tx.try_send(reading.has_host_network);
-            let reply = timeout(CALL_COUNTS_REPLY_TIMEOUT, replies_rx.recv()).await;
+            let reply = timeout(REPLY_TIMEOUT, replies_rx.recv()).await;
             let hang = reply.is_err().then(|| {
-                self.hang_problem.clone().with_cause(format!(
-                    "it has not answered within {CALL_COUNTS_REPLY_TIMEOUT:?}"
-                ))
+                self.hang_problem
+                    .clone()
+                    .with_cause(format!("it has not answered within {REPLY_TIMEOUT:?}"))
             });
             lock(&self.hang).replace_problems(hang);
             match reply {
@@ -104,7 +104,7 @@ impl PlaneCounters for RemoteCallCounters {
 
 /// Clears the counts of open and waiting calls in a reply that arrived late. They describe only the
 /// moment at which the process sent the reply.
-fn without_open_and_waiting_counts(mut sample: CallCountsSample) -> CallCountsSample {
+fn without_gauges(mut sample: CallCountsSample) -> CallCountsSample {
     for calls in &mut sample.calls {
         (calls.open, calls.waiting) = (0, Histogram::default());
     }
@@ -122,7 +122,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn late_reply_adds_its_calls_but_not_its_open_connections() {
-        let (counters, mut requests_rx, replies) =
+        let (counters, mut requests_rx, samples_tx) =
             RemoteCallCounters::new("it", Problem::default());
         let reading = CallCounterReadContext {
             routes: &routes::Routes::default(),
@@ -140,7 +140,7 @@ mod tests {
                 calls: vec![calls],
                 ..CallCountsSample::default()
             };
-            replies.send_call_counts_sample(sample);
+            samples_tx.send_call_counts_sample(sample);
         };
         reply(calls(5, 2)).await;
         let (taken, ()) = tokio::join!(counters.take_call_counts(reading), reply(calls(1, 2)));

@@ -21,12 +21,12 @@ pub mod traffic;
 pub mod limits {
     pub use crate::{
         builtin::access_log::QUEUED_LINES_MAX,
-        builtin::http::h2::client::UPLOAD_GRACE_AFTER_ERROR_STATUS,
+        builtin::http::h2::client::FAILED_UPLOAD_GRACE,
         builtin::http::h2::{STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX},
         builtin::http::head_error::HEADER_FIELDS_MAX,
         builtin::http::{LINGER_TOTAL_TIMEOUT, MESSAGE_HEAD_BYTES_MAX},
         builtin::udp::socket_options::SOCKET_BUFFER_BYTES,
-        builtin::udp::{SESSION_IDLE_TIMEOUT, SINGLE_DATAGRAM_IDLE_TIMEOUT},
+        builtin::udp::{SESSION_IDLE_TIMEOUT, SHORT_IDLE_TIMEOUT},
     };
 }
 

@@ -35,7 +35,7 @@ pub(crate) fn is_host_unreachable(error: &io::Error) -> bool {
 }
 
 /// Returns whether the host of an address neither accepts nor refuses a connection within `limit`.
-pub async fn probe_host_is_unresponsive(address: SocketAddr, limit: Duration) -> bool {
+pub async fn is_host_unresponsive(address: SocketAddr, limit: Duration) -> bool {
     match timeout(limit, TcpStream::connect(address)).await {
         Ok(Ok(_)) => false,
         Ok(Err(error)) => is_host_unreachable(&error),
@@ -54,15 +54,15 @@ mod tests {
         const LIMIT: Duration = Duration::from_millis(200);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        assert!(!probe_host_is_unresponsive(address, LIMIT).await);
+        assert!(!is_host_unresponsive(address, LIMIT).await);
         // With a full accept queue the kernel drops SYNs.
         rustix::net::listen(&listener, 0).unwrap();
         let mut waiting = Vec::new();
         while let Ok(Ok(stream)) = timeout(LIMIT, TcpStream::connect(address)).await {
             waiting.push(stream);
         }
-        assert!(probe_host_is_unresponsive(address, LIMIT).await);
+        assert!(is_host_unresponsive(address, LIMIT).await);
         drop(listener);
-        assert!(!probe_host_is_unresponsive(address, LIMIT).await);
+        assert!(!is_host_unresponsive(address, LIMIT).await);
     }
 }

@@ -21,10 +21,10 @@ const TIME_WITHOUT_ACK_MAX: Duration = Duration::from_secs(10);
 /// `TIME_WITHOUT_ACK_MAX` alone is not enough, since an idle connection gets no ACKs either. Six
 /// retransmissions take at least 12 s: the first follows after 0.2 s, and the backoff doubles each
 /// time.
-const RETRANSMISSIONS_BEFORE_LOSS: u8 = 6;
+const LOSS_RETRANSMITS_MIN: u8 = 6;
 
 /// Interval between checks of data in flight. The kernel retransmits after 0.2 s at the earliest.
-const UNACKED_DATA_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const ACK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `INET_DIAG_INFO`, an attribute with a `struct tcp_info`.
 const INET_DIAG_INFO: u16 = 2;
@@ -47,7 +47,7 @@ pub(crate) async fn wait_for_ack_or_retransmission(stream: &TcpStream) -> bool {
         match TcpAckState::read(stream) {
             Some(seen) if seen.retransmissions > 0 => return true,
             Some(seen) if seen.in_flight > 0 => {
-                tokio::time::sleep(UNACKED_DATA_POLL_INTERVAL).await;
+                tokio::time::sleep(ACK_POLL_INTERVAL).await;
             }
             _ => return false,
         }
@@ -96,8 +96,7 @@ impl TcpAckState {
     }
 
     fn is_peer_lost(self) -> bool {
-        self.retransmissions >= RETRANSMISSIONS_BEFORE_LOSS
-            && self.since_last_ack >= TIME_WITHOUT_ACK_MAX
+        self.retransmissions >= LOSS_RETRANSMITS_MIN && self.since_last_ack >= TIME_WITHOUT_ACK_MAX
     }
 }
 

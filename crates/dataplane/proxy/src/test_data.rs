@@ -8,8 +8,8 @@ use std::{
 };
 
 use catalog::{
-    CatalogState, Port, PortReachability, ProxyMode, RecordAuthor, RecordExpiryPolicy, Service,
-    Snapshot, Status, WallAndMonotonicTime,
+    CatalogState, InstanceRecord, Moment, Port, PortReachability, ProxyMode, RecordAuthor,
+    RecordExpiryPolicy, Snapshot, Status,
 };
 use routes::{Endpoint, Route, Routes};
 
@@ -47,7 +47,7 @@ pub fn endpoint(id: &str, address: SocketAddr, weight: u8) -> Endpoint {
         weight,
         is_watched: false,
         tunnel: None,
-        residence: None,
+        address_ownership: None,
     }
 }
 
@@ -75,8 +75,8 @@ pub fn routes(services: &[(u16, &str, ProxyMode)]) -> Routes {
     routes
 }
 
-pub fn now() -> WallAndMonotonicTime {
-    WallAndMonotonicTime {
+pub fn now() -> Moment {
+    Moment {
         wall: "2026-02-03T09:15:27.123456789Z".parse().unwrap(),
         monotonic: Instant::now(),
     }
@@ -84,16 +84,16 @@ pub fn now() -> WallAndMonotonicTime {
 
 /// Builds an alive instance in http mode at 10.0.0.1. `ports` holds `(service port, real port)`
 /// pairs.
-pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Service {
+pub fn instance_record(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> InstanceRecord {
     let port = |&(service_port, port): &(u16, u16)| Port {
         kind: "tcp".into(),
         port,
         service_port,
         ip: "10.0.0.1".into(),
-        access: PortReachability::Public,
+        reachability: PortReachability::Public,
         claim_state: catalog::ServicePortOwnership::Holding,
     };
-    Service {
+    InstanceRecord {
         id: id.into(),
         name: name.into(),
         image: "image:1".into(),
@@ -111,12 +111,12 @@ pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Servic
 
 /// Builds a catalog snapshot for a host named `here`. The hosts of `instances` are its cluster
 /// members.
-pub fn snapshot(services: impl IntoIterator<Item = Service>) -> Snapshot {
+pub fn snapshot(instances: impl IntoIterator<Item = InstanceRecord>) -> Snapshot {
     let mut state = CatalogState::new("here", "test");
-    for service in services {
-        state.mark_member_up(&service.hostname, RecordExpiryPolicy::Membership, now());
+    for instance in instances {
+        state.mark_member_up(&instance.hostname, RecordExpiryPolicy::Membership, now());
         state
-            .merge_record(service, RecordAuthor::Own, now())
+            .merge_record(instance, RecordAuthor::Own, now())
             .unwrap();
     }
     state.snapshot().clone()

@@ -82,7 +82,7 @@ impl PortTraffic {
 
     /// Adds the traffic of an endpoint, and adds its count to the port's total: to the connections
     /// if `is_tcp`, otherwise to the requests.
-    pub fn add_endpoint_and_update_totals(&mut self, endpoint: EndpointTraffic, is_tcp: bool) {
+    pub fn add_endpoint(&mut self, endpoint: EndpointTraffic, is_tcp: bool) {
         if is_tcp {
             self.connections_total += endpoint.requests_total;
         } else {

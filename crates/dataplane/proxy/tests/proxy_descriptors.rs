@@ -87,7 +87,7 @@ fn view(address: SocketAddr, port: u16) -> Arc<RoutingView> {
         weight: 100,
         is_watched: false,
         tunnel: None,
-        residence: None,
+        address_ownership: None,
     };
     let route = Route {
         service: "web".into(),
@@ -96,7 +96,7 @@ fn view(address: SocketAddr, port: u16) -> Arc<RoutingView> {
         ..Route::default()
     };
     let by_port = [(port, Arc::new(route))].into();
-    RoutingView::from_routes_without_catalog(Routes {
+    RoutingView::from_routes(Routes {
         by_port,
         ..Routes::default()
     })

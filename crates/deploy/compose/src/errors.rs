@@ -1,6 +1,6 @@
 //! Converts Docker and Compose errors into sidecar's error messages.
 
-use docker::EngineError;
+use docker::DaemonError;
 use problem::{Error, Problem};
 
 /// The lower-cased error that `docker` and Compose print if the user has no access to the Docker
@@ -19,18 +19,18 @@ pub trait DockerErrorContext<T> {
     fn context(self, what: impl AsRef<str>) -> Result<T, Error>;
 }
 
-impl<T> DockerErrorContext<T> for Result<T, EngineError> {
+impl<T> DockerErrorContext<T> for Result<T, DaemonError> {
     fn context(self, what: impl AsRef<str>) -> Result<T, Error> {
-        self.map_err(|error| command_error(what.as_ref(), &describe_engine_error(&error)))
+        self.map_err(|error| command_error(what.as_ref(), &describe_daemon_error(&error)))
     }
 }
 
 /// Formats a Docker error with the daemon's full message, which often ends with the reason, and
 /// without the request path.
-pub(crate) fn describe_engine_error(error: &EngineError) -> String {
+pub(crate) fn describe_daemon_error(error: &DaemonError) -> String {
     let (message, status) = match error {
-        EngineError::NotFound { message, .. } => (message, 404),
-        EngineError::Status {
+        DaemonError::NotFound { message, .. } => (message, 404),
+        DaemonError::Status {
             message, status, ..
         } => (message, status.as_u16()),
         _ => return error.to_string(),

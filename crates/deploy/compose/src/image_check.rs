@@ -8,15 +8,15 @@ use problem::{Error, Problem, Severity};
 
 use crate::{
     console::Console,
+    daemon::{image, volumes::source_has_files_at},
     data::{
         hazards::{ChangedDataPathTarget, locate_changed_data_path},
-        local::{current_mount_records, is_subject_to_data_checks},
+        local::{current_mount_records, needs_data_checks},
     },
-    engine::{image, volumes::mount_source_has_files_at},
     options::DeployOptions,
     plan::Plan,
     project::{DataMountRecord, MountFilesKind, Project, container::parse_data_path_variables},
-    rules::{FailedCheck, data::data_path_variable_mismatch_error},
+    rules::{FailedCheck, data::data_path_mismatch_error},
 };
 
 /// The variables such as `PGDATA` that the next container of a service gets from its image.
@@ -50,17 +50,19 @@ pub async fn data_directory_env_vars(
 
 /// Fails if the new image of a service that `is_deployed` selects would look for its data at
 /// another path. With `--force`, this only prints a warning.
-pub async fn require_images_keep_data_paths(
+pub async fn require_same_data_paths(
     docker: &DockerClient,
     plan: &Plan<'_>,
     is_deployed: impl Fn(&str) -> bool,
     options: &DeployOptions,
     console: Console,
 ) -> Result<(), Error> {
-    for name in plan.local.iter().filter(|name| {
-        is_deployed(name) && is_subject_to_data_checks(plan, name) && !plan.cluster.is_guest
-    }) {
-        match check_image_keeps_data_path(docker, plan, name)
+    for name in plan
+        .local
+        .iter()
+        .filter(|name| is_deployed(name) && needs_data_checks(plan, name) && !plan.cluster.is_guest)
+    {
+        match check_data_path(docker, plan, name)
             .await
             .map(|check| check.into_problem(options))
         {
@@ -71,13 +73,13 @@ pub async fn require_images_keep_data_paths(
     Ok(())
 }
 
-async fn check_image_keeps_data_path(
+async fn check_data_path(
     docker: &DockerClient,
     plan: &Plan<'_>,
     name: &str,
 ) -> Option<FailedCheck> {
-    let Some(container) = plan.current_or_removed_container(name) else {
-        return unverified_data_path_warning(docker, plan, name).await;
+    let Some(container) = plan.last_container(name) else {
+        return unverified_path_warning(docker, plan, name).await;
     };
     if container.path_variables.is_empty() {
         return None;
@@ -90,7 +92,7 @@ async fn check_image_keeps_data_path(
     // source.
     let keeps_data = |record: &&DataMountRecord| {
         project.scan.contents_of(Some(&record.source)).files == MountFilesKind::Data
-            && project.next_container_mount_source(name, record).as_ref() == Some(&record.source)
+            && project.next_mount_source(name, record).as_ref() == Some(&record.source)
     };
     for (variable, new) in image_data_path_variables(docker, project, name).await {
         let Some((_, old)) = container
@@ -113,13 +115,8 @@ async fn check_image_keeps_data_path(
                 Some(ChangedDataPathTarget::OutsideOfMount) => false,
             };
         if has_files(old).await {
-            let mut check = data_path_variable_mismatch_error(
-                name,
-                &variable,
-                old,
-                &new,
-                plan.fix_advice_wording(),
-            );
+            let mut check =
+                data_path_mismatch_error(name, &variable, old, &new, plan.fix_advice_wording());
             if is_migrated {
                 let what = format!(
                     "the new image of {name} changes {variable}, so {name} will use the existing \
@@ -139,7 +136,7 @@ async fn check_image_keeps_data_path(
 /// Warns if a service has data, but none of its path variables (such as `PGDATA`) points to it. The
 /// variables cannot be compared with their earlier values if plain Compose or version 0.7.0 removed
 /// the old container.
-async fn unverified_data_path_warning(
+async fn unverified_path_warning(
     docker: &DockerClient,
     plan: &Plan<'_>,
     name: &str,
@@ -197,5 +194,5 @@ async fn mounts_have_files_at(
         return false;
     }
     image::ensure_stand_in_image(docker).await.is_err()
-        || mount_source_has_files_at(docker, &innermost.source, rest).await != Ok(false)
+        || source_has_files_at(docker, &innermost.source, rest).await != Ok(false)
 }

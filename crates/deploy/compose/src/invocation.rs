@@ -48,7 +48,7 @@ impl Invocation {
 
     /// Whether the command names no services, and so reuses the services that the previous deploy
     /// placed on this host.
-    pub fn reuses_previous_service_selection(&self) -> bool {
+    pub fn reuses_selection(&self) -> bool {
         matches!(self.services, ServiceSelection::Previous)
     }
 
@@ -106,8 +106,7 @@ impl Invocation {
     /// Returns the Compose profiles to use. A run without services or profiles reuses the previous
     /// ones.
     pub(super) fn effective_profiles(&self, previous: Option<&Placement>) -> BTreeSet<String> {
-        let is_repeated =
-            self.reuses_previous_service_selection() && self.options.profiles.is_empty();
+        let is_repeated = self.reuses_selection() && self.options.profiles.is_empty();
         match previous.filter(|_| is_repeated) {
             Some(previous) => previous.profiles.clone().unwrap_or_default(),
             None => self.options.profiles.iter().cloned().collect(),
@@ -116,7 +115,7 @@ impl Invocation {
 
     /// Returns the services that get the proxy mode `http`: those of the previous deploy, plus
     /// those named with `--http`. An empty `--http` value drops those of the previous deploy.
-    pub(super) fn services_in_http_proxy_mode(
+    pub(super) fn http_mode_services(
         &self,
         project: &Project,
         previous: Option<&Placement>,
@@ -131,7 +130,7 @@ impl Invocation {
                 ))),
             }
         };
-        let kept = previous.filter(|_| !self.resets_http_mode_services());
+        let kept = previous.filter(|_| !self.resets_http_mode());
         let mut services = kept
             .map(|previous| previous.http.clone())
             .unwrap_or_default();
@@ -141,7 +140,7 @@ impl Invocation {
         Ok(services)
     }
 
-    pub(super) fn resets_http_mode_services(&self) -> bool {
+    pub(super) fn resets_http_mode(&self) -> bool {
         self.http.iter().any(String::is_empty)
     }
 }

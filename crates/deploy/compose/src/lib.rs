@@ -67,7 +67,7 @@
 //!   unfinished change refers to them.
 //! - `OverrideFile::replace_with` and `OverrideFile::remove` change the override file, which must
 //!   have sidecar's header.
-//! - `volume_has_files_not_from_image` deletes anonymous volumes that Docker has just created for a
+//! - `volume_has_own_files` deletes anonymous volumes that Docker has just created for a
 //!   container that never ran.
 //!
 //! `PlacementStore::clear` and `ScratchDirectory` delete only sidecar's own volumes and files.
@@ -82,11 +82,11 @@ pub mod compose_cli;
 #[cfg(target_os = "linux")]
 pub mod console;
 #[cfg(target_os = "linux")]
+pub mod daemon;
+#[cfg(target_os = "linux")]
 pub mod data;
 #[cfg(target_os = "linux")]
 pub mod deploy;
-#[cfg(target_os = "linux")]
-pub mod engine;
 #[cfg(target_os = "linux")]
 pub mod errors;
 #[cfg(target_os = "linux")]

@@ -9,19 +9,17 @@ use problem::{Problem, printable};
 use sys::text::format_list;
 
 use crate::{
+    daemon::image,
     data::{
-        homes::services_gaining_home_here,
-        local::{
-            find_empty_data_mount, has_files_in_data_mounts, moves_data_to_other_mount_source,
-        },
+        homes::services_gaining_home,
+        local::{find_empty_data_mount, has_files_in_data_mounts, switches_mount_source},
     },
-    deploy::{DeployChanges, ProjectReleaseOnHost, release::format_service_names},
-    engine::image,
+    deploy::{DeployChanges, ProjectVersion, version::format_service_names},
     override_file::{
-        renewal::{any_stand_in_keeps_older_image, outdated_stand_ins},
+        renewal::{any_keeps_older_image, outdated_stand_ins},
         unmanaged,
     },
-    plan::{Plan, StaleContainerSettingsProblem, differences},
+    plan::{Plan, StaleSettingsProblem, differences},
     project::{mount::DataPersistence, sections::unescape_dollars},
 };
 
@@ -53,7 +51,7 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     for name in plan
         .local
         .iter()
-        .filter(|name| plan.is_part_of_running_project(name))
+        .filter(|name| plan.is_in_running_project(name))
     {
         notes.extend(notes_on_local_service(plan, name, compose));
     }
@@ -76,13 +74,10 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
             format_list(leaving)
         ));
     }
-    notes.extend(profile_service_placement_notes(plan));
-    notes.extend(notes_on_data_inside_code_mounts(
-        plan,
-        &(&plan.local | &plan.tools),
-    ));
+    notes.extend(profile_notes(plan));
+    notes.extend(data_in_code_mount_notes(plan, &(&plan.local | &plan.tools)));
     notes.extend(differences::multi_host_caveats(plan));
-    if any_stand_in_keeps_older_image(plan) {
+    if any_keeps_older_image(plan) {
         notes.push(format!(
             "Sidecar's helper containers need the image {}. If `docker system prune -a` removes \
              it, run this command again.",
@@ -121,9 +116,7 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     }
     // Skip this note if a similar project under another name was found. In that case, following the
     // note's advice could start a second database.
-    if !missing_dependencies.is_empty()
-        && unmanaged::same_services_other_project_warnings(plan).is_empty()
-    {
+    if !missing_dependencies.is_empty() && unmanaged::similar_project_warnings(plan).is_empty() {
         let missing_dependencies = format_list(missing_dependencies);
         let unseen = if plan.cluster.is_guest {
             ", or your invitation does not include it"
@@ -146,11 +139,11 @@ pub fn notes_for_unchanged_placement(plan: &Plan<'_>) -> Vec<String> {
         .iter()
         .filter_map(|name| note_on_proxy_mode(plan, name));
     let notes = modes
-        .chain(notes_on_new_proxy_settings(plan))
-        .chain(note_on_outdated_stand_ins(plan))
+        .chain(new_proxy_setting_notes(plan))
+        .chain(outdated_stand_ins_note(plan))
         .map(DeployNote::Info)
         .chain(notes_on_data_homes(plan))
-        .chain(recreated_or_stale_container_notes(plan));
+        .chain(recreation_notes(plan));
     notes
         .map(|note| printable::escape_message(&note.to_string()))
         .collect()
@@ -168,19 +161,17 @@ pub struct UpCommandNotes {
 pub fn notes_for_up_command(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpCommandNotes {
     let (mut warnings, mut routine) = (Vec::new(), Vec::new());
     for name in &plan.local {
-        let notes = if forwards_client_ip_in_header(plan, name) {
+        let notes = if forwards_client_ip(plan, name) {
             &mut routine
         } else {
             &mut warnings
         };
-        notes.extend(
-            note_on_ingress(plan, name).filter(|_| needs_new_ingress_container(plan, name)),
-        );
+        notes.extend(note_on_ingress(plan, name).filter(|_| needs_new_ingress(plan, name)));
         routine.extend(note_on_direct_label(plan, name));
-        warnings.extend(note_on_trusted_proxy_hostname(plan, name));
-        warnings.extend(note_on_missing_data_at_home(plan, name).map(DeployNote::into_text));
+        warnings.extend(trusted_proxy_note(plan, name));
+        warnings.extend(missing_data_note(plan, name).map(DeployNote::into_text));
     }
-    warnings.extend(note_on_outdated_stand_ins(plan));
+    warnings.extend(outdated_stand_ins_note(plan));
     for (name, issue) in &plan.recreated {
         // Only mention a recreation that sidecar causes. Otherwise the user has changed the
         // service, and expects a new container.
@@ -192,8 +183,7 @@ pub fn notes_for_up_command(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool)
     for (name, issue) in &plan.stale_settings_issues {
         let may_fail = !matches!(
             issue,
-            StaleContainerSettingsProblem::NoLink(_)
-                | StaleContainerSettingsProblem::NeedlessStandIn(_)
+            StaleSettingsProblem::NoLink(_) | StaleSettingsProblem::NeedlessStandIn(_)
         );
         let notes = if may_fail {
             &mut warnings
@@ -203,7 +193,7 @@ pub fn notes_for_up_command(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool)
         notes.push(note_on_stale_settings(name, issue));
     }
     if plan.placement.services != plan.previous.services {
-        routine.extend(notes_on_data_inside_code_mounts(plan, &plan.local));
+        routine.extend(data_in_code_mount_notes(plan, &plan.local));
         warnings.extend(differences::multi_host_caveats(plan));
         routine.extend(
             plan.placement
@@ -221,19 +211,17 @@ pub fn notes_for_up_command(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool)
 
 /// Returns notes on the settings that first apply on this host in this run: `SidecarIngress`,
 /// `SidecarDirect`, and variables that name a trusted proxy.
-fn notes_on_new_proxy_settings(plan: &Plan<'_>) -> Vec<String> {
+fn new_proxy_setting_notes(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     for name in &plan.local {
-        notes.extend(
-            note_on_ingress(plan, name).filter(|_| needs_new_ingress_container(plan, name)),
-        );
+        notes.extend(note_on_ingress(plan, name).filter(|_| needs_new_ingress(plan, name)));
         notes.extend(note_on_direct_label(plan, name));
-        notes.extend(note_on_trusted_proxy_hostname(plan, name));
+        notes.extend(trusted_proxy_note(plan, name));
     }
     notes
 }
 
-fn note_on_trusted_proxy_hostname(plan: &Plan<'_>, name: &str) -> Option<String> {
+fn trusted_proxy_note(plan: &Plan<'_>, name: &str) -> Option<String> {
     differences::trusted_proxy_hostname_note(plan, name)
         .filter(|_| plan.container_kept_by_plan(name).is_none())
 }
@@ -246,7 +234,7 @@ fn note_on_hidden_service(plan: &Plan<'_>, name: &str) -> Option<String> {
         })
 }
 
-fn note_on_missing_data_at_home(plan: &Plan<'_>, name: &str) -> Option<DeployNote> {
+fn missing_data_note(plan: &Plan<'_>, name: &str) -> Option<DeployNote> {
     plan.home_if_stateful(name)
         .filter(|home| home.host == plan.cluster.hostname)?;
     let mount = find_empty_data_mount(plan, name)?.display_name();
@@ -261,7 +249,7 @@ fn note_on_missing_data_at_home(plan: &Plan<'_>, name: &str) -> Option<DeployNot
     )))
 }
 
-fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
+fn outdated_stand_ins_note(plan: &Plan<'_>) -> Option<String> {
     let outdated = outdated_stand_ins(plan);
     let running = outdated.iter().filter(|stand_in| stand_in.is_running);
     let names: Vec<_> = running.map(|stand_in| &stand_in.service).collect();
@@ -275,7 +263,7 @@ fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
     })
 }
 
-fn needs_new_ingress_container(plan: &Plan<'_>, name: &str) -> bool {
+fn needs_new_ingress(plan: &Plan<'_>, name: &str) -> bool {
     plan.has_ingress(name) && !plan.has_ingress_container(name)
 }
 
@@ -302,33 +290,33 @@ fn note_on_proxy_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     ))
 }
 
-fn describe_stale_settings(issue: &StaleContainerSettingsProblem) -> String {
+fn describe_stale_settings(issue: &StaleSettingsProblem) -> String {
     match issue {
-        StaleContainerSettingsProblem::WrongLink(host) => {
+        StaleSettingsProblem::WrongLink(host) => {
             format!("the hostname {host} now refers to a different service")
         }
-        StaleContainerSettingsProblem::NewAddress(callee) => {
+        StaleSettingsProblem::NewAddress(callee) => {
             format!("{callee} may get a new IP address")
         }
-        StaleContainerSettingsProblem::NoLink(callee) => {
+        StaleSettingsProblem::NoLink(callee) => {
             format!("it would connect to the local {callee} directly instead of through sidecar")
         }
-        StaleContainerSettingsProblem::NeedlessStandIn(callee) => {
+        StaleSettingsProblem::NeedlessStandIn(callee) => {
             format!(
                 "its connections to {callee} still go through sidecar despite the label \
                  SidecarDirect"
             )
         }
-        StaleContainerSettingsProblem::Dependency(other) => {
+        StaleSettingsProblem::Dependency(other) => {
             format!("its dependency {other} changes, and Compose is older than 2.29.3")
         }
-        StaleContainerSettingsProblem::UnknownPort(port) => {
+        StaleSettingsProblem::UnknownPort(port) => {
             format!("other hosts do not know its port {port} yet")
         }
     }
 }
 
-fn recreated_or_stale_container_notes(plan: &Plan<'_>) -> Vec<DeployNote> {
+fn recreation_notes(plan: &Plan<'_>) -> Vec<DeployNote> {
     let recreated = plan
         .recreated
         .iter()
@@ -343,17 +331,17 @@ fn recreated_or_stale_container_notes(plan: &Plan<'_>) -> Vec<DeployNote> {
 fn note_on_recreation(
     plan: &Plan<'_>,
     name: &str,
-    issue: Option<&StaleContainerSettingsProblem>,
+    issue: Option<&StaleSettingsProblem>,
 ) -> Option<DeployNote> {
     let reason = issue.map(describe_stale_settings);
-    if moves_data_to_other_mount_source(plan, name) {
+    if switches_mount_source(plan, name) {
         // Not a warning: the data checks stop the deploy unless the data was copied.
         return Some(DeployNote::Info(format!(
             "Compose recreates {name} with a different volume or bind mount for its data. The \
                  old one is not deleted."
         )));
     }
-    if plan.container_data_persistence(name) == DataPersistence::Stateful {
+    if plan.container_persistence(name) == DataPersistence::Stateful {
         let reason = reason.as_deref().unwrap_or("its configuration changed");
         return Some(DeployNote::Warning(format!(
             "Compose recreates {name}, which is stateful: {reason}. Its volumes are kept."
@@ -365,9 +353,9 @@ fn note_on_recreation(
     )))
 }
 
-fn note_on_stale_settings(name: &str, issue: &StaleContainerSettingsProblem) -> String {
+fn note_on_stale_settings(name: &str, issue: &StaleSettingsProblem) -> String {
     let remedy = match issue {
-        StaleContainerSettingsProblem::NewAddress(_) => {
+        StaleSettingsProblem::NewAddress(_) => {
             "If it caches DNS results, as nginx does, restart it afterwards"
         }
         _ => {
@@ -381,7 +369,7 @@ fn note_on_stale_settings(name: &str, issue: &StaleContainerSettingsProblem) -> 
     )
 }
 
-fn profile_service_placement_notes(plan: &Plan<'_>) -> Vec<String> {
+fn profile_notes(plan: &Plan<'_>) -> Vec<String> {
     let note = |name: &str| {
         if plan.remote_tools.contains_key(name) {
             return Some(format!(
@@ -394,7 +382,7 @@ fn profile_service_placement_notes(plan: &Plan<'_>) -> Vec<String> {
                 "{name} has separate volumes on each host, so always run it on the same one."
             ));
         }
-        let successor = plan.service_that_took_hostname(name)?;
+        let successor = plan.hostname_successor(name)?;
         Some(format!(
             "{successor} now answers to a hostname of {name}. Run this command again once a host \
              runs {name}."
@@ -413,13 +401,13 @@ fn profile_service_placement_notes(plan: &Plan<'_>) -> Vec<String> {
     notes
 }
 
-fn notes_on_data_inside_code_mounts(plan: &Plan<'_>, users: &BTreeSet<&str>) -> Vec<String> {
+fn data_in_code_mount_notes(plan: &Plan<'_>, users: &BTreeSet<&str>) -> Vec<String> {
     let (services, mut notes) = (&plan.project.services, Vec::new());
     for name in users {
         for (other, owner) in services {
-            if let Some(mount) = owner.data_mount_inside_code_mount_of(&services[*name])
+            if let Some(mount) = owner.data_mount_in_code_of(&services[*name])
                 && !plan.local.contains(other.as_str())
-                && plan.is_part_of_running_project(other)
+                && plan.is_in_running_project(other)
             {
                 notes.push(format!(
                     "{name} does not share {} with {other}. If it uses those files, run both on \
@@ -440,7 +428,7 @@ fn notes_on_data_homes(plan: &Plan<'_>) -> Vec<DeployNote> {
             continue;
         }
         if plan.local.contains(name.as_str()) {
-            notes.extend(note_on_missing_data_at_home(plan, name));
+            notes.extend(missing_data_note(plan, name));
         } else {
             notes.push(DeployNote::Info(format!(
                 "The data of {name} is still registered on this host (its home), so clients \
@@ -454,7 +442,7 @@ fn notes_on_data_homes(plan: &Plan<'_>) -> Vec<DeployNote> {
     // report of that move already names them.
     if let Some(older) = &cluster.older_agents
         && has_data
-        && services_gaining_home_here(plan).is_empty()
+        && services_gaining_home(plan).is_empty()
     {
         notes.push(DeployNote::Warning(format!("{older}.")));
     }
@@ -480,13 +468,13 @@ fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<Str
         ));
     }
     // The note on a new ingress comes from `notes_for_unchanged_placement`.
-    if !needs_new_ingress_container(plan, name) {
+    if !needs_new_ingress(plan, name) {
         notes.extend(note_on_ingress(plan, name));
     }
     if let Some(label) = service.label("ServiceName") {
         notes.push(format!(
             "{name} is known as {} in the cluster; its label ServiceName={label} is ignored.",
-            plan.project.cluster_wide_service_name(name)
+            plan.project.cluster_wide_name(name)
         ));
     }
     if plan.placement.copies.contains(name) {
@@ -507,12 +495,9 @@ fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<Str
 
 /// Returns warnings about the limits of this deploy: services removed from the Compose file keep
 /// running, and requests to containers of plain Compose may fail.
-pub fn deploy_warnings(
-    release: &ProjectReleaseOnHost<'_>,
-    changes: &DeployChanges,
-) -> Vec<Problem> {
+pub fn deploy_warnings(version: &ProjectVersion<'_>, changes: &DeployChanges) -> Vec<Problem> {
     let mut warnings = Vec::new();
-    let orphans = Vec::from_iter(release.orphan_containers().cloned());
+    let orphans = Vec::from_iter(version.orphan_containers().cloned());
     if !orphans.is_empty() && !changes.options.remove_orphans {
         let what = format!(
             "found orphan containers for services that are no longer in the Compose file: {}",
@@ -520,10 +505,10 @@ pub fn deploy_warnings(
         );
         warnings.push(Problem::warning("compose", what).with_remedy(format!(
             "to remove them, {}",
-            release.plan.fix_advice_wording().how_to_pass_project_flag("--remove-orphans")
+            version.plan.fix_advice_wording().how_to_pass_project_flag("--remove-orphans")
         )));
     }
-    let mut unmanaged = release.plan.containers.to_vec();
+    let mut unmanaged = version.plan.containers.to_vec();
     unmanaged.retain(|container| {
         container.is_up() && container.is_unmanaged() && changes.outdated.contains(&container.id)
     });
@@ -542,7 +527,7 @@ pub fn deploy_warnings(
 /// Explains the drawbacks of the label `SidecarDirect` in the first deploy in which a service has
 /// it. Returns `None` on a guest, where the label has no drawbacks.
 fn note_on_direct_label(plan: &Plan<'_>, name: &str) -> Option<String> {
-    (plan.is_local_with_sidecar_direct_label(name) && !plan.container_has_direct_label(name) && !plan.cluster.is_guest).then(|| {
+    (plan.is_local_and_direct(name) && !plan.container_has_direct_label(name) && !plan.cluster.is_guest).then(|| {
         format!(
             "With the label {BYPASSES_STAND_IN_LABEL}, containers connect only to the {name} on their own host. \
              These connections fail while it is down or being replaced, and `sidecar top` does \
@@ -553,7 +538,7 @@ fn note_on_direct_label(plan: &Plan<'_>, name: &str) -> Option<String> {
 
 /// Whether a service is proxied as HTTP. If so, the `X-Forwarded-For` header gives it the client's
 /// IP address, which the ingress container would otherwise hide.
-fn forwards_client_ip_in_header(plan: &Plan<'_>, name: &str) -> bool {
+fn forwards_client_ip(plan: &Plan<'_>, name: &str) -> bool {
     match plan.project.services[name].label("ProxyMode") {
         Some(mode) => ProxyMode::parse(mode) != Some(ProxyMode::Tcp),
         None => plan.placement.http.contains(name),
@@ -574,7 +559,7 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
         Some(_) => "ProxyMode=http".to_owned(),
         None => plan.fix_advice_wording().how_to_enable_http_mode(name),
     };
-    let address = if forwards_client_ip_in_header(plan, name) {
+    let address = if forwards_client_ip(plan, name) {
         "The client's IP address is the last one in X-Forwarded-For; with TLS and other \
          protocols, it is lost"
             .to_owned()
@@ -599,7 +584,7 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
 pub fn lost_env_or_image_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (service, container) = (
         &plan.project.services[name],
-        plan.newest_non_stand_in_container(name)?,
+        plan.newest_real_container(name)?,
     );
     let mut lost = Vec::new();
     for (variable, value) in &service.environment {

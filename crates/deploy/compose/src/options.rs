@@ -75,7 +75,7 @@ pub enum DeployStageKind {
     /// Runs all steps for the stage's services, with a rollback on failure. Jobs run in this stage.
     #[default]
     #[serde(rename = "Release")]
-    Release,
+    Rollout,
     /// Removes the services that left the host, and replaces the containers whose links change as a
     /// result.
     Remove,

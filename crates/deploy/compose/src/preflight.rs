@@ -16,7 +16,7 @@ use crate::{
     data::{hazard_errors, hazards},
     plan::{Plan, links::external_links},
     project::LocalContainer,
-    rules::{DataMoveMode, FailedCheck, PreflightCheckCode, ServiceDataReportFromHost, data},
+    rules::{DataMoveMode, FailedCheck, HostDataReport, PreflightCheckCode, data},
 };
 
 const PROBLEM_CATEGORY: &str = "compose";
@@ -25,9 +25,9 @@ const NO_CHECK_SUBJECTS: [&str; 0] = [];
 /// Runs all preflight checks. `containers` excludes those that are removed before any service
 /// starts.
 pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> Vec<FailedCheck> {
-    let mut failed_checks = Vec::from_iter(check_agent_has_key_and_is_ready(plan));
+    let mut failed_checks = Vec::from_iter(check_agent_ready(plan));
     failed_checks.extend(check_rootless_docker(plan));
-    failed_checks.extend(check_project_name_conflict(plan));
+    failed_checks.extend(check_name_conflict(plan));
     failed_checks.extend(check_guest_sees_project(plan));
     for name in plan.service_names() {
         let is_moving = plan.stage.iter().any(|stage| stage.moving.contains(name));
@@ -36,23 +36,23 @@ pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> V
         } else {
             DataMoveMode::No
         };
-        let facts = local_data_placement_facts(plan, name, containers);
+        let facts = local_data_facts(plan, name, containers);
         failed_checks.extend(
             data::decide_data_placement(name, &[facts], copying, plan.fix_advice_wording())
                 .failed_checks,
         );
     }
-    failed_checks.extend(check_sharing_services_colocated(plan));
+    failed_checks.extend(check_colocation(plan));
     failed_checks
 }
 
-pub(crate) fn local_data_placement_facts<'a>(
+pub(crate) fn local_data_facts<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
-) -> ServiceDataReportFromHost<'a> {
+) -> HostDataReport<'a> {
     let hazards = hazards::find_hazards(plan, name, containers).into_iter();
-    ServiceDataReportFromHost {
+    HostDataReport {
         display_name: &plan.cluster.hostname,
         member: &plan.cluster.hostname,
         data: hazards::local_data_state(plan, name),
@@ -66,7 +66,7 @@ pub(crate) fn local_data_placement_facts<'a>(
     }
 }
 
-fn check_agent_has_key_and_is_ready(plan: &Plan<'_>) -> Option<FailedCheck> {
+fn check_agent_ready(plan: &Plan<'_>) -> Option<FailedCheck> {
     let status = &plan.cluster.status;
     if status.encrypted == Some(false) {
         let problem = Problem::failed(PROBLEM_CATEGORY, "the agent has no gossip key")
@@ -97,7 +97,7 @@ fn check_agent_has_key_and_is_ready(plan: &Plan<'_>) -> Option<FailedCheck> {
 /// Fails if another project in the cluster has the same name, judging by its different services.
 /// Once this host has deployed the project, the check is skipped, so that the user can change the
 /// services in the Compose file.
-fn check_project_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
+fn check_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
     let project = plan.project;
     if plan.previous.project == project.name {
         return None;
@@ -184,15 +184,16 @@ fn check_guest_sees_project(plan: &Plan<'_>) -> Option<FailedCheck> {
 
 /// Fails if services share a mount or namespace that cannot span hosts, but only some of those
 /// services run on this host.
-fn check_sharing_services_colocated(plan: &Plan<'_>) -> Vec<FailedCheck> {
+fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let project = plan.project;
-    let away = project.services.keys().filter(|name| {
-        !plan.local.contains(name.as_str()) && plan.is_part_of_running_project(name)
-    });
+    let away = project
+        .services
+        .keys()
+        .filter(|name| !plan.local.contains(name.as_str()) && plan.is_in_running_project(name));
     let mut shared = BTreeMap::<String, [BTreeSet<&str>; 2]>::new();
     for other in away {
         for name in &plan.local {
-            for shared_resource in project.shared_mounts_and_namespaces(name, other) {
+            for shared_resource in project.shared_host_resources(name, other) {
                 let [local, remote] = shared.entry(shared_resource).or_default();
                 local.insert(name);
                 remote.insert(other);
@@ -263,8 +264,8 @@ fn label_error(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
 
 /// Fails if Podman would reject a container's links. Without this check, `docker compose up` would
 /// fail halfway through the deploy.
-pub(crate) fn check_podman_link_support(plan: &Plan<'_>) -> Result<(), Error> {
-    let mut local = plan.local.iter().filter(|_| plan.cluster.engine.is_podman);
+pub(crate) fn check_podman_links(plan: &Plan<'_>) -> Result<(), Error> {
+    let mut local = plan.local.iter().filter(|_| plan.cluster.daemon.is_podman);
     let Some(name) = local.find(|name| !external_links(plan, name).is_empty()) else {
         return Ok(());
     };
@@ -285,9 +286,9 @@ pub(crate) fn check_rootless_docker(plan: &Plan<'_>) -> Option<FailedCheck> {
     let is_reached = cluster.instances.iter().any(|instance| {
         instance.hostname == cluster.hostname
             && !instance.is_tombstone()
-            && instance.private_ports_behind_stand_ins().next().is_some()
+            && instance.ports_behind_stand_ins().next().is_some()
     });
-    if !cluster.engine.is_rootless || cluster.is_guest || is_reached {
+    if !cluster.daemon.is_rootless || cluster.is_guest || is_reached {
         return None;
     }
     // A service that only makes outgoing calls works on rootless Docker. The Compose file may omit

@@ -7,8 +7,7 @@ use std::{
 };
 
 use api_types::{
-    DockerDaemonIdentity, HomeChangeResponse, ProjectContainersAndVolumesByHost,
-    StandInMountDirectory,
+    DockerDaemonIdentity, HomeChangeResponse, ProjectInventory, StandInMountDirectory,
 };
 use catalog::HomeReason;
 use docker::DockerClient;
@@ -21,19 +20,19 @@ use crate::{
         ComposeCli, ComposeFiles, ComposeVariables, OverrideFile, output_cache::file_fingerprint,
     },
     console::Console,
+    daemon::{self, PlacementStore, store, volumes},
     data::{
         data_warnings::find_data_warnings,
-        homes::{record_forced_duplicate_services, services_gaining_home_here},
-        local::record_mounts_in_placement,
+        homes::{record_forced_copies, services_gaining_home},
+        local::record_mounts,
     },
-    deploy::DockerEngine,
-    engine::{self, PlacementStore, store, volumes},
+    deploy::DaemonClient,
     errors::DockerErrorContext as _,
     files::{Manifest, ProjectDirectory},
     options::DeployOptions,
     override_file::{
-        self, addresses::StandInAddresses, recreation::plan_container_recreations,
-        renewal::mark_stand_ins_for_recreation, unmanaged,
+        self, addresses::StandInAddresses, recreation::plan_recreations,
+        renewal::mark_outdated_stand_ins, unmanaged,
     },
     plan::{ClusterFacts, Placement, Plan},
     preflight,
@@ -52,10 +51,7 @@ pub trait ClusterClient {
         &self,
         probes_homes: bool,
     ) -> Result<(ClusterFacts, StandInMountDirectory), Error>;
-    async fn fetch_project_data_inventories(
-        &self,
-        project: &str,
-    ) -> Result<ProjectContainersAndVolumesByHost, Error>;
+    async fn fetch_inventories(&self, project: &str) -> Result<ProjectInventory, Error>;
     async fn set_data_home(
         &self,
         service: &str,
@@ -147,7 +143,7 @@ impl ProjectSource {
         .await?;
         compose.inputs = invocation
             .stage()
-            .map(|_| compose_and_env_file_fingerprints(uploaded));
+            .map(|_| config_file_fingerprints(uploaded));
         let variables = compose
             .query_variables(Path::new("."), &ComposeVariables::FILE_SELECTOR_VARIABLES)
             .await;
@@ -193,7 +189,7 @@ impl ProjectSource {
             .filter_map(|name| variables.get(name))
             .collect();
         Ok(Self {
-            docker: engine::docker_client(),
+            docker: daemon::docker_client(),
             compose,
             files,
             project,
@@ -203,8 +199,8 @@ impl ProjectSource {
     }
 
     /// Returns a [`DaemonClient`] whose Compose commands use this override file.
-    pub fn docker_engine(&self, file: &Path) -> DockerEngine {
-        DockerEngine {
+    pub fn daemon_client(&self, file: &Path) -> DaemonClient {
+        DaemonClient {
             project: self.project.name.clone(),
             docker: self.docker.clone(),
             compose: self
@@ -223,7 +219,7 @@ impl ProjectSource {
         } else {
             Vec::new()
         };
-        self.compose.command_prefix_for_display(&flagged)
+        self.compose.display_prefix(&flagged)
     }
 }
 
@@ -246,15 +242,15 @@ impl PlanInputs {
         require_same_daemon(docker, agent).await?;
         // Report Docker errors last. Invalid arguments and a missing agent have their own exit
         // codes, which must be returned even when Docker is down.
-        let ask_engine = async {
-            let containers = engine::list_project_containers(docker, &project.name).await?;
+        let query_daemon = async {
+            let containers = daemon::list_project_containers(docker, &project.name).await?;
             Ok((
                 containers,
                 PlacementStore::open(docker, &project.name).await?,
             ))
         };
-        let engine: Result<_, Error> = ask_engine.await;
-        let previous = match &engine {
+        let from_daemon: Result<_, Error> = query_daemon.await;
+        let previous = match &from_daemon {
             Ok((containers, store)) => store::last_placement(
                 target.previous.clone(),
                 store.placement()?,
@@ -265,19 +261,19 @@ impl PlanInputs {
         };
         let last = previous.as_ref();
         let services = invocation.selected_services(project, last, console)?;
-        let http = invocation.services_in_http_proxy_mode(project, last)?;
+        let http = invocation.http_mode_services(project, last)?;
         // The effect of `--force` depends on whether the host with a service's data still responds,
         // so probe those hosts.
         let (mut cluster, directory) = agent.fetch_cluster_facts(invocation.options.force).await?;
-        let (containers, store) = engine?;
+        let (containers, store) = from_daemon?;
         // A Docker socket proxy may reject this request.
-        cluster.engine = docker
+        cluster.daemon = docker
             .daemon_info()
             .await
             .unwrap_or_default()
             .daemon_variant();
         let has_instance = |name: &str| {
-            let mut instances = cluster.instances_of(project.cluster_wide_service_name(name));
+            let mut instances = cluster.instances_of(project.cluster_wide_name(name));
             instances.any(|instance| !instance.is_removed_by_live_host())
         };
         let may_have_finished = project.services.iter().any(|(name, service)| {
@@ -288,24 +284,18 @@ impl PlanInputs {
                 && !has_instance(name)
         });
         if may_have_finished || last.is_none_or(|last| !services.is_subset(&last.services)) {
-            cluster.inventories = agent.fetch_project_data_inventories(&project.name).await?;
+            cluster.inventories = agent.fetch_inventories(&project.name).await?;
         }
-        engine::fill_in_external_network_details(docker, project).await;
-        let directory = engine::resolve_stand_in_dir_on_host(docker, &directory).await?;
+        daemon::add_external_subnets(docker, project).await;
+        let directory = daemon::stand_in_dir_on_host(docker, &directory).await?;
         console.warn(
-            volumes::scan_project_mounts_for_data(docker, project, &services, last, &containers)
-                .await?,
+            volumes::scan_mounts_for_data(docker, project, &services, last, &containers).await?,
         );
         let profiles = invocation.effective_profiles(last);
         compose.profiles.clone_from(&profiles);
         let active = compose.active_services(project, files, &profiles).await;
-        let kept_tools = unmanaged::mark_services_enabled_by_profile(
-            project,
-            &active,
-            &services,
-            last,
-            &containers,
-        );
+        let kept_tools =
+            unmanaged::mark_profile_services(project, &active, &services, last, &containers);
         Ok(Self {
             source,
             console,
@@ -323,7 +313,7 @@ impl PlanInputs {
 
     /// Fails if the agent does not support deploys. A guest has no instances, so it needs no such
     /// support.
-    pub fn require_agent_supports_deploys(&self) -> Result<(), Error> {
+    pub fn require_deploy_support(&self) -> Result<(), Error> {
         if self.cluster.has_locks || self.cluster.is_guest {
             return Ok(());
         }
@@ -351,22 +341,19 @@ impl PlanInputs {
                     || options.force
                     || plan.previous.was_failed_check_forced(id)
             });
-            require_checks_passed_or_forced(&mut plan, report.failed_checks, options, console)?;
+            require_passed_or_forced(&mut plan, report.failed_checks, options, console)?;
         } else {
-            console.warn(
-                plan.previous
-                    .changed_compose_files_warning(&plan.placement.files),
-            );
+            console.warn(plan.previous.changed_files_warning(&plan.placement.files));
             console.warn(report.warnings);
-            require_checks_passed_or_forced(&mut plan, report.failed_checks, options, console)?;
+            require_passed_or_forced(&mut plan, report.failed_checks, options, console)?;
             console.warn(
                 find_data_warnings(&plan)
                     .into_iter()
                     .map(|warning| warning.problem),
             );
         }
-        record_mounts_in_placement(&mut plan);
-        mark_stand_ins_for_recreation(&mut plan, invocation.options.renew_stand_ins);
+        record_mounts(&mut plan);
+        mark_outdated_stand_ins(&mut plan, invocation.options.renew_stand_ins);
         Ok(plan)
     }
 
@@ -389,38 +376,37 @@ impl PlanInputs {
             stage,
         );
         plan.unfinished_copies = services_with_unfinished_copies(&plan, self.source.sent.as_ref());
-        preflight::check_podman_link_support(&plan)?;
+        preflight::check_podman_links(&plan)?;
         preflight::check_labels(&plan)?;
         plan.placement.directory = files.absolute_directory().to_str().map(str::to_owned);
         plan.placement.sets_name = self.source.sent.is_some();
         plan.placement.files = files.file_names();
         plan.placement.http.clone_from(&self.http);
-        if !invocation.resets_http_mode_services() {
-            plan.inherit_http_mode_from_other_hosts();
+        if !invocation.resets_http_mode() {
+            plan.inherit_http_mode();
         }
         plan.placement.profiles = Some(self.profiles.clone());
         let is_tool = |name: &&String| plan.tools.contains(name.as_str());
         plan.placement.kept_tools = self.kept_tools.iter().filter(is_tool).cloned().collect();
-        let is_passed =
-            unmanaged::user_passes_override_file(target, files, &plan.previous, containers);
+        let is_passed = unmanaged::user_passes_override(target, files, &plan.previous, containers);
         plan.placement.is_passed = is_passed && files.needs_file_flag(target);
         plan.placement.was_listed = files.is_in_compose_file_variable(target)
             || (plan.previous.was_listed && !containers.is_empty());
-        if invocation.reuses_previous_service_selection() {
+        if invocation.reuses_selection() {
             let earlier = &plan.previous.services | &plan.previous.missing;
             plan.placement.missing = &earlier - &plan.placement.services;
         }
         let mut planned = containers.clone();
         let strays = planned.extract_if(.., |container| {
-            unmanaged::is_unplanned_stateful_container(&plan, container)
+            unmanaged::is_stateful_duplicate(&plan, container)
         });
         let mut warnings: Vec<_> = strays
-            .map(|stray| unmanaged::duplicate_stateful_container_warning(&plan, &stray))
+            .map(|stray| unmanaged::duplicate_warning(&plan, &stray))
             .collect();
         planned.retain(|container| {
             !invocation.options.remove_orphans || project.services.contains_key(&container.service)
         });
-        warnings.extend(unmanaged::same_services_other_project_warnings(&plan));
+        warnings.extend(unmanaged::similar_project_warnings(&plan));
         let failed_checks = preflight::failed_checks(&plan, &planned);
         let report = PreflightReport {
             failed_checks,
@@ -431,29 +417,29 @@ impl PlanInputs {
 
     /// Decides which containers keep their settings, and writes the override file under a temporary
     /// name.
-    pub async fn write_draft_override_file(
+    pub async fn write_draft_override(
         &self,
         plan: &mut Plan<'_>,
     ) -> Result<(DraftFile, Project), Error> {
         let kept = override_file::render_override_file(plan, &self.directory);
-        let checked = self.write_and_validate_override(&kept).await?;
+        let checked = self.write_validated_override(&kept).await?;
         if !self.containers.is_empty() {
             let hashes = self.source.compose.config_hashes(&checked.1).await;
-            plan_container_recreations(plan, hashes.as_ref().unwrap_or(&BTreeMap::new()));
+            plan_recreations(plan, hashes.as_ref().unwrap_or(&BTreeMap::new()));
             self.console.warn_if_failed(hashes.map(drop));
         }
-        StandInAddresses::assign(plan).require_enough_free_addresses()?;
+        StandInAddresses::assign(plan).require_enough()?;
         let text = override_file::render_override_file(plan, &self.directory);
         if text == kept {
             return Ok(checked);
         }
         // Delete the first draft file now, because the second one is written to the same path.
         drop(checked);
-        self.write_and_validate_override(&text).await
+        self.write_validated_override(&text).await
     }
 
     /// Writes the override file under a temporary name, and validates it with Compose.
-    async fn write_and_validate_override(&self, text: &str) -> Result<(DraftFile, Project), Error> {
+    async fn write_validated_override(&self, text: &str) -> Result<(DraftFile, Project), Error> {
         let (source, files) = (&self.source, &self.source.files);
         let draft = source.target.write_temporary_copy(text, files)?;
         let validated = source
@@ -463,11 +449,11 @@ impl PlanInputs {
         Ok((draft, validated))
     }
 
-    /// Whether this plan is already in effect, so that [`PlanInputs::persist_plan_and_data_homes`]
+    /// Whether this plan is already in effect, so that [`PlanInputs::persist_plan`]
     /// would change nothing. `plan` comes from the preflight checks, and `installed` is the text of
     /// the current override file.
     pub fn is_plan_already_applied(&self, mut plan: Plan<'_>, installed: &str) -> bool {
-        record_mounts_in_placement(&mut plan);
+        record_mounts(&mut plan);
         // Ignore the fields that depend on where the Compose files are, since the preflight checks
         // read them from a scratch directory.
         let (next, previous) = (&mut plan.placement, &plan.previous);
@@ -483,13 +469,13 @@ impl PlanInputs {
             .any(|sent| !sent.record.copies.is_empty());
         override_file::render_override_file(&plan, &self.directory) == installed
             && self.store.has_stored_placement_of(&plan)
-            && services_gaining_home_here(&plan).is_empty()
+            && services_gaining_home(&plan).is_empty()
             && !has_copies
     }
 
     /// Records the plan in the cluster, the override file and Docker. Returns the services whose
     /// home (the host recorded as holding their data) is now this host.
-    pub async fn persist_plan_and_data_homes(
+    pub async fn persist_plan(
         &self,
         plan: &Plan<'_>,
         draft: DraftFile,
@@ -499,18 +485,15 @@ impl PlanInputs {
         // service, a retry after a failure would count as a repeated deploy, and a repeated deploy
         // never changes a home.
         let mut moved = Vec::new();
-        for (name, reason) in services_gaining_home_here(plan) {
-            let (service, host) = (
-                plan.project.cluster_wide_service_name(name),
-                &self.cluster.hostname,
-            );
+        for (name, reason) in services_gaining_home(plan) {
+            let (service, host) = (plan.project.cluster_wide_name(name), &self.cluster.hostname);
             moved.push(agent.set_data_home(&service, host, reason, false).await?);
         }
         if let Some(mut sent) = self.source.sent.clone() {
-            sent.mark_moved_data_as_in_use(&plan.placement.services)?;
+            sent.mark_moved_data_in_use(&plan.placement.services)?;
         }
         self.source.target.replace_with(draft)?;
-        for (container, policy) in plan.restart_policies_to_restore() {
+        for (container, policy) in plan.policies_to_restore() {
             let restored = self
                 .source
                 .docker
@@ -529,7 +512,7 @@ impl PlanInputs {
 
 /// Returns the fingerprints of an upload's Compose files and env files, including those that only
 /// the host has.
-fn compose_and_env_file_fingerprints(manifest: &Manifest) -> Vec<String> {
+fn config_file_fingerprints(manifest: &Manifest) -> Vec<String> {
     let sent = manifest
         .entries
         .iter()
@@ -547,7 +530,7 @@ pub async fn require_same_daemon(
     agent: &impl ClusterClient,
 ) -> Result<(), Error> {
     if let Ok(DockerDaemonIdentity { identity }) = agent.docker_daemon_identity().await {
-        engine::require_docker_daemon_matches(docker, &identity).await?;
+        daemon::require_matching_daemon(docker, &identity).await?;
     }
     Ok(())
 }
@@ -555,7 +538,7 @@ pub async fn require_same_daemon(
 /// Fails if a preflight check has failed and is not overridden, either by `--force` in this run or
 /// in an earlier deploy. Prints the failed checks that no earlier deploy overrode, and records the
 /// overridden ones for later deploys.
-fn require_checks_passed_or_forced(
+fn require_passed_or_forced(
     plan: &mut Plan<'_>,
     failed_checks: Vec<FailedCheck>,
     options: &DeployOptions,
@@ -584,7 +567,7 @@ fn require_checks_passed_or_forced(
     for check in failed_checks {
         plan.placement.record_check_overridden(check.id);
     }
-    record_forced_duplicate_services(plan);
+    record_forced_copies(plan);
     Ok(())
 }
 

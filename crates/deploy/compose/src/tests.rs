@@ -1,10 +1,10 @@
 //! Unit tests of the deploy decisions. The black-box tests cover them with a real Compose.
 
+mod daemon_variant;
 mod data;
 mod data_model;
 mod deploy;
 mod direct;
-mod engine_kind;
 mod homes;
 mod ingress;
 mod recreation;
@@ -313,7 +313,7 @@ fn death_of_a_host_rewords_the_objection_to_a_second_copy_but_keeps_its_identity
     );
     assert_eq!(one_dead.id, both_dead.id);
     assert_eq!(
-        both_dead.id.v0_4_forced_check_sentence().unwrap(),
+        both_dead.id.legacy_sentence().unwrap(),
         "shop/db already runs on old, there"
     );
 }
@@ -471,7 +471,7 @@ fn stand_ins_take_no_fixed_address() {
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
     assert!(
         addresses::StandInAddresses::assign(&plan)
-            .require_enough_free_addresses()
+            .require_enough()
             .is_err()
     );
 }
@@ -592,11 +592,8 @@ fn override_files_of_released_versions_are_read_and_written() {
             let placement = file.split_once("# sidecar-compose-1: ").unwrap().1;
             serde_json::from_str(placement.lines().next().unwrap()).unwrap()
         };
-        let lost = sys::release_fixtures::missing_or_changed_json_paths(
-            &head(&recorded),
-            &head(&ours),
-            Value::eq,
-        );
+        let lost =
+            sys::release_fixtures::differing_json_paths(&head(&recorded), &head(&ours), Value::eq);
         assert_eq!(lost, [""; 0], "{release}");
     }
 }

@@ -16,16 +16,16 @@ use api_types::PreDeployBehaviour;
 
 /// Longest time that a container is assumed to need for starting up. An exit after a longer run is
 /// not a failed start.
-const CONTAINER_STARTUP_TIME_MAX: Duration = Duration::from_secs(40);
+const STARTUP_TIME_MAX: Duration = Duration::from_secs(40);
 /// A margin for deciding that a restarted container has outlasted its previous run. Its uptime must
 /// exceed the duration of that run by 25% plus this margin.
-const OUTLAST_EARLIER_RUN_MARGIN: Duration = Duration::from_secs(2);
+const OUTLAST_MARGIN: Duration = Duration::from_secs(2);
 /// If a container with a port exits sooner than this after its start, it is assumed not to have
 /// served its clients.
 const SERVING_UPTIME_MIN: Duration = Duration::from_secs(5);
 /// A run of a container counts as unusually short only if the service's runs before the deploy
 /// lasted more than this many times as long. The factor is large because batch durations vary.
-const UNUSUALLY_SHORT_RUN_FACTOR: u32 = 4;
+const SHORT_RUN_FACTOR: u32 = 4;
 
 /// How a service ran on a host before a deploy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -63,14 +63,14 @@ impl PreDeployBaseline {
         }
         // The duration is unknown only if Docker has discarded the start event. That takes a while,
         // so assume a long run.
-        let ran_for = run.duration.unwrap_or(CONTAINER_STARTUP_TIME_MAX);
+        let ran_for = run.duration.unwrap_or(STARTUP_TIME_MAX);
         let barely_served = has_port && ran_for < SERVING_UPTIME_MIN;
-        let is_usual = ran_for * UNUSUALLY_SHORT_RUN_FACTOR >= self.usual_run_duration();
+        let is_usual = ran_for * SHORT_RUN_FACTOR >= self.usual_run_duration();
         match self.behaviour {
             PreDeployBehaviour::Steady if has_port && self.is_replaced => {
                 ContainerExitVerdict::Crash
             }
-            _ if ran_for > CONTAINER_STARTUP_TIME_MAX => ContainerExitVerdict::Expected,
+            _ if ran_for > STARTUP_TIME_MAX => ContainerExitVerdict::Expected,
             PreDeployBehaviour::Recycling if is_usual && !barely_served => {
                 ContainerExitVerdict::Expected
             }
@@ -171,11 +171,11 @@ impl From<PreDeployBehaviour> for PreDeployBaseline {
 pub(super) fn is_in_restart_loop(container: &DeployedContainer) -> bool {
     container.state == RunState::Restarting
         || container.restart.is_some_and(|restart| {
-            restart.ran_for() <= CONTAINER_STARTUP_TIME_MAX
+            restart.ran_for() <= STARTUP_TIME_MAX
                 && !has_outlasted_earlier_run(container.uptime, restart.ran_for())
         })
 }
 
 fn has_outlasted_earlier_run(uptime: Duration, earlier_run: Duration) -> bool {
-    uptime > earlier_run * 5 / 4 + OUTLAST_EARLIER_RUN_MARGIN
+    uptime > earlier_run * 5 / 4 + OUTLAST_MARGIN
 }

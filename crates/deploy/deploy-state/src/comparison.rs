@@ -34,17 +34,15 @@ impl DeployRecord {
                 host: host.to_owned(),
                 project: self.project.clone(),
                 service: name.clone(),
-                qualified: service.goal.qualified.clone(),
+                qualified: service.desired.qualified.clone(),
                 revision: service.revision.clone(),
                 progress: service.progress.clone(),
                 is_deploying,
                 was_serving: service.was_serving,
                 baseline: service.baseline.clone(),
                 containers: own.iter().map(describe).collect(),
-                difference: service.difference_from_desired_state(&own, is_deploying),
-                warning: own
-                    .iter()
-                    .find_map(|own| service.suspicious_restart_warning(own)),
+                difference: service.difference_from_desired(&own, is_deploying),
+                warning: own.iter().find_map(|own| service.restart_warning(own)),
                 calls: service.error_limit.map(|error_limit| CallCount {
                     error_limit,
                     ..CallCount::default()
@@ -56,7 +54,7 @@ impl DeployRecord {
 }
 
 impl ServiceDeployRecord {
-    fn difference_from_desired_state(
+    fn difference_from_desired(
         &self,
         containers: &[&DeployedContainer],
         is_deploying: bool,
@@ -66,10 +64,10 @@ impl ServiceDeployRecord {
         // A service that is allowed to exit normally counts as done only once `has_finished` is
         // set. During a deploy, do not require that, since the agent may not have seen the exit
         // event yet.
-        let is_done = self.goal.may_finish && (self.has_finished || is_deploying);
+        let is_done = self.desired.may_finish && (self.has_finished || is_deploying);
         // Surplus stopped containers are harmless if enough others are running.
         new.sort_by_key(|container| container.is_stopped());
-        new.truncate(self.goal.replicas);
+        new.truncate(self.desired.replicas);
         if let Some(failure) = new
             .iter()
             .find_map(|own| self.container_failure(own, is_done))
@@ -83,7 +81,8 @@ impl ServiceDeployRecord {
             ),
             // A service that has finished may have no containers, because a prune removes them.
             (None, count)
-                if count == self.goal.replicas || (self.goal.may_finish && self.has_finished) =>
+                if count == self.desired.replicas
+                    || (self.desired.may_finish && self.has_finished) =>
             {
                 return None;
             }
@@ -95,7 +94,7 @@ impl ServiceDeployRecord {
                 DifferenceKind::Stopped,
                 format!(
                     "it has only {count} of its {} containers",
-                    self.goal.replicas
+                    self.desired.replicas
                 ),
             ),
         };
@@ -126,7 +125,7 @@ impl ServiceDeployRecord {
                 DifferenceKind::Unhealthy,
                 "fails its healthcheck".to_owned(),
             ),
-            RunState::Running if self.has_regressed_to_unhealthy(container) => (
+            RunState::Running if self.has_become_unhealthy(container) => (
                 DifferenceKind::Unhealthy,
                 "fails the agent's health check".to_owned(),
             ),
@@ -135,10 +134,7 @@ impl ServiceDeployRecord {
         Some(container_difference(container, kind, &fault))
     }
 
-    fn suspicious_restart_warning(
-        &self,
-        container: &DeployedContainer,
-    ) -> Option<DesiredStateMismatch> {
+    fn restart_warning(&self, container: &DeployedContainer) -> Option<DesiredStateMismatch> {
         let is_suspicious = self.classify_restart(container) == ContainerExitVerdict::Suspicious;
         (is_suspicious && !self.is_outdated(container))
             .then(|| self.restart_loop_difference(container))
@@ -148,7 +144,7 @@ impl ServiceDeployRecord {
         let restart @ RestartInfo { last_run, .. } = container.restart.unwrap_or_default();
         let instant_exit = self
             .baseline
-            .explain_instant_exit(&last_run, !self.goal.is_worker);
+            .explain_instant_exit(&last_run, !self.desired.is_worker);
         let fault = instant_exit.unwrap_or_else(|| {
             let exit = describe_last_exit(&last_run);
             let seconds = restart.ran_for().as_secs_f64();
@@ -162,17 +158,18 @@ impl ServiceDeployRecord {
             return ContainerExitVerdict::Expected;
         }
         let last_run = container.restart.unwrap_or_default().last_run;
-        self.baseline.classify_exit(&last_run, !self.goal.is_worker)
+        self.baseline
+            .classify_exit(&last_run, !self.desired.is_worker)
     }
 
-    fn has_regressed_to_unhealthy(&self, container: &DeployedContainer) -> bool {
+    fn has_become_unhealthy(&self, container: &DeployedContainer) -> bool {
         self.passes_check && container.instance == Some(Status::Unhealthy)
     }
 
     /// Whether a container is failing at the moment when the next deploy begins. Restarts after
     /// exit code 0 count as failures only if the deploy that this record describes has not
     /// succeeded.
-    pub(super) fn is_failing_at_deploy_start(&self, container: &DeployedContainer) -> bool {
+    pub(super) fn is_failing_at_start(&self, container: &DeployedContainer) -> bool {
         if container.is_stopped() {
             return container.has_crashed();
         }
@@ -183,7 +180,7 @@ impl ServiceDeployRecord {
             || (may_have_crashed && self.classify_restart(container) == ContainerExitVerdict::Crash)
             // Ignore a failed agent check during a restart loop, because a container that has just
             // restarted may not listen yet.
-            || (self.has_regressed_to_unhealthy(container) && !is_in_restart_loop(container))
+            || (self.has_become_unhealthy(container) && !is_in_restart_loop(container))
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use catalog::{Status, Timestamp};
 use docker::{
-    Container, ContainerInspect, ContainerState, DockerClient, EngineError, LastContainerRun,
+    Container, ContainerInspect, ContainerState, DaemonError, DockerClient, LastContainerRun,
     short_id,
 };
 
@@ -101,12 +101,9 @@ pub async fn list_deployed_containers(
     projects: &[&str],
     history: RestartHistoryLookback,
     cached_last_run: &(dyn Fn(&str) -> Option<LastContainerRun> + Sync),
-) -> Result<Vec<DeployedContainer>, EngineError> {
+) -> Result<Vec<DeployedContainer>, DaemonError> {
     let mut found = Vec::new();
-    for container in client
-        .list_containers_with_label(compose::PROJECT_LABEL)
-        .await?
-    {
+    for container in client.list_with_label(compose::PROJECT_LABEL).await? {
         let label = |name| container.label(name).unwrap_or_default().to_owned();
         let project = label(compose::PROJECT_LABEL);
         if compose::is_one_off(&container) || !projects.contains(&&*project) {

@@ -8,7 +8,7 @@ use std::{collections::HashMap, convert::Infallible, sync::Mutex, time::Duration
 
 use discovery::docker::{compose::ONE_OFF_LABEL, project};
 use docker::{
-    ContainerRunTracker, DockerClient, EngineError, EngineEvent, EventAction, LastContainerRun,
+    ContainerRunTracker, DaemonError, DaemonEvent, DockerClient, EventAction, LastContainerRun,
     short_id,
 };
 use sys::lock;
@@ -39,19 +39,19 @@ impl ExitTracker {
         let mut since = None;
         loop {
             let Err(error) = self
-                .subscribe_and_process_events(&mut client, &mut since, &finished)
+                .process_events(&mut client, &mut since, &finished)
                 .await;
             tracing::debug!(%error, "cannot follow the exits of deployed containers");
             sleep(RESUBSCRIBE_DELAY).await;
         }
     }
 
-    async fn subscribe_and_process_events<F: Future<Output = ()>>(
+    async fn process_events<F: Future<Output = ()>>(
         &self,
         client: &mut DockerClient,
         since: &mut Option<i64>,
         finished: &impl Fn(String) -> F,
-    ) -> Result<Infallible, EngineError> {
+    ) -> Result<Infallible, DaemonError> {
         client.negotiate_api_version().await?;
         let mut events = client
             .watch_run_events_by_label(project::SERVICE_NAME_LABEL, *since)
@@ -70,7 +70,7 @@ impl ExitTracker {
     }
 
     /// Records an event. Returns the container's ID if it has just exited with code 0 on its own.
-    fn record_event<'event>(&self, event: &'event EngineEvent) -> Option<&'event str> {
+    fn record_event<'event>(&self, event: &'event DaemonEvent) -> Option<&'event str> {
         let mut trackers = lock(&self.0);
         let id = match &event.action {
             EventAction::Started(id)
@@ -103,7 +103,7 @@ mod tests {
         let exits = ExitTracker::default();
         let finishes = |action, seconds: i64| {
             let at = Some(seconds * 1_000_000_000);
-            exits.record_event(&EngineEvent { action, at }).is_some()
+            exits.record_event(&DaemonEvent { action, at }).is_some()
         };
         let id = || "a".to_owned();
         assert!(!finishes(EventAction::Started(id()), 0));

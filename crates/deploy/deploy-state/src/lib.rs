@@ -19,6 +19,6 @@ mod types;
 pub use self::{
     baseline::{ContainerExitVerdict, PreDeployBaseline},
     record::DeployRecord,
-    store::{DOCKER_STATUS_QUERY_TIMEOUT, DOCKER_TIMEOUT_DURING_DEPLOY, DeployStore},
+    store::{DEPLOY_QUERY_TIMEOUT, DeployStore, STATUS_QUERY_TIMEOUT},
     types::*,
 };

@@ -43,7 +43,7 @@ pub struct DeployRecord {
 #[serde(default)]
 pub(super) struct ServiceDeployRecord {
     #[serde(rename = "goal")]
-    pub(super) goal: DesiredServiceState,
+    pub(super) desired: DesiredServiceState,
     pub(super) revision: ProjectRevision,
     /// The revision of the outdated containers.
     previous: ProjectRevision,
@@ -69,14 +69,14 @@ pub(super) struct ServiceDeployRecord {
 
 impl ServiceDeployRecord {
     pub(super) fn is_outdated(&self, container: &DeployedContainer) -> bool {
-        let outdated = &self.goal.outdated;
-        self.goal.replicas == 0
+        let outdated = &self.desired.outdated;
+        self.desired.replicas == 0
             || outdated.contains(&container.id)
             || (container.is_restored && !outdated.is_empty())
     }
 
-    fn mark_deploy_checks_passed(&mut self, containers: &[&DeployedContainer]) {
-        self.goal.outdated.clear();
+    fn mark_checks_passed(&mut self, containers: &[&DeployedContainer]) {
+        self.desired.outdated.clear();
         self.images = containers.iter().map(|own| own.image.clone()).collect();
         self.passes_check |= containers
             .iter()
@@ -107,10 +107,7 @@ impl ServiceDeployRecord {
         containers.sort_by_key(|container| container.is_stopped());
         containers.truncate(desired.replicas);
         let observed = match containers.first() {
-            _ if containers
-                .iter()
-                .any(|own| self.is_failing_at_deploy_start(own)) =>
-            {
+            _ if containers.iter().any(|own| self.is_failing_at_start(own)) => {
                 PreDeployBehaviour::Failing.into()
             }
             Some(first) => {
@@ -181,15 +178,16 @@ impl DeployRecord {
                 error_limit,
             } => {
                 for (name, service) in &mut self.services {
-                    if services.contains(name) && service.goal.replicas > 0 {
-                        service.mark_deploy_checks_passed(&containers_of_service(containers, name));
+                    if services.contains(name) && service.desired.replicas > 0 {
+                        service.mark_checks_passed(&containers_of_service(containers, name));
                         service.progress = DeployProgress::Passed;
                         service.error_limit = error_limit.or(service.error_limit);
                     }
                 }
             }
             DeployEvent::Finished => {
-                self.services.retain(|_, service| service.goal.replicas > 0);
+                self.services
+                    .retain(|_, service| service.desired.replicas > 0);
                 // Mark the services that are still pending as passed. A service that was only
                 // scaled down gets no `Passed` event, because it has no checks to pass.
                 for service in self
@@ -226,8 +224,8 @@ impl DeployRecord {
     /// changed.
     pub fn mark_service_finished(&mut self, qualified: &str) -> bool {
         let mut services = self.services.values_mut();
-        let service =
-            services.find(|service| service.goal.qualified == qualified && service.goal.may_finish);
+        let service = services
+            .find(|service| service.desired.qualified == qualified && service.desired.may_finish);
         service.is_some_and(|service| !std::mem::replace(&mut service.has_finished, true))
     }
 
@@ -261,11 +259,11 @@ impl DeployRecord {
                 }),
                 baseline: earlier.baseline_for_new_deploy(&desired, &self.revision, &own),
                 is_unproven: true,
-                goal: desired,
+                desired: desired,
                 ..ServiceDeployRecord::default()
             };
-            if !service.goal.has_work {
-                service.mark_deploy_checks_passed(&own);
+            if !service.desired.has_work {
+                service.mark_checks_passed(&own);
                 service.progress = DeployProgress::Unchanged;
             }
             self.services.insert(name, service);

@@ -13,7 +13,7 @@ use docker::DockerClient;
 use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
+    files::state_file::{RecoveryPolicy, StateDirectory, StateFile},
     task::run_blocking_work,
 };
 use tokio::{
@@ -30,16 +30,16 @@ const DEPLOYS_FILE: StateFile = StateFile {
     name: "deploys.json",
     version: 1,
     bytes_max: 16 << 20,
-    kind: StaleOrCorruptFilePolicy::MustBeFresh,
+    recovery: RecoveryPolicy::MustBeFresh,
     consequence_if_lost: "the revision and the services of each project are unknown until its next deploy",
 };
 /// Maximum number of recorded projects. Beyond it, the oldest record is dropped.
 const RECORDED_PROJECTS_MAX: usize = 128;
 /// Timeout for the Docker requests behind a status query. It is short because another member or a
 /// metrics scrape is waiting for the result.
-pub const DOCKER_STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+pub const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for Docker requests during a deploy, when the daemon may be busy.
-pub const DOCKER_TIMEOUT_DURING_DEPLOY: Duration = Duration::from_secs(10);
+pub const DEPLOY_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Content of `deploys.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -112,7 +112,7 @@ impl DeployStore {
             _ => RestartHistoryLookback::None,
         };
         let containers = timeout(
-            DOCKER_TIMEOUT_DURING_DEPLOY,
+            DEPLOY_QUERY_TIMEOUT,
             self.list_containers_with_status(&[project], history),
         )
         .await
@@ -159,7 +159,7 @@ impl DeployStore {
         match self.docker.clone().filter(|_| !records.is_empty()) {
             Some(client) => timeout(
                 time_limit,
-                Box::pin(self.compare_records_with_containers(&client, &records)),
+                Box::pin(self.compare_records(&client, &records)),
             )
             .await
             .ok()?,
@@ -167,7 +167,7 @@ impl DeployStore {
         }
     }
 
-    async fn compare_records_with_containers(
+    async fn compare_records(
         &self,
         client: &DockerClient,
         records: &[DeployRecord],
@@ -208,7 +208,7 @@ impl DeployStore {
         });
         match self.docker.clone().filter(|_| has_project) {
             Some(client) => timeout(
-                DOCKER_STATUS_QUERY_TIMEOUT,
+                STATUS_QUERY_TIMEOUT,
                 Box::pin(images::running_images(&client)),
             )
             .await

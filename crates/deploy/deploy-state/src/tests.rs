@@ -19,7 +19,7 @@ fn container(id: &str, state: RunState) -> DeployedContainer {
 }
 
 fn began(commit: &str, outdated: &[&str]) -> DeployEvent {
-    let goal = DesiredServiceState {
+    let desired = DesiredServiceState {
         qualified: "shop/worker".into(),
         replicas: 1,
         is_worker: true,
@@ -32,7 +32,7 @@ fn began(commit: &str, outdated: &[&str]) -> DeployEvent {
             commit: Some(commit.into()),
             checksum: None,
         }),
-        services: [("worker".into(), goal)].into(),
+        services: [("worker".into(), desired)].into(),
         ..DesiredDeployState::default()
     })
 }
@@ -301,10 +301,10 @@ fn restored_container_keeps_its_revision_through_two_failed_deploys() {
         }];
         let status = &record.compare_with_containers("n1", &running, false)[0];
         assert_eq!(status.containers[0].describe_revision(), "one (old)");
-        assert!(status.difference_unless_deploy_pending().is_some());
+        assert!(status.settled_difference().is_some());
         assert!(
             record.compare_with_containers("n1", &running, true)[0]
-                .difference_unless_deploy_pending()
+                .settled_difference()
                 .is_none()
         );
     }

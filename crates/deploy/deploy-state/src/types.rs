@@ -175,16 +175,16 @@ impl ServiceStatus {
     /// Returns how the service differs from its desired state. Returns `None` if it does not
     /// differ, or if a running deploy has yet to reach the service, so that a difference is
     /// expected.
-    pub fn difference_unless_deploy_pending(&self) -> Option<&DesiredStateMismatch> {
+    pub fn settled_difference(&self) -> Option<&DesiredStateMismatch> {
         let is_expected = self.is_deploying && self.progress == DeployProgress::Pending;
         self.difference.as_ref().filter(|_| !is_expected)
     }
 
     /// Returns the problem to show for this service. If `difference` is set, this is
-    /// [`Self::difference_unless_deploy_pending`]. Otherwise it is `warning`.
-    pub fn difference_or_warning_to_show(&self) -> Option<&DesiredStateMismatch> {
+    /// [`Self::settled_difference`]. Otherwise it is `warning`.
+    pub fn problem_to_show(&self) -> Option<&DesiredStateMismatch> {
         match self.difference {
-            Some(_) => self.difference_unless_deploy_pending(),
+            Some(_) => self.settled_difference(),
             None => self.warning.as_ref(),
         }
     }

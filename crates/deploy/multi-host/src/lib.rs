@@ -45,7 +45,7 @@
 //!
 //! The `compose` crate states the rule and lists its own functions. This crate has two:
 //!
-//! - `ProjectRemoval::remove_stand_ins_networks_volumes` deletes volumes, after the user has
+//! - `ProjectRemoval::remove_remaining` deletes volumes, after the user has
 //!   confirmed the list. Each must be an anonymous volume of the project, or be declared as its
 //!   own. No Compose file may call it external, and no other container may use it
 //!   (`compose::rules::teardown`).

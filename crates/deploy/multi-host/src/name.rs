@@ -89,7 +89,7 @@ pub fn unrelated_project_error(checkout: &Checkout, hosts: &[Host]) -> Option<Pr
 /// Returns a warning if, in a host's project directory, `docker compose` without `-p` would act on
 /// a different project. sidecar's override file sets the right project name, but Compose may not
 /// read that file, and a name in `.env` takes precedence over it.
-pub fn plain_compose_project_warning(
+pub fn plain_compose_warning(
     root: &Path,
     manifest: &Manifest,
     reads_override: bool,
@@ -133,7 +133,7 @@ mod tests {
                 project: project.into(),
                 ..Manifest::default()
             };
-            plain_compose_project_warning(root.path(), &manifest, reads_override).is_some()
+            plain_compose_warning(root.path(), &manifest, reads_override).is_some()
         };
         fs::write(root.path().join("compose.yaml"), "name: shop").unwrap();
         assert!(warns("staging", false));

@@ -75,16 +75,16 @@ fn recorded_pending_change_applies_and_rolls_back() {
         let mut directory = ProjectDirectory::open(&root).unwrap();
         directory.save().unwrap();
         assert_eq!(
-            release_fixtures::missing_or_changed_json_paths(&old_record, &record(), Value::eq),
+            release_fixtures::differing_json_paths(&old_record, &record(), Value::eq),
             [""; 0],
             "{release}"
         );
         directory
-            .update_mounted_files_for_phase(MountedFileUpdatePhase::Start, None)
+            .update_mounted_files(MountedFileUpdatePhase::Start, None)
             .unwrap();
         assert_eq!(read("start"), "exit 3\n");
         directory
-            .update_mounted_files_for_phase(MountedFileUpdatePhase::Rollback, None)
+            .update_mounted_files(MountedFileUpdatePhase::Rollback, None)
             .unwrap();
         assert_eq!(read("start"), old_file);
     }

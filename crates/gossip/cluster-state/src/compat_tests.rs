@@ -3,7 +3,7 @@
 //! sender did.
 
 use bytes::Bytes;
-use catalog::{Service, json};
+use catalog::{InstanceRecord, json};
 use data_encoding::HEXLOWER;
 use sys::release_fixtures;
 
@@ -24,8 +24,8 @@ fn recorded(kind: &str) -> Vec<Bytes> {
         .collect()
 }
 
-fn records() -> Vec<Service> {
-    let decode = |payload: &Bytes| json::decode_service(payload).unwrap();
+fn records() -> Vec<InstanceRecord> {
+    let decode = |payload: &Bytes| json::decode_record(payload).unwrap();
     recorded("record").iter().map(decode).collect()
 }
 
@@ -33,7 +33,7 @@ fn records() -> Vec<Service> {
 fn records_are_relayed_unchanged() {
     for (payload, record) in recorded("record").iter().zip(records()) {
         assert_eq!(
-            json::encode_service(&record),
+            json::encode_record(&record),
             str::from_utf8(payload).unwrap()
         );
     }

@@ -54,12 +54,9 @@ impl memberlist::Delegate for CatalogDelegate {
             .unwrap_or_else(|| self.local_state(join))
     }
 
-    fn app_state_for_push_pull_reply(&self, theirs: &Bytes, _join: bool) -> Bytes {
+    fn push_pull_reply(&self, theirs: &Bytes, _join: bool) -> Bytes {
         if let Some(position) = ChangeFeedPosition::from_request(theirs) {
-            return self
-                .feed
-                .encode_reply_for_position(position)
-                .unwrap_or_default();
+            return self.feed.encode_reply(position).unwrap_or_default();
         }
         if !Message::starts_with_magic_byte(theirs)
             && self.suspend_detector.was_suspended_too_long()
@@ -74,7 +71,7 @@ impl memberlist::Delegate for CatalogDelegate {
         self.responder.respond(QueryTopic::Keys, theirs)
     }
 
-    fn is_query_allowed_while_detached(&self, theirs: &Bytes) -> bool {
+    fn answers_while_detached(&self, theirs: &Bytes) -> bool {
         let message = Message::decode(theirs);
         matches!(message, Ok((_, Message::Reach { .. })))
     }
@@ -83,17 +80,16 @@ impl memberlist::Delegate for CatalogDelegate {
         self.feed.wait_if_long_poll(theirs)
     }
 
-    fn digest_only_push_pull_request(&self, peer: &Member, members: u64) -> Option<Bytes> {
+    fn digest_only_request(&self, peer: &Member, members: u64) -> Option<Bytes> {
         let snapshot = self.view_rx.borrow().catalog.clone();
         let clock = SystemTime::now().into();
         member_meta::is_agent(&peer.meta)
             .then(|| anti_entropy::encode_root_hash_message(&snapshot, clock, Some(members)))
     }
 
-    fn digest_only_push_pull_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
+    fn digest_only_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
         if let Some(position) = ChangeFeedPosition::from_request(theirs) {
-            return (position.members == members)
-                .then(|| self.feed.encode_reply_for_position(position))?;
+            return (position.members == members).then(|| self.feed.encode_reply(position))?;
         }
         let view = self.view_rx.borrow().clone();
         let (ours, clock) = (&view.catalog, SystemTime::now().into());
@@ -101,6 +97,6 @@ impl memberlist::Delegate for CatalogDelegate {
             && !self.suspend_detector.was_suspended_too_long();
         (self.responder.reply(ours, theirs))
             .or_else(|| pages::reply_to_page_request(ours, theirs, has_joined, clock))
-            .or_else(|| anti_entropy::reply_to_member_hash_opening(ours, theirs, clock, members))
+            .or_else(|| anti_entropy::reply_to_member_hash(ours, theirs, clock, members))
     }
 }

@@ -4,8 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use discovery::docker::{
-    EngineEndpoint,
-    inventory::{self, HostProjectServicesAndVolumes, ProjectContainersAndVolumesByHost},
+    DaemonEndpoint,
+    inventory::{self, HostInventory, ProjectInventory},
 };
 use memberlist::Handle;
 use net::resolver::Resolver;
@@ -30,7 +30,7 @@ pub struct ProjectDataInventoryQuery {
 impl peer_query::PeerQuery for ProjectDataInventoryQuery {
     const TOPIC: QueryTopic = QueryTopic::Inventory;
     const TIMEOUT: Duration = INVENTORY_QUERY_TIMEOUT;
-    type Response = Option<HostProjectServicesAndVolumes>;
+    type Response = Option<HostInventory>;
 }
 
 /// Reads project inventories from the Docker daemons of this host and its peers.
@@ -43,22 +43,19 @@ pub struct InventoryReader {
     /// This host's discovery sources. If Docker is not among them, its inventory is empty.
     pub sources_rx: watch::Receiver<discovery::DiscoveryStatus>,
     /// Endpoint of the local Docker daemon.
-    pub endpoint: EngineEndpoint,
+    pub endpoint: DaemonEndpoint,
     /// Resolves the host name in `endpoint`.
     pub resolver: Resolver,
 }
 
 impl InventoryReader {
     /// Responds to another agent's query with the local inventory.
-    pub async fn respond(
-        &self,
-        query: ProjectDataInventoryQuery,
-    ) -> Option<HostProjectServicesAndVolumes> {
+    pub async fn respond(&self, query: ProjectDataInventoryQuery) -> Option<HostInventory> {
         self.local_inventory(&query.inventory).await
     }
 
     /// Collects the inventory of `project` from all agents, including this one.
-    pub async fn collect_from_all_hosts(&self, project: &str) -> ProjectContainersAndVolumesByHost {
+    pub async fn collect_from_all_hosts(&self, project: &str) -> ProjectInventory {
         let catalog = self.views_rx.borrow().catalog.clone();
         let mut members = self.gossip.members();
         members.retain(|member| {
@@ -67,7 +64,7 @@ impl InventoryReader {
         let query = ProjectDataInventoryQuery {
             inventory: project.to_owned(),
         };
-        let mut inventories = ProjectContainersAndVolumesByHost::default();
+        let mut inventories = ProjectInventory::default();
         inventories.add_host_inventory(
             catalog.hostname.to_string(),
             self.local_inventory(project).await,
@@ -86,25 +83,25 @@ impl InventoryReader {
     /// Returns the [identity](inventory::daemon_identity) of this host's Docker daemon; empty if it
     /// is unknown.
     pub async fn docker_daemon_identity(&self) -> Vec<String> {
-        if !self.has_docker_discovery_source() {
+        if !self.has_docker_source() {
             return Vec::new();
         }
         let identity = inventory::daemon_identity(&self.endpoint, &self.resolver).await;
         identity.unwrap_or_default()
     }
 
-    fn has_docker_discovery_source(&self) -> bool {
+    fn has_docker_source(&self) -> bool {
         self.sources_rx
             .borrow()
             .sources
             .contains_key(&discovery::SourceName::Docker)
     }
 
-    async fn local_inventory(&self, project: &str) -> Option<HostProjectServicesAndVolumes> {
-        if !self.has_docker_discovery_source() {
-            return Some(HostProjectServicesAndVolumes::default());
+    async fn local_inventory(&self, project: &str) -> Option<HostInventory> {
+        if !self.has_docker_source() {
+            return Some(HostInventory::default());
         }
-        let taking = Box::pin(inventory::take_project_data_inventory(
+        let taking = Box::pin(inventory::take_inventory(
             &self.endpoint,
             &self.resolver,
             project,
@@ -124,8 +121,8 @@ mod tests {
         assert_messages_round_trip::<ProjectDataInventoryQuery>(recorded_gossip_messages(
             "inventory-question",
         ));
-        assert_messages_round_trip::<Option<HostProjectServicesAndVolumes>>(
-            recorded_gossip_messages("inventory-answer"),
-        );
+        assert_messages_round_trip::<Option<HostInventory>>(recorded_gossip_messages(
+            "inventory-answer",
+        ));
     }
 }

@@ -25,40 +25,36 @@ use tracing::{debug, warn};
 pub const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for discovery and the first health checks after the join: a Docker daemon that is down,
 /// or a container that takes a minute to start, must not keep a host from routing.
-const FIRST_HEALTH_CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
+const FIRST_CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum wait for other agents that restart at the same time as this one. It equals memberlist's
 /// shortest suspicion timeout.
 const PEER_RESTART_WAIT_MIN: Duration = Duration::from_secs(5);
 pub(crate) const PEER_RESTART_WAIT_MAX: Duration = Duration::from_secs(15);
 /// Time allowed for the remaining records to arrive after a peer has started a state exchange.
-const STATE_EXCHANGE_FINISH_GRACE: Duration = Duration::from_millis(300);
+const EXCHANGE_GRACE: Duration = Duration::from_millis(300);
 
 /// Readiness condition that is pending until the first join was attempted.
-pub(crate) const AWAITING_FIRST_JOIN_CONDITION: &str = "join";
+pub(crate) const AWAITING_FIRST_JOIN: &str = "join";
 /// Readiness condition that is pending while other agents may be restarting together with this one.
-pub(crate) const AWAITING_RESTARTING_PEERS_CONDITION: &str = "restarting peers";
+pub(crate) const AWAITING_RESTARTING_PEERS: &str = "restarting peers";
 /// Readiness condition that is pending until the members were asked for a newer homes table (which
 /// host holds each service's data).
-const AWAITING_HOMES_SYNC_CONDITION: &str = "homes of data";
+const AWAITING_HOMES_SYNC: &str = "homes of data";
 /// Readiness condition that is pending until Docker has listed the host ports that containers
 /// publish, including stopped containers. The proxy must not bind those ports.
-pub(crate) const AWAITING_PUBLISHED_PORTS_CONDITION: &str = "published ports";
+pub(crate) const AWAITING_PUBLISHED_PORTS: &str = "published ports";
 
 /// Returns the readiness condition to report while this host has not yet synced the homes table
 /// (which host holds each service's data) with the members. Without that sync, the host could route
 /// callers to outdated data.
-pub(crate) fn pending_homes_sync_condition(
-    host: &LocalHost,
-    catalog: &Snapshot,
-) -> Option<&'static str> {
+pub(crate) fn homes_sync_condition(host: &LocalHost, catalog: &Snapshot) -> Option<&'static str> {
     let has_data = || {
         catalog
-            .services()
+            .instances()
             .any(|record| record.tags.is_routed_only_at_home())
     };
-    (host.awaits_homes && (!host.homes.is_empty() || has_data()))
-        .then_some(AWAITING_HOMES_SYNC_CONDITION)
+    (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(AWAITING_HOMES_SYNC)
 }
 
 /// Whether the agent still waits for its first join, or for restarting peers.
@@ -66,8 +62,8 @@ pub(crate) fn is_first_join_pending(view: &RoutingView) -> bool {
     view.pending_steps.iter().any(|part| {
         [
             RoutingView::PENDING_STEP_AGENT_START,
-            AWAITING_FIRST_JOIN_CONDITION,
-            AWAITING_RESTARTING_PEERS_CONDITION,
+            AWAITING_FIRST_JOIN,
+            AWAITING_RESTARTING_PEERS,
         ]
         .contains(part)
     })
@@ -113,13 +109,13 @@ impl RestartingPeersWait {
             // exchange. If they arrived during the join, the join has already waited for all of
             // them.
             let rest = if self.was_joined {
-                STATE_EXCHANGE_FINISH_GRACE
+                EXCHANGE_GRACE
             } else {
                 Duration::ZERO
             };
             self.until = self.until.min(now + rest);
         } else if members > self.members {
-            self.until = (now + FIRST_HEALTH_CHECKS_TIMEOUT)
+            self.until = (now + FIRST_CHECKS_TIMEOUT)
                 .clamp(self.until, self.started + PEER_RESTART_WAIT_MAX);
         }
         (self.members, self.was_joined) = (members, joined);
@@ -149,13 +145,13 @@ pub(crate) struct ReadinessGate {
 impl ReadinessGate {
     /// Opens the gate, which lets routing start, once all startup steps are complete or the timeout
     /// has passed. The gate never closes again. Returns the conditions that are still pending.
-    pub(crate) fn open_if_ready_and_list_pending(
+    pub(crate) fn open_or_list_pending(
         &mut self,
         progress: &StartupProgress,
         now: Instant,
     ) -> Vec<&'static str> {
         if self.checks_until.is_none() && progress.joined {
-            self.checks_until = Some(now + FIRST_HEALTH_CHECKS_TIMEOUT);
+            self.checks_until = Some(now + FIRST_CHECKS_TIMEOUT);
         }
         let mut pending = progress.pending.clone();
         // Wait for health checks only at startup. Once routing has started, an instance with an
@@ -177,7 +173,7 @@ impl ReadinessGate {
         pending
     }
 
-    /// Time at which [`ReadinessGate::open_if_ready_and_list_pending`] must be called even without
+    /// Time at which [`ReadinessGate::open_or_list_pending`] must be called even without
     /// new progress, because the wait for health checks times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.checks_until.filter(|_| !self.is_open)
@@ -185,15 +181,15 @@ impl ReadinessGate {
 }
 
 /// Readiness condition that is pending while the cluster rejects this host or has expelled it.
-pub const AWAITING_ADMISSION_CONDITION: &str = "admission to the cluster";
+pub const AWAITING_ADMISSION: &str = "admission to the cluster";
 
 /// Publishes the conditions that `/ready` is still waiting for:
 ///
 /// - the unfinished startup steps;
 /// - the proxy, if it has not applied the newest routes;
-/// - [`RoutingView::PENDING_STEP_CATALOG_SYNC`], if the catalog is stale;
-/// - [`AWAITING_ADMISSION_CONDITION`], if this host is excluded from its cluster.
-pub async fn publish_unmet_readiness_conditions(
+/// - [`RoutingView::CATALOG_SYNC_STEP`], if the catalog is stale;
+/// - [`AWAITING_ADMISSION`], if this host is excluded from its cluster.
+pub async fn publish_unmet_conditions(
     mut view_rx: watch::Receiver<Arc<RoutingView>>,
     mut following_rx: watch::Receiver<bool>,
     mut is_current_rx: watch::Receiver<bool>,
@@ -208,10 +204,10 @@ pub async fn publish_unmet_readiness_conditions(
             pending.push("proxy");
         }
         if !*is_current_rx.borrow_and_update() {
-            pending.push(RoutingView::PENDING_STEP_CATALOG_SYNC);
+            pending.push(RoutingView::CATALOG_SYNC_STEP);
         }
         if *is_excluded_rx.borrow_and_update() {
-            pending.push(AWAITING_ADMISSION_CONDITION);
+            pending.push(AWAITING_ADMISSION);
         }
         ready_tx.send_if_modified(|current| std::mem::replace(current, pending.clone()) != pending);
         tokio::select! {
@@ -244,8 +240,7 @@ mod tests {
         for at in 0..60_000 {
             let step = steps.iter().find(|(when, _)| *when == at);
             current = step.map_or(current, |(_, progress)| progress.clone());
-            let pending =
-                gate.open_if_ready_and_list_pending(&current, start + Duration::from_millis(at));
+            let pending = gate.open_or_list_pending(&current, start + Duration::from_millis(at));
             if gate.is_open {
                 assert_eq!(gate.deadline(), None);
                 return (at, pending);
@@ -285,7 +280,7 @@ mod tests {
         let (view_tx, view_rx) = watch::channel(Arc::new(view.clone()));
         let (ready_tx, mut ready_rx) = watch::channel(Vec::new());
         let (following_tx, following_rx) = watch::channel(false);
-        let task = tokio::spawn(publish_unmet_readiness_conditions(
+        let task = tokio::spawn(publish_unmet_conditions(
             view_rx,
             following_rx,
             watch::channel(true).1,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use catalog::{Port, Service, Status, Timestamp, WallAndMonotonicTime};
+use catalog::{InstanceRecord, Moment, Port, Status, Timestamp};
 use discovery::SourceName;
 use memberlist::{Event, Member, NodeState, ProtocolVersions};
 use rand::{Rng, seq::SliceRandom as _};
@@ -101,9 +101,9 @@ pub(super) fn agent_member(name: &str, number: usize) -> Member {
 }
 
 /// Update for a local instance whose status is the result of its check.
-pub(super) fn health_checked_update(service: Service) -> LocalInstanceUpdate {
+pub(super) fn health_checked_update(record: InstanceRecord) -> LocalInstanceUpdate {
     LocalInstanceUpdate::Present {
-        service,
+        record,
         checked: true,
         can_serve: false,
         container_names: Vec::new(),
@@ -180,7 +180,7 @@ impl TestCluster {
         let replica = CatalogReplica::new(&host.name, "c", [SourceName::Static], now);
         let replica = replica.with_stored_port_claims(host.local_claims.clone());
         host.core = ClusterStateMachine::new(replica, host.counters.clone(), number as u64);
-        host.core.start_wait_for_restarting_peers(now);
+        host.core.start_restart_wait(now);
         host.members.clear();
         self.in_transit.retain(|(to, _)| *to != number);
     }
@@ -215,16 +215,16 @@ impl TestCluster {
         self.in_transit.make_contiguous().shuffle(rng);
     }
 
-    fn clock_reading(&self, clock_offset: i64, suspended: Duration) -> WallAndMonotonicTime {
+    fn clock_reading(&self, clock_offset: i64, suspended: Duration) -> Moment {
         let wall = (1_800_000_000 + i128::from(clock_offset)) * 1_000_000_000;
-        WallAndMonotonicTime {
+        Moment {
             wall: Timestamp::from_unix_nanos(wall).plus(self.at),
             monotonic: self.base + (self.at - suspended),
         }
     }
 
     /// Reads a host's own clocks.
-    fn now(&self, host: usize) -> WallAndMonotonicTime {
+    fn now(&self, host: usize) -> Moment {
         let host = &self.hosts[host];
         self.clock_reading(host.clock_offset, host.suspended)
     }
@@ -308,7 +308,7 @@ impl TestCluster {
     pub(super) fn with_machine<T>(
         &mut self,
         host: usize,
-        act: impl FnOnce(&mut ClusterStateMachine, WallAndMonotonicTime) -> T,
+        act: impl FnOnce(&mut ClusterStateMachine, Moment) -> T,
     ) -> T {
         let now = self.now(host);
         let done = act(&mut self.hosts[host].core, now);
@@ -500,9 +500,9 @@ impl TestCluster {
 
     /// Returns the live services that a host sees, as `host/id`.
     pub(super) fn services_seen_by(&self, host: usize) -> Vec<String> {
-        let services = self.hosts[host].core.snapshot().services();
-        let alive = services.filter(|service| service.status == Status::Alive);
-        let seen = alive.map(|service| format!("{}/{}", service.hostname, service.id));
+        let services = self.hosts[host].core.snapshot().instances();
+        let alive = services.filter(|record| record.status == Status::Alive);
+        let seen = alive.map(|record| format!("{}/{}", record.hostname, record.id));
         seen.collect()
     }
 
@@ -516,18 +516,18 @@ impl TestCluster {
 }
 
 /// Returns a time that is `seconds` after the start of the tests, on both clocks.
-pub(super) fn now(seconds: u64) -> WallAndMonotonicTime {
+pub(super) fn now(seconds: u64) -> Moment {
     static START_INSTANT: OnceLock<Instant> = OnceLock::new();
     let base = *START_INSTANT.get_or_init(Instant::now);
-    WallAndMonotonicTime {
+    Moment {
         wall: Timestamp::EPOCH.plus(Duration::from_secs(seconds)),
         monotonic: base + Duration::from_secs(seconds),
     }
 }
 
 /// Returns an instance with one port, timestamped `seconds` after the start of the tests.
-pub(super) fn service(host: &str, id: &str, seconds: u64, status: Status) -> Service {
-    Service {
+pub(super) fn service(host: &str, id: &str, seconds: u64, status: Status) -> InstanceRecord {
+    InstanceRecord {
         id: id.into(),
         name: "web".into(),
         image: "web:1".into(),
@@ -538,7 +538,7 @@ pub(super) fn service(host: &str, id: &str, seconds: u64, status: Status) -> Ser
             port: 32768,
             service_port: 8080,
             ip: "10.0.0.1".into(),
-            access: catalog::PortReachability::Public,
+            reachability: catalog::PortReachability::Public,
             claim_state: catalog::ServicePortOwnership::Holding,
         }]),
         updated: now(seconds).wall,

@@ -3,7 +3,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use catalog::{DepartedHost, Homes, HostDeathGraceStage, LocalHost, Service, Snapshot, json};
+use catalog::{
+    DepartedHost, Homes, HostDeathGraceStage, InstanceRecord, LocalHost, Snapshot, json,
+};
 
 use memberlist::Member;
 use serde_json::value::RawValue;
@@ -14,7 +16,7 @@ use crate::messages::{ClusterStateDelta, DeadHostInGracePeriod, GuestInvitationI
 /// encoders.
 #[derive(Debug)]
 pub(crate) struct DeltaEncoder {
-    welcome: GuestInvitationInfo,
+    invitation: GuestInvitationInfo,
     has_begun: bool,
     catalog: Arc<Snapshot>,
     members: Arc<Vec<Member>>,
@@ -24,9 +26,9 @@ pub(crate) struct DeltaEncoder {
 }
 
 impl DeltaEncoder {
-    pub(crate) fn new(welcome: GuestInvitationInfo) -> Self {
+    pub(crate) fn new(invitation: GuestInvitationInfo) -> Self {
         Self {
-            welcome,
+            invitation,
             has_begun: false,
             catalog: Arc::new(Snapshot::empty("", "")),
             members: Arc::default(),
@@ -46,7 +48,7 @@ impl DeltaEncoder {
     ) -> ClusterStateDelta {
         let expelled = &host.tunnel_trust.expelled;
         let mut update = ClusterStateDelta {
-            welcome: (!self.has_begun).then(|| self.welcome.clone()),
+            invitation: (!self.has_begun).then(|| self.invitation.clone()),
             expelled: (expelled.len() != self.expelled_count).then(|| expelled.clone()),
             ..ClusterStateDelta::default()
         };
@@ -54,7 +56,7 @@ impl DeltaEncoder {
         self.expelled_count = expelled.len();
         if self.homes != host.homes {
             // Only services of Compose projects have a data home (a host that holds their data).
-            let is_allowed = |service: &str| self.welcome.only.allows_service(service, true);
+            let is_allowed = |service: &str| self.invitation.only.allows_service(service, true);
             update.homes = Some(host.homes.filtered_by_service(is_allowed));
             self.homes = host.homes.clone();
         }
@@ -77,18 +79,18 @@ impl DeltaEncoder {
         update
     }
 
-    fn is_record_visible_to_guest(&self, record: &Service) -> bool {
-        self.welcome.only.allows_instance(record)
+    fn is_visible_to_guest(&self, record: &InstanceRecord) -> bool {
+        self.invitation.only.allows_instance(record)
     }
 
     /// Returns a record without the names of other services that the guest may not see.
-    fn redact_record(&self, record: &Service) -> Service {
+    fn redact_record(&self, record: &InstanceRecord) -> InstanceRecord {
         let mut visible = record.clone();
         if record
             .compose_project_name()
-            .is_some_and(|project| !self.welcome.only.includes_service_or_project(project))
+            .is_some_and(|project| !self.invitation.only.includes_name(project))
         {
-            visible.tags.clear_compose_service_names();
+            visible.tags.clear_compose_services();
         }
         visible
     }
@@ -99,10 +101,10 @@ impl DeltaEncoder {
             // ID while its service name changes.
             let before = difference
                 .before
-                .filter(|record| self.is_record_visible_to_guest(record));
+                .filter(|record| self.is_visible_to_guest(record));
             let after = difference
                 .after
-                .filter(|record| self.is_record_visible_to_guest(record));
+                .filter(|record| self.is_visible_to_guest(record));
             match (before, after) {
                 (Some(before), Some(after)) if !after.differs_ignoring_timestamp(before) => {}
                 (_, Some(after)) => update.records.extend(self.encode(after)),
@@ -114,8 +116,8 @@ impl DeltaEncoder {
         }
     }
 
-    fn encode(&self, record: &Service) -> Option<Box<RawValue>> {
-        RawValue::from_string(json::encode_service(&self.redact_record(record))).ok()
+    fn encode(&self, record: &InstanceRecord) -> Option<Box<RawValue>> {
+        RawValue::from_string(json::encode_record(&self.redact_record(record))).ok()
     }
 
     fn hosts_in_grace_period(&self, catalog: &Snapshot) -> Vec<DeadHostInGracePeriod> {
@@ -123,7 +125,7 @@ impl DeltaEncoder {
             let allowed = host
                 .instances
                 .iter()
-                .filter(|record| self.is_record_visible_to_guest(record));
+                .filter(|record| self.is_visible_to_guest(record));
             DeadHostInGracePeriod {
                 name: name.to_string(),
                 address: host.address,
@@ -139,7 +141,7 @@ impl DeltaEncoder {
             let allowed = host
                 .instances
                 .iter()
-                .filter(|record| self.is_record_visible_to_guest(record));
+                .filter(|record| self.is_visible_to_guest(record));
             DepartedHost {
                 instances: allowed
                     .map(|record| Arc::new(self.redact_record(record)))

@@ -65,11 +65,11 @@ impl GuestOutputChannels {
                 port.state = PortState::Down;
             }
         }
-        remove_self_forwarding_routes(&mut routes);
+        remove_self_forwards(&mut routes);
         let number = self.proxy_views_tx.borrow().routes.number + 1;
         routes.number = number;
         self.proxy_views_tx
-            .send_replace(RoutingView::from_routes_without_catalog(routes));
+            .send_replace(RoutingView::from_routes(routes));
         let status = GuestStatus {
             member: Some(hostname.to_owned()),
             until: Timestamp::EPOCH,
@@ -103,7 +103,7 @@ fn ports_and_routes<'a>(
                 id: name.clone(),
                 address,
                 tunnel: None,
-                residence: None,
+                address_ownership: None,
                 weight: 1,
                 is_watched: false,
             };
@@ -130,7 +130,7 @@ fn ports_and_routes<'a>(
 
 /// Drops routes that would forward a port to itself. That happens if this host's proxy already
 /// listens on the same address and port, as it does when it lacks its usual bind address.
-fn remove_self_forwarding_routes(routes: &mut Routes) {
+fn remove_self_forwards(routes: &mut Routes) {
     for by_port in [&mut routes.by_port, &mut routes.udp] {
         for (port, route) in &by_port.clone() {
             let own = SocketAddr::new(GuestPublisher::BIND_ADDRESS, *port);

@@ -20,7 +20,7 @@ pub fn run(input: &[u8]) {
         let Ok(update) = serde_json::from_slice::<ClusterStateDelta>(line) else {
             continue;
         };
-        mirror = mirror.or_else(|| update.welcome.clone().map(ClusterMirror::new));
+        mirror = mirror.or_else(|| update.invitation.clone().map(ClusterMirror::new));
         if let Some(mirror) = &mut mirror {
             mirror.apply(update);
             let snapshot = mirror.snapshot(1, |_| ([192, 0, 2, 1], 7946).into(), Instant::now());

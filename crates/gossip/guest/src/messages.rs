@@ -18,7 +18,7 @@ pub(crate) const GUEST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout for transferring an update, which may contain all service records.
 pub(crate) const FULL_UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of services in a report.
-pub(crate) const SERVICES_PER_TRAFFIC_REPORT_MAX: usize = 256;
+pub(crate) const SERVICES_PER_REPORT_MAX: usize = 256;
 
 /// Changes since the member's last message. The first message contains the whole state.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ pub(crate) const SERVICES_PER_TRAFFIC_REPORT_MAX: usize = 256;
 pub(crate) struct ClusterStateDelta {
     /// The guest's invitation; only in the first message.
     #[serde(rename = "welcome", skip_serializing_if = "Option::is_none")]
-    pub(crate) welcome: Option<GuestInvitationInfo>,
+    pub(crate) invitation: Option<GuestInvitationInfo>,
     /// New and changed members.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) members: Vec<MemberEntry>,
@@ -55,7 +55,7 @@ pub(crate) struct ClusterStateDelta {
     pub(crate) homes: Option<Homes>,
     /// If set, the member is closing the connection for this reason.
     #[serde(rename = "refusal", skip_serializing_if = "Option::is_none")]
-    pub(crate) refusal: Option<TrustRejection>,
+    pub(crate) rejection: Option<TrustRejection>,
 }
 
 /// The guest's invitation, as stored in the cluster.
@@ -101,7 +101,7 @@ impl ClusterStateDelta {
     /// Whether the update contains no changes.
     pub(crate) fn is_empty(&self) -> bool {
         let Self {
-            welcome,
+            invitation,
             members,
             former_members,
             dead,
@@ -110,9 +110,9 @@ impl ClusterStateDelta {
             deleted,
             expelled,
             homes,
-            refusal,
+            rejection: refusal,
         } = self;
-        welcome.is_none()
+        invitation.is_none()
             && members.is_empty()
             && former_members.is_empty()
             && dead.is_none()

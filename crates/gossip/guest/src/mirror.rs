@@ -9,8 +9,8 @@ use std::{
 };
 
 use catalog::{
-    CatalogState, DepartedHost, Fingerprint, Homes, HostDeathGraceStage, RecordExpiryPolicy,
-    Service, SilentHost, Snapshot, TunnelHost, json,
+    CatalogState, DepartedHost, Fingerprint, Homes, HostDeathGraceStage, InstanceRecord,
+    RecordExpiryPolicy, SilentHost, Snapshot, TunnelHost, json,
 };
 use cluster_state::member_meta;
 use memberlist::{Member, NodeState, ProtocolVersions};
@@ -21,20 +21,20 @@ use crate::messages::{ClusterStateDelta, DeadHostInGracePeriod, GuestInvitationI
 /// A guest's copy of the cluster state. It persists across connections.
 #[derive(Debug)]
 pub(crate) struct ClusterMirror {
-    pub(crate) welcome: GuestInvitationInfo,
+    pub(crate) invitation: GuestInvitationInfo,
     pub(crate) members: BTreeMap<String, Member>,
     pub(crate) expelled: BTreeSet<Fingerprint>,
     pub(crate) homes: Arc<Homes>,
     dead: Vec<DepartedHost>,
     silent: Vec<DeadHostInGracePeriod>,
     /// The service records that the guest may see, by host name and instance ID.
-    records: BTreeMap<(String, String), Arc<Service>>,
+    records: BTreeMap<(String, String), Arc<InstanceRecord>>,
 }
 
 impl ClusterMirror {
-    pub(crate) fn new(welcome: GuestInvitationInfo) -> Self {
+    pub(crate) fn new(invitation: GuestInvitationInfo) -> Self {
         Self {
-            welcome,
+            invitation,
             members: BTreeMap::new(),
             expelled: BTreeSet::new(),
             homes: Arc::default(),
@@ -46,8 +46,8 @@ impl ClusterMirror {
 
     pub(crate) fn apply(&mut self, update: ClusterStateDelta) {
         let mut earlier = BTreeMap::new();
-        if let Some(welcome) = update.welcome {
-            self.welcome = welcome;
+        if let Some(invitation) = update.invitation {
+            self.invitation = invitation;
             self.members.clear();
             self.dead.clear();
             self.silent.clear();
@@ -89,7 +89,7 @@ impl ClusterMirror {
             // Reuse an equal previous record: readers detect changes by pointer.
             let same = earlier
                 .remove(&key)
-                .filter(|known: &Arc<Service>| !known.differs_ignoring_timestamp(&record));
+                .filter(|known: &Arc<InstanceRecord>| !known.differs_ignoring_timestamp(&record));
             self.records
                 .insert(key, same.unwrap_or_else(|| Arc::new(record)));
         }
@@ -122,16 +122,16 @@ impl ClusterMirror {
         tunnel_address_of: impl Fn(&str) -> SocketAddr,
         now: Instant,
     ) -> Snapshot {
-        let name = &self.welcome.name;
+        let name = &self.invitation.name;
         // If a cluster host has the same name as the guest, give the guest a different name in the
         // snapshot. Otherwise that host's instances would count as local to the guest.
         let own_name = match self.has_instance_on(name) {
             true => format!("{name} (guest)"),
             false => name.clone(),
         };
-        let mut state = CatalogState::new(&own_name, &self.welcome.cluster_name);
+        let mut state = CatalogState::new(&own_name, &self.invitation.cluster_name);
         for record in self.records.values() {
-            state.add_record_from_agent_snapshot(record.clone(), now);
+            state.add_copied_record(record.clone(), now);
         }
         let mut snapshot = state.snapshot().clone();
         for host in snapshot.hosts.keys() {
@@ -176,9 +176,9 @@ impl ClusterMirror {
 }
 
 /// Decodes the records, skipping any that this version cannot read.
-fn decode_records(records: &[Box<RawValue>]) -> impl Iterator<Item = Service> {
+fn decode_records(records: &[Box<RawValue>]) -> impl Iterator<Item = InstanceRecord> {
     let texts = records.iter().map(|text| text.get().as_bytes());
-    texts.filter_map(|text| json::decode_service(text).ok())
+    texts.filter_map(|text| json::decode_record(text).ok())
 }
 
 fn serves_guests(member: &Member) -> bool {

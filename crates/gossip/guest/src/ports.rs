@@ -198,7 +198,7 @@ pub(crate) type PortsByService<'a> = BTreeMap<&'a str, BTreeMap<PortKey, PortAdd
 
 pub(crate) fn ports_by_service(snapshot: &Snapshot) -> PortsByService<'_> {
     let mut offers = PortsByService::new();
-    let existing = snapshot.services_including_departed();
+    let existing = snapshot.instances_with_departed();
     for instance in existing.filter(|instance| {
         !instance.is_tombstone() || snapshot.is_tombstoned_by_host_death(instance)
     }) {
@@ -301,7 +301,7 @@ impl<'a> LocalPortAssignment<'a> {
             ),
             // The invitation does not cover this name, so the member would not reveal such a
             // service even if it exists.
-            (0, None) if !only.includes_service_or_project(&forward.service) => (
+            (0, None) if !only.includes_name(&forward.service) => (
                 PortState::Missing,
                 append_name_suggestions(
                     "no project that the invitation allows runs this service",
@@ -342,7 +342,7 @@ impl<'a> LocalPortAssignment<'a> {
             detail,
         };
         if let Some(local_port) = port.local_port {
-            self.assign_local_port_if_free((Protocol::Tcp, local_port), &mut port, None);
+            self.assign_if_free((Protocol::Tcp, local_port), &mut port, None);
         }
         self.ports.push(port);
     }
@@ -372,7 +372,7 @@ impl<'a> LocalPortAssignment<'a> {
             // does on a member.
             let route =
                 route.filter(|route| !route.has_no_endpoints() || route.mode != ProxyMode::Tcp);
-            self.assign_local_port_if_free((key.0, local_port), &mut port, route);
+            self.assign_if_free((key.0, local_port), &mut port, route);
         }
         if !self.ports.contains(&port) {
             self.ports.push(port);
@@ -401,12 +401,7 @@ impl<'a> LocalPortAssignment<'a> {
 
     /// Assigns the local port `local` to the service port `port`, and adds its route. If `local` is
     /// already assigned to another service port, marks `port` as taken instead.
-    fn assign_local_port_if_free(
-        &mut self,
-        local: PortKey,
-        port: &mut GuestPort,
-        route: Option<Route>,
-    ) {
+    fn assign_if_free(&mut self, local: PortKey, port: &mut GuestPort, route: Option<Route>) {
         let claim = (port.service.clone(), port.port);
         let holder = self.holders.entry(local).or_insert_with(|| claim.clone());
         if *holder != claim {

@@ -22,16 +22,16 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::mirror::ClusterMirror;
 
 /// Timeout for connecting, and again for the handshake and hello messages.
-const CONNECT_OR_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
+const CONNECT_STEP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time between two rounds of connection attempts. A round starts without waiting for the previous
 /// one: after a network outage, a new attempt succeeds sooner than an old attempt's retransmitted
 /// SYN.
 const CONNECT_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of addresses tried in each round. Their attempts start [`CONNECT_STAGGER_DELAY`] apart.
-const ADDRESSES_PER_CONNECT_ROUND: usize = 4;
+const ADDRESSES_PER_ROUND: usize = 4;
 const CONNECT_STAGGER_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of hosts that are probed for a direct connection at a time.
-const CONCURRENT_DIRECT_PATH_PROBES_MAX: usize = 16;
+const CONCURRENT_PROBES_MAX: usize = 16;
 const DIRECT_PROBE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// A connection that a member has accepted.
@@ -89,15 +89,12 @@ impl MemberSearch {
             let connecting = async {
                 let began = Instant::now();
                 let tcp = dialer
-                    .connect(&address, Deadline::after(CONNECT_OR_HANDSHAKE_TIMEOUT))
+                    .connect(&address, Deadline::after(CONNECT_STEP_TIMEOUT))
                     .await;
                 let tcp = tcp.map_err(io::Error::other)?;
                 let (address, source) = (tcp.peer_addr()?, tcp.local_addr()?.ip());
-                let greeted = timeout(
-                    CONNECT_OR_HANDSHAKE_TIMEOUT,
-                    guest.connect(tcp, purpose, &expelled),
-                )
-                .await;
+                let greeted =
+                    timeout(CONNECT_STEP_TIMEOUT, guest.connect(tcp, purpose, &expelled)).await;
                 let (transport, member) = greeted.map_err(io::Error::from)??;
                 Ok(GuestConnection {
                     transport,
@@ -189,9 +186,7 @@ impl MemberSearch {
     /// the next few `candidates` in round-robin order.
     fn next_round_addresses(&self, candidates: &mut VecDeque<Address>) -> Vec<Address> {
         let mut round = Vec::from_iter(self.last.clone());
-        let count = candidates
-            .len()
-            .min(ADDRESSES_PER_CONNECT_ROUND - round.len());
+        let count = candidates.len().min(ADDRESSES_PER_ROUND - round.len());
         round.extend(candidates.iter().take(count).cloned());
         candidates.rotate_left(count);
         round
@@ -270,7 +265,7 @@ impl DirectPathProbes {
         let hosts = mirror.guest_serving_members();
         for host in hosts.filter(|host| host.name != member && mirror.has_instance_on(&host.name)) {
             let address = address_of(host.addr);
-            if self.running.len() < CONCURRENT_DIRECT_PATH_PROBES_MAX
+            if self.running.len() < CONCURRENT_PROBES_MAX
                 && !self.results.contains_key(&address.authority())
             {
                 self.results

@@ -21,7 +21,7 @@ use crate::{
     delta_encoder::DeltaEncoder,
     messages::{
         ClusterStateDelta, FULL_UPDATE_TIMEOUT, GUEST_HEARTBEAT_INTERVAL, GuestHeartbeat,
-        GuestInvitationInfo, SERVICES_PER_TRAFFIC_REPORT_MAX,
+        GuestInvitationInfo, SERVICES_PER_REPORT_MAX,
     },
 };
 
@@ -88,7 +88,7 @@ impl GuestServer {
         send(
             &mut connection,
             &ClusterStateDelta {
-                refusal: rejection,
+                rejection: rejection,
                 ..ClusterStateDelta::default()
             },
         )
@@ -136,7 +136,7 @@ impl GuestServer {
                 biased;
                 report = connection.receive_up_to::<GuestHeartbeat>(GUEST_REPORT_BYTES_MAX) => {
                     if let Some(calls) = report?.calls {
-                        traffic.record_report(&self.retain_calls_to_allowed_services(calls, &guest));
+                        traffic.record_report(&self.retain_allowed_calls(calls, &guest));
                     }
                     (is_reply_due, heard) = (true, Instant::now());
                 }
@@ -150,17 +150,17 @@ impl GuestServer {
 
     /// Keeps only calls to services that the guest may use, so that it cannot add arbitrary names
     /// to the cluster's traffic stats.
-    fn retain_calls_to_allowed_services(
+    fn retain_allowed_calls(
         &self,
         mut calls: Vec<GuestServiceCalls>,
         guest: &Guest,
     ) -> Vec<GuestServiceCalls> {
         let catalog = self.views_rx.borrow().catalog.clone();
         let allowed = catalog
-            .services()
+            .instances()
             .filter(|record| guest.access.only.allows_instance(record));
         let names = BTreeSet::from_iter(allowed.map(|record| &*record.name));
-        calls.truncate(SERVICES_PER_TRAFFIC_REPORT_MAX);
+        calls.truncate(SERVICES_PER_REPORT_MAX);
         calls.retain(|calls| names.contains(&*calls.service));
         calls
     }

@@ -71,7 +71,7 @@ impl GuestOutputChannels {
             views_tx: no_view(),
             proxy_views_tx: no_view(),
             members_tx: watch::Sender::default(),
-            pending_tx: watch::Sender::new(vec![RoutingView::PENDING_STEP_CATALOG_SYNC]),
+            pending_tx: watch::Sender::new(vec![RoutingView::CATALOG_SYNC_STEP]),
             changes: SharedJournal::new(Journal::new(changes_max)),
             intended_tx: watch::Sender::default(),
         }
@@ -118,7 +118,7 @@ impl GuestPublisher {
     ) -> Self {
         let host = LocalHost {
             bind: Some(Self::BIND_ADDRESS),
-            tunnel_keys: vec![line.key_for_authenticating_members()],
+            tunnel_keys: vec![line.member_auth_key()],
             tunnel_trust: TunnelAuthConfig {
                 host_key: Some(line.key_pair_seed()),
                 ..TunnelAuthConfig::default()
@@ -153,11 +153,11 @@ impl GuestPublisher {
             .get(link.member)
             .map_or(link.address, |member| member.addr);
         let deriver = self.deriver.get_or_insert_with(|| {
-            RouteDeriver::with_advertised_ip(advertised.ip()).with_problems_logged_at_debug()
+            RouteDeriver::with_advertised_ip(advertised.ip()).with_debug_logging()
         });
-        let routes = deriver.derive_routes_and_report_problems(&catalog, &self.host);
+        let routes = deriver.derive(&catalog, &self.host);
 
-        let only = &mirror.welcome.only;
+        let only = &mirror.invitation.only;
         let LocalPortAssignment {
             ports,
             routes: mut local,
@@ -188,7 +188,7 @@ impl GuestPublisher {
         outputs.pending_tx.send_replace(Vec::new());
         let status = GuestStatus {
             member: Some(link.member.to_owned()),
-            until: mirror.welcome.until,
+            until: mirror.invitation.until,
             only: only.0.clone(),
             ports,
         };
@@ -222,7 +222,7 @@ impl GuestPublisher {
     pub(crate) fn mark_disconnected(&self) {
         self.outputs
             .pending_tx
-            .send_replace(vec![RoutingView::PENDING_STEP_CATALOG_SYNC]);
+            .send_replace(vec![RoutingView::CATALOG_SYNC_STEP]);
         self.outputs.intended_tx.send_modify(|intended| {
             if let Some((_, status)) = intended {
                 status.member = None;

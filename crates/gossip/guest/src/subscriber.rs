@@ -19,7 +19,7 @@ use traffic::{GuestServiceCalls, HostTrafficHandle};
 use crate::{
     messages::{
         ClusterStateDelta, FULL_UPDATE_TIMEOUT, GUEST_HEARTBEAT_INTERVAL, GuestHeartbeat,
-        SERVICES_PER_TRAFFIC_REPORT_MAX,
+        SERVICES_PER_REPORT_MAX,
     },
     mirror::ClusterMirror,
     search::{DirectPathProbes, GuestConnection, MemberSearch},
@@ -27,10 +27,10 @@ use crate::{
 };
 
 /// How often to check for a clock jump or a network change. The checks send no traffic.
-const CLOCK_AND_NETWORK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between two checks means that the machine was asleep. The monotonic clock may
 /// stop during sleep.
-const SUSPEND_DETECTION_THRESHOLD: Duration = Duration::from_secs(3);
+const SUSPEND_THRESHOLD: Duration = Duration::from_secs(3);
 /// Timeout for the member's reply to a report. The time that connection setup took is added to it.
 const HEARTBEAT_REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -83,7 +83,7 @@ struct TrafficReportState {
 impl TrafficReportState {
     /// Builds the report for a traffic sample; `None` if nothing has changed.
     fn report_if_changed(&mut self, mut calls: Vec<GuestServiceCalls>) -> Option<GuestHeartbeat> {
-        calls.truncate(SERVICES_PER_TRAFFIC_REPORT_MAX);
+        calls.truncate(SERVICES_PER_REPORT_MAX);
         if calls == self.open {
             return None;
         }
@@ -113,11 +113,9 @@ impl CatalogSubscriber {
             // Rechecking earlier could drop tunnels needlessly, since the guest's old address might
             // come back with its connections intact.
             if std::mem::take(&mut must_recheck_tunnels) {
-                self.tunnels.recheck_after_network_change();
+                self.tunnels.recheck_connections();
             }
-            let Err(disconnect) = self
-                .receive_updates_from_member(&mut connection, &mut mirror)
-                .await;
+            let Err(disconnect) = self.receive_updates(&mut connection, &mut mirror).await;
             self.publisher.mark_disconnected();
             let member = connection.member;
             match disconnect {
@@ -133,17 +131,17 @@ impl CatalogSubscriber {
         }
     }
 
-    async fn receive_updates_from_member(
+    async fn receive_updates(
         &mut self,
         connection: &mut GuestConnection,
         mirror: &mut Option<ClusterMirror>,
     ) -> Result<std::convert::Infallible, DisconnectReason> {
         let first = timeout(FULL_UPDATE_TIMEOUT, connection.transport.receive()).await;
         let first = fail_if_guest_rejected(first.map_err(io::Error::from)??)?;
-        let welcome = first.welcome.clone();
-        let welcome = welcome.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
+        let invitation = first.invitation.clone();
+        let invitation = invitation.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
         let is_first = mirror.is_none();
-        let mirror = mirror.get_or_insert_with(|| ClusterMirror::new(welcome));
+        let mirror = mirror.get_or_insert_with(|| ClusterMirror::new(invitation));
         mirror.apply(first);
         let (member, address) = (&connection.member, connection.address);
         // The `connect` command prints the first member itself, so only later members are logged at
@@ -155,15 +153,12 @@ impl CatalogSubscriber {
         }
 
         let mut probes = DirectPathProbes::default();
-        let mut reporting = TrafficReportState {
+        let mut report_state = TrafficReportState {
             sent: Instant::now(),
             is_answered: true,
             open: Vec::new(),
         };
-        let (mut looks, mut last_check) = (
-            interval(CLOCK_AND_NETWORK_CHECK_INTERVAL),
-            SystemTime::now(),
-        );
+        let (mut looks, mut last_check) = (interval(CONNECTION_CHECK_INTERVAL), SystemTime::now());
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_changed = true;
         loop {
@@ -176,18 +171,18 @@ impl CatalogSubscriber {
                 biased;
                 update = connection.transport.receive() => {
                     let update = fail_if_guest_rejected(update?)?;
-                    reporting.is_answered = true;
+                    report_state.is_answered = true;
                     has_changed = !update.is_empty();
                     mirror.apply(update);
                 }
                 Some(has_found) = probes.await_next_result() => has_changed = has_found,
-                Some(calls) = self.calls_rx.recv() => report = reporting.report_if_changed(calls),
+                Some(calls) = self.calls_rx.recv() => report = report_state.report_if_changed(calls),
                 _ = looks.tick() => {
-                    check_connection_still_usable(connection, &reporting, std::mem::replace(&mut last_check, SystemTime::now()))?;
-                    if reporting.is_answered && reporting.sent.elapsed() >= GUEST_HEARTBEAT_INTERVAL {
+                    check_connection(connection, &report_state, std::mem::replace(&mut last_check, SystemTime::now()))?;
+                    if report_state.is_answered && report_state.sent.elapsed() >= GUEST_HEARTBEAT_INTERVAL {
                         report = Some(GuestHeartbeat::default());
                         self.traffic.request_traffic_sample();
-                        self.tunnels.close_long_idle_connections();
+                        self.tunnels.close_long_idle();
                         probes.start_due_probes(&self.search, mirror, &connection.member);
                     }
                 }
@@ -196,8 +191,8 @@ impl CatalogSubscriber {
                 let sending = timeout(HEARTBEAT_REPLY_TIMEOUT, connection.transport.send(&report));
                 sending.await.map_err(io::Error::from)??;
                 // The reply timeout runs from the oldest unanswered report.
-                if std::mem::take(&mut reporting.is_answered) {
-                    reporting.sent = Instant::now();
+                if std::mem::take(&mut report_state.is_answered) {
+                    report_state.sent = Instant::now();
                 }
             }
         }
@@ -222,7 +217,7 @@ impl CatalogSubscriber {
 fn fail_if_guest_rejected(
     mut update: ClusterStateDelta,
 ) -> Result<ClusterStateDelta, DisconnectReason> {
-    match update.refusal.take() {
+    match update.rejection.take() {
         Some(rejection) => Err(DisconnectReason::Member(rejection.into())),
         None => Ok(update),
     }
@@ -230,22 +225,22 @@ fn fail_if_guest_rejected(
 
 /// Fails if the machine has slept, its network has changed, or the member has not answered a report
 /// in time. `last_check` is the time of the previous call.
-fn check_connection_still_usable(
+fn check_connection(
     connection: &GuestConnection,
-    reporting: &TrafficReportState,
+    report_state: &TrafficReportState,
     last_check: SystemTime,
 ) -> Result<(), DisconnectReason> {
     if last_check
         .elapsed()
-        .is_ok_and(|gap| gap >= SUSPEND_DETECTION_THRESHOLD)
+        .is_ok_and(|gap| gap >= SUSPEND_THRESHOLD)
     {
         return Err(DisconnectReason::Network("this machine was asleep"));
     }
     if source_address_for(connection.address.ip()) != Some(connection.source) {
         return Err(DisconnectReason::Network("the network has changed"));
     }
-    if !reporting.is_answered
-        && reporting.sent.elapsed() >= HEARTBEAT_REPLY_TIMEOUT + connection.setup_time
+    if !report_state.is_answered
+        && report_state.sent.elapsed() >= HEARTBEAT_REPLY_TIMEOUT + connection.setup_time
     {
         return Err(DisconnectReason::Network("the member does not answer"));
     }

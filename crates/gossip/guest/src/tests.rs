@@ -4,8 +4,8 @@
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use catalog::{
-    CatalogState, GuestScope, Port, PortReachability, RecordAuthor, RecordExpiryPolicy, Service,
-    ServicePortOwnership, Status, Tags, Timestamp, WallAndMonotonicTime,
+    CatalogState, GuestScope, InstanceRecord, Moment, Port, PortReachability, RecordAuthor,
+    RecordExpiryPolicy, ServicePortOwnership, Status, Tags, Timestamp,
 };
 use keys::guest_line::GuestJoinLine;
 use routes::RoutingView;
@@ -24,20 +24,20 @@ const MEMBER: &str = "203.0.113.1:7946";
 const DIRECT: &str = "10.0.0.2:7946";
 
 /// An instance with private ports, each a real port and its service port. The name is its ID.
-fn instance(name: &str, host: &str, ports: &[(u16, u16)]) -> Service {
+fn instance(name: &str, host: &str, ports: &[(u16, u16)]) -> InstanceRecord {
     let port = |&(port, service_port): &(u16, u16)| Port {
         kind: "tcp".to_owned(),
         port,
         service_port,
         ip: "172.17.0.2".to_owned(),
-        access: PortReachability::Tunnel,
+        reachability: PortReachability::Tunnel,
         claim_state: ServicePortOwnership::Holding,
     };
     let mut traits = Tags::default();
     if name.contains('/') {
-        traits.set_compose_service_names("db,payroll");
+        traits.set_compose_services("db,payroll");
     }
-    Service {
+    InstanceRecord {
         id: name.to_owned(),
         name: name.to_owned(),
         image: "x:1".to_owned(),
@@ -66,7 +66,7 @@ struct Pair {
 
 impl Pair {
     fn new(only: &[&str], forwards: &str) -> Self {
-        let welcome = GuestInvitationInfo {
+        let invitation = GuestInvitationInfo {
             name: "guest-a".to_owned(),
             until: Timestamp::EPOCH,
             only: GuestScope(only.iter().map(|name| (*name).to_owned()).collect()),
@@ -83,8 +83,8 @@ impl Pair {
         let mut pair = Self {
             state: CatalogState::new("member", "lab"),
             stamp: Timestamp::EPOCH,
-            encoder: DeltaEncoder::new(welcome.clone()),
-            mirror: ClusterMirror::new(welcome),
+            encoder: DeltaEncoder::new(invitation.clone()),
+            mirror: ClusterMirror::new(invitation),
             status_reader,
             serving,
             plane_views_rx,
@@ -96,20 +96,20 @@ impl Pair {
         pair
     }
 
-    fn now(&self) -> WallAndMonotonicTime {
-        WallAndMonotonicTime {
+    fn now(&self) -> Moment {
+        Moment {
             wall: self.stamp,
             monotonic: Instant::now(),
         }
     }
 
-    fn put(&mut self, record: Service) {
+    fn put(&mut self, record: InstanceRecord) {
         self.stamp = self.stamp.next_nanosecond();
         let (updated, now) = (self.stamp, self.now());
         self.state
             .mark_member_up(&record.hostname, RecordExpiryPolicy::Membership, now);
         self.state
-            .merge_record(Service { updated, ..record }, RecordAuthor::Own, now)
+            .merge_record(InstanceRecord { updated, ..record }, RecordAuthor::Own, now)
             .unwrap();
     }
 
@@ -165,7 +165,7 @@ fn guest_gets_no_name_outside_its_invitation() {
     pair.put(instance("web", "far", &[(80, 9080)]));
     pair.put(instance("mail", "near", &[(25, 9025)]));
     assert_eq!(pair.send(), "{}", "a hidden change and a refresh");
-    pair.put(Service {
+    pair.put(InstanceRecord {
         name: "secret".to_owned(),
         ..instance("mail", "near", &[(25, 9025)])
     });
@@ -176,7 +176,7 @@ fn guest_gets_no_name_outside_its_invitation() {
 #[test]
 fn name_of_a_project_does_not_allow_the_images_of_a_vendor() {
     let mut pair = Pair::new(&["shop"], "shop/db shop/loki");
-    pair.put(Service {
+    pair.put(InstanceRecord {
         tags: Tags::default(),
         ..instance("shop/loki", "far", &[(3100, 9100)])
     });
@@ -245,7 +245,7 @@ fn next_member_replaces_the_whole_state() {
     let mut pair = Pair::new(&[], "");
     pair.send();
     pair.state = CatalogState::new("next", "lab");
-    pair.encoder = DeltaEncoder::new(pair.mirror.welcome.clone());
+    pair.encoder = DeltaEncoder::new(pair.mirror.invitation.clone());
     pair.put(instance("mail", "far", &[(25, 9025)]));
     assert_eq!(pair.ports(), ["9025 mail:9025"]);
 }
@@ -264,10 +264,10 @@ fn guest_waits_for_a_silent_primary_as_long_as_its_member() {
     assert_eq!(host_in_use(&mut pair), "far");
     let now = pair.now();
     pair.state
-        .start_silent_host_grace_period("far", DIRECT.parse().unwrap(), now);
+        .start_grace_period("far", DIRECT.parse().unwrap(), now);
     pair.state.mark_member_down("far", now);
     assert_eq!(host_in_use(&mut pair), "far");
-    pair.state.end_silent_host_grace_period("far");
+    pair.state.end_grace_period("far");
     assert_eq!(host_in_use(&mut pair), "near");
 }
 

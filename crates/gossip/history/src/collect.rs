@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use catalog::{Service, Snapshot, Timestamp};
+use catalog::{InstanceRecord, Snapshot, Timestamp};
 use cluster_state::peer_query::{self, QueryTopic};
 use health::{CheckStatus, CheckStatuses};
 
@@ -182,18 +182,18 @@ impl ClusterHistoryReader {
         &self,
         checks_rx: &watch::Receiver<CheckStatuses>,
         snapshot: &Snapshot,
-        service: &Service,
+        record: &InstanceRecord,
         redacted: bool,
     ) -> Option<String> {
         let query = PeerHistoryQuery::Failure {
-            host: service.hostname.clone(),
-            id: service.id.clone(),
+            host: record.hostname.clone(),
+            id: record.id.clone(),
             redacted,
         };
-        let response = if *service.hostname == *snapshot.hostname {
+        let response = if *record.hostname == *snapshot.hostname {
             respond(&self.own, checks_rx, ContainerNames::new, query)
         } else {
-            let member = self.gossip.as_ref()?.member(&service.hostname)?;
+            let member = self.gossip.as_ref()?.member(&record.hostname)?;
             let mut responses = self.query_agents(snapshot, vec![member], &query).await;
             responses.pop()?.1.ok()?
         };

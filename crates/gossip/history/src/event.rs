@@ -1,12 +1,12 @@
 //! An event, as one agent has observed it. The serialised form is that of the history file and of
 //! responses to peers: fields may be added, but never changed.
 
-use catalog::{AddressChange, Service, Status, Timestamp};
+use catalog::{AddressChange, InstanceRecord, Status, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of the details of a failed check, in bytes.
-const CHECK_FAILURE_TEXT_BYTES_MAX: usize = 300;
+const FAILURE_TEXT_BYTES_MAX: usize = 300;
 
 /// A change of an instance or a host, as one agent observed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -18,7 +18,7 @@ pub struct Event {
     pub host: String,
     /// The kind of event, and its details.
     #[serde(flatten)]
-    pub incident: EventKind,
+    pub kind: EventKind,
     /// Time from the event until the observing agent knew it, in microseconds; `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delay_us: Option<u64>,
@@ -110,26 +110,26 @@ pub enum HostState {
 impl Event {
     /// Creates the event for an instance's record, which this agent learned of at `observed`.
     pub fn for_instance(
-        service: &Service,
+        record: &InstanceRecord,
         previous: Status,
         reason: Option<String>,
         address_changes: Vec<AddressChange>,
         observed: Timestamp,
     ) -> Self {
-        let delay = observed.since(service.updated);
+        let delay = observed.since(record.updated);
         // For an image without a tag, `image_version` returns the image's name, as Go Sidecar does.
         // Do not record that as a version.
-        let version = Some(service.image_version()).filter(|version| *version != service.image);
+        let version = Some(record.image_version()).filter(|version| *version != record.image);
         Self {
-            at: service.updated,
-            host: service.hostname.clone(),
-            incident: EventKind::Instance {
-                service: service.name.clone(),
-                id: service.id.clone(),
+            at: record.updated,
+            host: record.hostname.clone(),
+            kind: EventKind::Instance {
+                service: record.name.clone(),
+                id: record.id.clone(),
                 version: version.unwrap_or_default().to_owned(),
                 previous,
-                status: service.status,
-                reason: reason.map(|reason| truncate_check_failure_text(&reason)),
+                status: record.status,
+                reason: reason.map(|reason| truncate_failure_text(&reason)),
                 verdict: None,
                 address_changes,
             },
@@ -142,23 +142,23 @@ impl Event {
         Self {
             at,
             host: name.to_owned(),
-            incident: EventKind::Host { state },
+            kind: EventKind::Host { state },
             delay_us: None,
         }
     }
 
     /// The ID of the instance, if the event is about one.
     pub fn instance_id(&self) -> Option<&str> {
-        match &self.incident {
+        match &self.kind {
             EventKind::Instance { id, .. } => Some(id),
             EventKind::Host { .. } | EventKind::Roster { .. } | EventKind::Home { .. } => None,
         }
     }
 }
 
-/// Truncates the details of a failed check to [`CHECK_FAILURE_TEXT_BYTES_MAX`].
-fn truncate_check_failure_text(reason: &str) -> String {
-    reason[..reason.floor_char_boundary(CHECK_FAILURE_TEXT_BYTES_MAX)].to_owned()
+/// Truncates the details of a failed check to [`FAILURE_TEXT_BYTES_MAX`].
+fn truncate_failure_text(reason: &str) -> String {
+    reason[..reason.floor_char_boundary(FAILURE_TEXT_BYTES_MAX)].to_owned()
 }
 
 #[cfg(test)]
@@ -172,8 +172,8 @@ pub(crate) mod tests {
     }
 
     /// An instance of `web` on host `b`.
-    pub(crate) fn record(id: &str, updated: Timestamp, status: Status) -> Service {
-        Service {
+    pub(crate) fn record(id: &str, updated: Timestamp, status: Status) -> InstanceRecord {
+        InstanceRecord {
             id: id.into(),
             name: "web".into(),
             image: "web:1.4".into(),
@@ -192,13 +192,13 @@ pub(crate) mod tests {
     /// Applies the record of a new instance, and returns its change.
     pub(crate) fn apply(
         state: &mut catalog::CatalogState,
-        record: Service,
+        record: InstanceRecord,
     ) -> catalog::CatalogInstanceChange {
         let (wall, monotonic) = (record.updated, Instant::now());
         match state.merge_record(
             record,
             catalog::RecordAuthor::Peer,
-            catalog::WallAndMonotonicTime { wall, monotonic },
+            catalog::Moment { wall, monotonic },
         ) {
             Ok(catalog::MergeOutcome::New(Some(change))) => change,
             other => panic!("{other:?}"),
@@ -214,7 +214,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn with_reason(mut event: Event, evidence: &str) -> Event {
-        if let EventKind::Instance { reason, .. } = &mut event.incident {
+        if let EventKind::Instance { reason, .. } = &mut event.kind {
             *reason = Some(evidence.into());
         }
         event
@@ -223,9 +223,9 @@ pub(crate) mod tests {
     #[test]
     fn image_without_a_tag_has_no_version() {
         for (image, expected) in [("web:1.4", "1.4"), ("nginx", ""), ("host:5000/web", "")] {
-            let mut service = record("1", at(1), Status::Alive);
-            service.image = image.into();
-            let event = Event::for_instance(&service, Status::Unknown, None, Vec::new(), at(2));
+            let mut instance = record("1", at(1), Status::Alive);
+            instance.image = image.into();
+            let event = Event::for_instance(&instance, Status::Unknown, None, Vec::new(), at(2));
             let event = serde_json::to_value(event).unwrap();
             assert_eq!(event["version"], expected, "{image}");
         }
@@ -248,11 +248,11 @@ pub(crate) mod tests {
     #[test]
     fn long_evidence_is_truncated_between_characters() {
         assert_eq!(
-            truncate_check_failure_text(&"é".repeat(400)).len(),
-            CHECK_FAILURE_TEXT_BYTES_MAX
+            truncate_failure_text(&"é".repeat(400)).len(),
+            FAILURE_TEXT_BYTES_MAX
         );
         assert_eq!(
-            truncate_check_failure_text(&format!("a{}", "é".repeat(400))).len(),
+            truncate_failure_text(&format!("a{}", "é".repeat(400))).len(),
             299
         );
     }

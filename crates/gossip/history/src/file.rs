@@ -3,7 +3,7 @@
 
 use std::{fs::OpenOptions, io::Write as _, sync::Arc};
 
-use sys::files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile};
+use sys::files::state_file::{RecoveryPolicy, StateDirectory, StateFile};
 
 use crate::{Event, History, store::STORED_EVENTS_MAX};
 
@@ -12,7 +12,7 @@ const HISTORY_FILE: StateFile = StateFile {
     version: 1,
     // Fits the maximum number of lines at their maximum length.
     bytes_max: 64 << 20,
-    kind: StaleOrCorruptFilePolicy::Plain,
+    recovery: RecoveryPolicy::Plain,
     consequence_if_lost: "the history of the agent lacks earlier events",
 };
 /// Maximum number of lines in the history file, including those of expired events.
@@ -43,7 +43,7 @@ pub(super) struct HistoryFileWritePosition {
 pub(super) fn append_or_rewrite(
     directory: &StateDirectory,
     history: &History,
-    written: Option<HistoryFileWritePosition>,
+    position: Option<HistoryFileWritePosition>,
 ) -> Option<HistoryFileWritePosition> {
     let path = directory.path()?.join(HISTORY_FILE.name);
     let journal = history.journal();
@@ -51,8 +51,12 @@ pub(super) fn append_or_rewrite(
         journal.last_entry_number(),
         Vec::from_iter(journal.entries().cloned()),
     );
-    let new = written
-        .and_then(|written| Some((written.lines, journal.entries_after(written.cursor)?.len())));
+    let new = position.and_then(|position| {
+        Some((
+            position.lines,
+            journal.entries_after(position.cursor)?.len(),
+        ))
+    });
     drop(journal);
     if let Some((old, new)) = new
         && let lines @ ..=FILE_LINES_MAX = old + new

@@ -71,7 +71,7 @@ pub fn merge_host_histories(
     let mut merged: BTreeMap<EventMergeKey, ClusterEvent> = BTreeMap::new();
     for report in reports {
         for event in &report.events {
-            let Some((key, delay_us)) = merge_key_and_observation_delay(event, &losses) else {
+            let Some((key, delay_us)) = merge_key_and_delay(event, &losses) else {
                 continue;
             };
             let reached = delay_us.map(|delay_us| EventPropagation {
@@ -118,13 +118,13 @@ impl ClusterEvent {
             verdict,
             address_changes,
             ..
-        } = &mut self.event.incident
+        } = &mut self.event.kind
             && let EventKind::Instance {
                 reason: other_reason,
                 verdict: other_verdict,
                 address_changes: other_changes,
                 ..
-            } = &event.incident
+            } = &event.kind
         {
             if other_reason.is_some() {
                 reason.clone_from(other_reason);
@@ -154,7 +154,7 @@ fn host_change_times(reports: &[HostHistory]) -> HostChangeFirstSeenTimes {
     let mut observed: HashMap<_, Vec<(Timestamp, &str)>> = HashMap::new();
     for report in reports {
         for event in &report.events {
-            if let EventKind::Host { state } = event.incident {
+            if let EventKind::Host { state } = event.kind {
                 let times = observed.entry((event.host.clone(), state as u8));
                 times.or_default().push((event.at, &report.from));
             }
@@ -186,11 +186,11 @@ fn first_observation_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestam
 /// Returns two things: the key under which all agents' observations of this event are merged, and
 /// how long this observer took to learn of the event, in microseconds. For a change of a host's
 /// state, that delay counts from the first observation by any agent.
-fn merge_key_and_observation_delay(
+fn merge_key_and_delay(
     event: &Event,
     losses: &HostChangeFirstSeenTimes,
 ) -> Option<(EventMergeKey, Option<u64>)> {
-    match &event.incident {
+    match &event.kind {
         EventKind::Instance {
             id,
             status,
@@ -253,7 +253,7 @@ mod tests {
         let merged = merge_host_histories(&reports, None, 10);
         assert_eq!(merged.len(), 2);
         assert_eq!(merged[0].event.at, at(3));
-        assert_eq!(merged[1].event.incident, own.incident);
+        assert_eq!(merged[1].event.kind, own.kind);
         let reached = EventPropagation {
             hosts: 3,
             last: "c".into(),

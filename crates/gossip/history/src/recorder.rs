@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration, time::SystemTime};
 
 use catalog::{CatalogInstanceChange, Status, Timestamp};
-use cluster_state::state_machine::MemberJoinOrDeparture;
+use cluster_state::state_machine::MemberChange;
 use health::{CheckResultReport, CheckStatuses};
 use memberlist::NodeState;
 use routes::{RoutingView, wait_for_routing};
@@ -29,7 +29,7 @@ pub struct HistoryRecorder {
     /// Changes of instances.
     pub changes: Cursor<CatalogInstanceChange>,
     /// Members that have joined or are gone.
-    pub members: Cursor<MemberJoinOrDeparture>,
+    pub members: Cursor<MemberChange>,
     /// Results of this host's checks.
     pub checks_rx: watch::Receiver<CheckStatuses>,
 }
@@ -115,22 +115,22 @@ impl HistoryRecorder {
     }
 
     fn instance_change_to_event(&self, change: &CatalogInstanceChange) -> Event {
-        let service = &change.service;
-        let is_own = service.hostname == *self.views_rx.borrow().catalog.hostname;
+        let record = &change.record;
+        let is_own = record.hostname == *self.views_rx.borrow().catalog.hostname;
         // Look for a failed check for tombstones too: a crashed instance gets a tombstone at once
         // if its service has other instances. An instance that was simply removed has no check
         // result, and so gets no reason.
-        let has_failed = is_own && matches!(service.status, Status::Unhealthy | Status::Tombstone);
+        let has_failed = is_own && matches!(record.status, Status::Unhealthy | Status::Tombstone);
         let checks = self.checks_rx.borrow();
-        let failure = failed_check(&checks, &service.id).filter(|_| has_failed);
+        let failure = failed_check(&checks, &record.id).filter(|_| has_failed);
         let mut event = Event::for_instance(
-            service,
+            record,
             change.previous,
             failure.map(CheckResultReport::summary_with_output),
             change.address_changes.clone(),
             now(),
         );
-        if let EventKind::Instance { verdict, .. } = &mut event.incident {
+        if let EventKind::Instance { verdict, .. } = &mut event.kind {
             *verdict = failure.map(|failure| failure.verdict.clone());
         }
         if change.derived {

@@ -52,7 +52,7 @@ impl History {
         since: Timestamp,
         events_max: usize,
     ) -> Vec<Arc<Event>> {
-        let is_wanted = |event: &&Arc<Event>| match (&event.incident, service) {
+        let is_wanted = |event: &&Arc<Event>| match (&event.kind, service) {
             (EventKind::Instance { service, .. }, Some(wanted)) if service != wanted => false,
             _ => event.at >= since,
         };
@@ -65,7 +65,7 @@ impl History {
 
     /// Returns the details of the failed check with which an instance last became unhealthy.
     pub(super) fn last_check_failure(&self, host: &str, id: &str) -> Option<String> {
-        self.find_in_latest_instance_events(host, id, |_, reason| reason.clone())
+        self.find_latest(host, id, |_, reason| reason.clone())
     }
 
     /// Returns events for the changes that happened while this agent was not running. An instance
@@ -80,18 +80,19 @@ impl History {
             return Vec::new();
         };
         let mut missed = Vec::new();
-        for service in snapshot.services().filter(|record| record.updated > newest) {
+        for instance in snapshot
+            .instances()
+            .filter(|record| record.updated > newest)
+        {
             let recorded =
-                self.find_in_latest_instance_events(&service.hostname, &service.id, |status, _| {
-                    Some(status)
-                });
-            if recorded != Some(service.status) {
+                self.find_latest(&instance.hostname, &instance.id, |status, _| Some(status));
+            if recorded != Some(instance.status) {
                 // If the instance was last recorded as a tombstone, report it as new. Agents that
                 // kept running attribute its return to the return of its host, but this agent only
                 // sees a new record.
                 let previous = recorded.filter(|status| *status != Status::Tombstone);
                 let event = Event::for_instance(
-                    service,
+                    instance,
                     previous.unwrap_or(Status::Unknown),
                     None,
                     Vec::new(),
@@ -108,7 +109,7 @@ impl History {
 
     /// Searches an instance's events, newest first, and returns the first value that `pick`
     /// extracts from a status and its failure details.
-    fn find_in_latest_instance_events<T>(
+    fn find_latest<T>(
         &self,
         host: &str,
         id: &str,
@@ -118,7 +119,7 @@ impl History {
         let events = journal.entries().rev();
         let mut events =
             events.filter(|event| event.host == host && event.instance_id() == Some(id));
-        events.find_map(|event| match &event.incident {
+        events.find_map(|event| match &event.kind {
             EventKind::Instance { status, reason, .. } => pick(*status, reason),
             EventKind::Host { .. } | EventKind::Roster { .. } | EventKind::Home { .. } => None,
         })
@@ -180,7 +181,7 @@ mod tests {
         let stored = stored.map(|(id, status)| event("b", id, 20, status));
         let missed = History::from_events(stored, at(100))
             .events_missed_while_down(state.snapshot(), at(100));
-        let missed = missed.iter().map(|event| match &event.incident {
+        let missed = missed.iter().map(|event| match &event.kind {
             EventKind::Instance { id, previous, .. } => (&**id, *previous),
             EventKind::Host { .. } | EventKind::Roster { .. } | EventKind::Home { .. } => {
                 panic!("{event:?}")

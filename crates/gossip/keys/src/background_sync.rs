@@ -35,24 +35,23 @@ const IDLE_KEY_SYNC_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay between a membership change and the next key exchange, so that changes are batched. A
 /// random delay that grows with the member count is added, because otherwise all members would
 /// contact a new member at once.
-const SYNC_DELAY_AFTER_MEMBER_CHANGE: Duration = Duration::from_millis(200);
+const MEMBER_CHANGE_DELAY: Duration = Duration::from_millis(200);
 const SYNC_JITTER_PER_MEMBER: Duration = Duration::from_millis(5);
 /// If more members than this are missing from the roster, they are learnt from the host lists of a
 /// few of them. Otherwise a start of all hosts would cost a TLS handshake for each pair.
-const DIRECTLY_ENROLLED_MEMBERS_MAX: usize = 16;
+const DIRECT_ENROLMENTS_MAX: usize = 16;
 /// Number of members that are then asked for their lists, and the pause before the next round.
 const HOST_LIST_FANOUT: usize = 2;
 const HOST_LIST_INTERVAL: Duration = Duration::from_secs(3);
 /// Backoff between retries of key exchanges with unresponsive or dead members.
-const KEY_EXCHANGE_RETRY_BACKOFF: Backoff =
-    Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
 /// Average number of members that contact a given dead member per retry. Also the maximum number of
 /// dead members that one member contacts per retry.
 const DEAD_MEMBER_SYNC_FANOUT: usize = 3;
 /// Interval between checks for dead members while membership is stable.
 const DEAD_MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of members to which each host forwards an urgent update.
-const URGENT_TRUST_CHANGE_FANOUT: usize = 8;
+const URGENT_FANOUT: usize = 8;
 /// Time without progress after which an expulsion counts as abandoned. Longer than the exchange
 /// timeout, because the coordinating agent waits for responses between steps.
 const EXPULSION_STALL_TIMEOUT: Duration =
@@ -64,14 +63,14 @@ pub async fn run(store: Arc<KeyStore>, gossip: Handle) {
     tokio::join!(
         sync_with_members(&store, &gossip),
         sync_with_dead_members(&store, &gossip),
-        spread_urgent_key_updates(&store),
-        rotate_keys_after_stalled_expulsions(&store),
+        spread_urgent_changes(&store),
+        finish_stalled_expulsions(&store),
     );
 }
 
 async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
     let mut members_rx = gossip.watch_members();
-    let (mut retries, mut retry) = (KEY_EXCHANGE_RETRY_BACKOFF, None);
+    let (mut retries, mut retry) = (RETRY_BACKOFF, None);
     loop {
         let is_retry = tokio::select! {
             _ = timeout(jittered(IDLE_KEY_SYNC_INTERVAL), members_rx.changed()) => false,
@@ -79,14 +78,14 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
             () = store.missed_exchange.notified(), if retry.is_none() => true,
         };
         let spread = SYNC_JITTER_PER_MEMBER * members_rx.borrow().len() as u32;
-        let delay = SYNC_DELAY_AFTER_MEMBER_CHANGE + spread.mul_f64(rand::random());
+        let delay = MEMBER_CHANGE_DELAY + spread.mul_f64(rand::random());
         sleep(delay).await;
         let has_changed = members_rx.borrow_and_update().has_changed();
         let PendingExchanges {
             failed: mut chosen,
             unknown,
         } = PendingExchanges::find(store);
-        if unknown.len() > DIRECTLY_ENROLLED_MEMBERS_MAX {
+        if unknown.len() > DIRECT_ENROLMENTS_MAX {
             fetch_host_lists(store, &unknown).await;
             retries.reset();
         } else {
@@ -161,7 +160,7 @@ async fn refresh_roster_last_seen(store: &Arc<KeyStore>) {
     let store = store.clone();
     run_blocking_work(move || {
         let members = store.gossip().map(Handle::members).unwrap_or_default();
-        store.modify_and_save_trust_state(|trust| {
+        store.modify_and_save(|trust| {
             for member in &members {
                 let fingerprint = member_meta::host_key(&member.meta);
                 if let Some(entry) = fingerprint.and_then(|key| trust.roster.hosts.get_mut(&key)) {
@@ -177,9 +176,9 @@ async fn refresh_roster_last_seen(store: &Arc<KeyStore>) {
 
 async fn sync_with_dead_members(store: &Arc<KeyStore>, gossip: &Handle) {
     let mut members_rx = gossip.watch_members();
-    let mut retries = KEY_EXCHANGE_RETRY_BACKOFF;
+    let mut retries = RETRY_BACKOFF;
     loop {
-        sleep(SYNC_DELAY_AFTER_MEMBER_CHANGE).await;
+        sleep(MEMBER_CHANGE_DELAY).await;
         let member_count = members_rx.borrow_and_update().len();
         let (trust, mut dead) = (store.trust_state(), gossip.lost_members().await);
         dead.retain(|lost| !lost.has_left && trust.roster.has_host_named(&lost.name));
@@ -214,7 +213,7 @@ async fn sync_with_dead_members(store: &Arc<KeyStore>, gossip: &Handle) {
 
 /// Whether a change must spread at once, because members without it would lose contact with this
 /// host or keep serving an expelled host or guest.
-fn is_urgent_key_or_expulsion_change(before: &TrustState, after: &TrustState) -> bool {
+fn is_urgent_change(before: &TrustState, after: &TrustState) -> bool {
     let mut known = before.document.keys();
     let expelled_guests = |trust: &TrustState| {
         let guests = trust.roster.guests.values();
@@ -225,16 +224,16 @@ fn is_urgent_key_or_expulsion_change(before: &TrustState, after: &TrustState) ->
         || known.all(|key| key != after.document.primary())
 }
 
-async fn spread_urgent_key_updates(store: &Arc<KeyStore>) {
+async fn spread_urgent_changes(store: &Arc<KeyStore>) {
     let mut trust_rx = store.subscribe();
     let mut before = trust_rx.borrow_and_update().clone();
     while trust_rx.changed().await.is_ok() {
         let after = trust_rx.borrow_and_update().clone();
-        if is_urgent_key_or_expulsion_change(&before, &after) {
+        if is_urgent_change(&before, &after) {
             let chosen = Vec::from_iter(
                 store
                     .peers()
-                    .sample(&mut rand::rng(), URGENT_TRUST_CHANGE_FANOUT)
+                    .sample(&mut rand::rng(), URGENT_FANOUT)
                     .cloned(),
             );
             store
@@ -248,7 +247,7 @@ async fn spread_urgent_key_updates(store: &Arc<KeyStore>) {
 /// Rotates the gossip key if an expelled host still has it and no other agent is rotating it. That
 /// happens if the agent that coordinated the expulsion has stopped, or if the sides of a partition
 /// have expelled different hosts.
-async fn rotate_keys_after_stalled_expulsions(store: &Arc<KeyStore>) {
+async fn finish_stalled_expulsions(store: &Arc<KeyStore>) {
     let mut trust_rx = store.subscribe();
     while trust_rx
         .wait_for(|trust| trust.has_compromised_key())

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Minimum length of a fingerprint prefix given on the command line.
-const FINGERPRINT_PREFIX_DIGITS_MIN: usize = 8;
+const FINGERPRINT_DIGITS_MIN: usize = 8;
 /// How long `invite` waits for other members to learn of the invitation. The join line works even
 /// if they do not.
 const ROSTER_SHARE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -157,7 +157,7 @@ pub async fn invite(
     InvitationRequest { id, uses, ttl }: InvitationRequest,
 ) -> Result<Invitation, CommandError> {
     require_membership_and_storage(store).await?;
-    let made = store.this_host_and_current_time();
+    let made = store.audit_stamp();
     let invitation = Invitation {
         until: made.at.plus(ttl),
         made,
@@ -167,7 +167,7 @@ pub async fn invite(
     };
     let added = invitation.clone();
     store
-        .update_on_blocking_thread(move |trust| {
+        .modify_and_save_async(move |trust| {
             if count_open_invitations(&trust.roster) >= INVITATIONS_MAX {
                 return Err(CommandError::TooManyInvitations);
             }
@@ -176,7 +176,7 @@ pub async fn invite(
             Ok(())
         })
         .await?;
-    share_roster_with_members(store).await;
+    share_roster(store).await;
     Ok(invitation)
 }
 
@@ -206,7 +206,7 @@ pub async fn invite_guest(
     order: GuestInvitationRequest,
 ) -> Result<Guest, CommandError> {
     require_membership_and_storage(store).await?;
-    let made = store.this_host_and_current_time();
+    let made = store.audit_stamp();
     let guest = Guest {
         name: order.name,
         access: GuestTunnelAuthorization {
@@ -219,7 +219,7 @@ pub async fn invite_guest(
     };
     let added = guest.clone();
     store
-        .update_on_blocking_thread(move |trust| {
+        .modify_and_save_async(move |trust| {
             let guests = trust.roster.guests.values();
             if guests.filter(|guest| now() < guest.access.until).count() >= GUESTS_MAX {
                 return Err(CommandError::TooManyGuests);
@@ -229,11 +229,11 @@ pub async fn invite_guest(
             Ok(())
         })
         .await?;
-    share_roster_with_members(store).await;
+    share_roster(store).await;
     Ok(guest)
 }
 
-async fn share_roster_with_members(store: &Arc<KeyStore>) {
+async fn share_roster(store: &Arc<KeyStore>) {
     let store = store.clone();
     let announced = sys::task::spawn(async move {
         store
@@ -315,7 +315,7 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
     };
     let mut change =
         rotation::change_keys(store, KeyChange::Expel, &unreached.unresponsive).await?;
-    let away = mark_locked_out_and_list_offline(&store.trust_state().roster, &mut change);
+    let away = lock_out_offline_hosts(&store.trust_state().roster, &mut change);
     Ok(ExpulsionReport {
         host: target.name,
         fingerprints: target.fingerprints,
@@ -331,12 +331,9 @@ async fn expel_guest(
     store: &Arc<KeyStore>,
     target: ExpelTarget,
 ) -> Result<ExpulsionReport, CommandError> {
-    let (command, fingerprints) = (
-        store.this_host_and_current_time(),
-        target.fingerprints.clone(),
-    );
+    let (command, fingerprints) = (store.audit_stamp(), target.fingerprints.clone());
     store
-        .update_on_blocking_thread(move |trust| {
+        .modify_and_save_async(move |trust| {
             for fingerprint in &fingerprints {
                 if let Some(guest) = trust.roster.guests.get_mut(fingerprint) {
                     guest.ended.get_or_insert_with(|| command.clone());
@@ -380,7 +377,7 @@ fn fail_naming_members_if_any<'a>(
 }
 
 /// Names of the hosts whose rosters could not be collected before an expulsion.
-struct UnresponsiveAndAbsentHosts {
+struct UncollectedHosts {
     /// Members that did not respond.
     unresponsive: BTreeSet<String>,
     /// Hosts that at least one member reports as failed or left.
@@ -394,8 +391,8 @@ async fn collect_member_rosters(
     store: &Arc<KeyStore>,
     subject: &str,
     members: &[Member],
-) -> Result<UnresponsiveAndAbsentHosts, CommandError> {
-    let mut unreached = UnresponsiveAndAbsentHosts {
+) -> Result<UncollectedHosts, CommandError> {
+    let mut unreached = UncollectedHosts {
         unresponsive: BTreeSet::new(),
         absent: store.lost_member_names().await,
     };
@@ -411,7 +408,9 @@ async fn collect_member_rosters(
         .await
     {
         match outcome {
-            Ok(KeyExchangeOutcome::Synced(holding)) => unreached.absent.extend(holding.absent),
+            Ok(KeyExchangeOutcome::Synced(key_status)) => {
+                unreached.absent.extend(key_status.absent)
+            }
             Ok(KeyExchangeOutcome::ManualKeys(_)) => with_own_keys.push(member),
             Err(_) => {
                 unreached.unresponsive.insert(member.name);
@@ -423,7 +422,7 @@ async fn collect_member_rosters(
 }
 
 fn is_fingerprint_prefix(text: &str, fingerprint: Fingerprint) -> bool {
-    text.len() >= FINGERPRINT_PREFIX_DIGITS_MIN && fingerprint.to_string().starts_with(text)
+    text.len() >= FINGERPRINT_DIGITS_MIN && fingerprint.to_string().starts_with(text)
 }
 
 fn unknown_host_error(store: &KeyStore, subject: &str, absent: &BTreeSet<String>) -> CommandError {
@@ -514,7 +513,7 @@ async fn record_expulsion(
 ) -> Result<usize, CommandError> {
     let id = Fingerprint(random_bytes().map_err(|_| KeyChangeError::NoRandomness)?);
     let (made, name, fingerprints) = (
-        store.this_host_and_current_time(),
+        store.audit_stamp(),
         target.name.clone(),
         target.fingerprints.clone(),
     );
@@ -523,7 +522,7 @@ async fn record_expulsion(
         .filter_map(|member| Some((member_meta::host_key(&member.meta)?, member.name)));
     let live: HashMap<Fingerprint, String> = live.collect();
     store
-        .update_on_blocking_thread(move |trust| {
+        .modify_and_save_async(move |trust| {
             if trust.roster.expulsions.len() >= EXPULSIONS_MAX {
                 return Err(CommandError::TooManyExpulsions);
             }
@@ -544,10 +543,7 @@ async fn record_expulsion(
 /// others stay in `report`, marked as locked out.
 ///
 /// Returns the hosts in the roster that have not confirmed the new key and have no other problem.
-fn mark_locked_out_and_list_offline(
-    roster: &Roster,
-    report: &mut KeyChangeOutcome,
-) -> BTreeSet<String> {
+fn lock_out_offline_hosts(roster: &Roster, report: &mut KeyChangeOutcome) -> BTreeSet<String> {
     let problems = &mut report.problems;
     problems.retain(|name, problem| {
         *problem != HostKeyProblem::Offline || !roster.has_host_named(name)

@@ -57,7 +57,7 @@ impl GuestClient {
     pub fn new(line: &GuestJoinLine) -> io::Result<Self> {
         Ok(Self {
             own: HostIdentity::new("", &line.key_pair_seed(), "", "")?,
-            pass_key: line.key_for_authenticating_members(),
+            pass_key: line.member_auth_key(),
         })
     }
 
@@ -87,7 +87,7 @@ impl GuestClient {
         if !has_valid_proof(peer.fingerprint, &peer.passes, &self.pass_key) {
             return Err(ConnectError::Refused(TrustRejection::UnknownGuest));
         }
-        match theirs.refusal {
+        match theirs.rejection {
             Some(rejection) => Err(rejection.into()),
             None => Ok((connection, peer.name)),
         }
@@ -123,7 +123,7 @@ impl IncomingGuest {
         let (trust, own) = (store.trust_state(), store.identity());
         let hello = match trust.roster.guests.get(&self.connection.peer) {
             Some(guest) => Hello {
-                refusal: match store.authorize_guest(self.connection.peer) {
+                rejection: match store.authorize_guest(self.connection.peer) {
                     Ok(_) => (!is_serving).then_some(TrustRejection::NotServing),
                     Err(rejection) => Some(rejection),
                 },
@@ -133,12 +133,12 @@ impl IncomingGuest {
                 )])
             },
             None => Hello {
-                refusal: Some(TrustRejection::UnknownGuest),
+                rejection: Some(TrustRejection::UnknownGuest),
                 ..Hello::default()
             },
         };
         self.connection.send(&hello).await?;
-        let goes_on = hello.refusal.is_none() && self.purpose == GuestConnectPurpose::Follow;
+        let goes_on = hello.rejection.is_none() && self.purpose == GuestConnectPurpose::Follow;
         Ok(goes_on.then_some(self.connection))
     }
 }

@@ -79,7 +79,7 @@ impl GuestJoinLine {
 
     /// Returns the key with which members authenticate to this guest; see
     /// [`catalog::GuestTunnelAuthorization::key`].
-    pub fn key_for_authenticating_members(&self) -> TunnelKey {
+    pub fn member_auth_key(&self) -> TunnelKey {
         self.derive_subkey(b"members' passes")
     }
 
@@ -114,11 +114,11 @@ mod tests {
             cluster_name: String::new(),
             seeds: Vec::new(),
         };
-        let pass_key = net::host_key::fingerprint_of(&line.key_for_authenticating_members().0);
+        let pass_key = net::host_key::fingerprint_of(&line.member_auth_key().0);
         assert_eq!(
             [line.fingerprint(), pass_key].map(Fingerprint::to_short_hex),
             ["4e4aabd7416e", "5c994b548b43"]
         );
-        assert_ne!(line.key_pair_seed(), line.key_for_authenticating_members());
+        assert_ne!(line.key_pair_seed(), line.member_auth_key());
     }
 }

@@ -157,7 +157,7 @@ impl KeyDocument {
     }
 
     /// Whether a key rotation is unfinished, or gossip in plain text is still accepted.
-    pub fn has_unfinished_key_change(&self) -> bool {
+    pub fn has_unfinished_change(&self) -> bool {
         self.has_next_key()
             || self.has_former_primary_keys()
             || self.encryption_mode != EncryptionMode::Private
@@ -180,10 +180,10 @@ impl KeyDocument {
 
     /// Returns the next revision of the document, with the given encryption mode.
     #[must_use]
-    pub fn with_encryption_mode(&self, protection: EncryptionMode) -> Self {
+    pub fn with_encryption_mode(&self, mode: EncryptionMode) -> Self {
         Self {
             revision: self.revision + 1,
-            encryption_mode: protection,
+            encryption_mode: mode,
             ..self.clone()
         }
     }
@@ -216,13 +216,13 @@ impl KeyDocument {
 
     /// Returns the next revision, with all former primary keys retired.
     #[must_use]
-    pub fn without_former_primary_keys(&self) -> Self {
-        self.with_matching_keys_retired(|key| self.old.contains(key))
+    pub fn without_former_primaries(&self) -> Self {
+        self.with_keys_retired(|key| self.old.contains(key))
     }
 
     /// Returns the next revision, in which every non-primary key that matches `is_unwanted` is
     /// retired.
-    pub(super) fn with_matching_keys_retired(&self, is_unwanted: impl Fn(&Key) -> bool) -> Self {
+    pub(super) fn with_keys_retired(&self, is_unwanted: impl Fn(&Key) -> bool) -> Self {
         let mut document = self.with_encryption_mode(self.encryption_mode);
         let old = document.old.extract_if(.., |key| is_unwanted(key));
         document.retired.extend(old);
@@ -242,7 +242,7 @@ impl KeyDocument {
         let form = SerializedKeys {
             version: KEY_FORMAT_VERSION,
             revision: self.revision,
-            protection: self.encryption_mode,
+            encryption_mode: self.encryption_mode,
             key: encode_key(&self.key),
             next: self.next.as_ref().map(encode_key),
             old: self.old.iter().map(encode_key).collect(),
@@ -273,7 +273,7 @@ struct SerializedKeys {
     version: u32,
     revision: u64,
     #[serde(rename = "protection")]
-    protection: EncryptionMode,
+    encryption_mode: EncryptionMode,
     key: String,
     next: Option<String>,
     old: Vec<String>,
@@ -292,7 +292,7 @@ impl SerializedKeys {
         };
         let document = KeyDocument {
             revision: self.revision,
-            encryption_mode: self.protection,
+            encryption_mode: self.encryption_mode,
             key: key?,
             next,
             old: decode_keys(self.old)?,
@@ -335,8 +335,8 @@ pub(crate) mod tests {
         let first = KeyDocument::from_token(&token(1));
         let rotated = rotate(&first, 2);
         assert_eq!(*rotated.primary(), token(2).key);
-        let finished = rotated.without_former_primary_keys();
-        assert!(rotated.has_unfinished_key_change() && !finished.has_unfinished_key_change());
+        let finished = rotated.without_former_primaries();
+        assert!(rotated.has_unfinished_change() && !finished.has_unfinished_change());
         assert!(finished.supersedes(&rotated) && rotated.supersedes(&first));
         let stored = StoredKeys {
             document: finished.clone(),
@@ -360,7 +360,7 @@ pub(crate) mod tests {
     fn last_start_token_survives_any_number_of_rotations() {
         let mut document = KeyDocument::from_token(&token(0));
         for fill in 1..=100 {
-            document = rotate(&document, fill).without_former_primary_keys();
+            document = rotate(&document, fill).without_former_primaries();
         }
         let stored = StoredKeys {
             document: document.clone(),

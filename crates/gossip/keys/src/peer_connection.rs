@@ -76,7 +76,7 @@ pub(crate) struct Hello {
     pub(crate) is_detached: bool,
     /// Why the server rejects the client, if it does. The connection is then closed.
     #[serde(rename = "refusal", skip_serializing_if = "Option::is_none")]
-    pub(crate) refusal: Option<TrustRejection>,
+    pub(crate) rejection: Option<TrustRejection>,
     /// The server's encryption settings. Sent only by a server with operator-managed keys, which
     /// then closes the connection.
     #[serde(skip_serializing_if = "Option::is_none")]

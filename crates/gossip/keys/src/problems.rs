@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     key_document::{EncryptionMode, KeyDocument},
-    roster::ActorAndTime,
+    roster::AuditStamp,
     store::{
         KeyStore, host_key_file,
         state_files::{self, GOSSIP_KEYS_FILE_NAME},
@@ -27,7 +27,7 @@ const KEY_CHANGE_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// to change the key files of all hosts.
 const MULTIPLE_KEYS_WARNING_DELAY: Duration = Duration::from_secs(3600);
 /// Interval between checks of the number of operator-managed keys.
-const MANUAL_KEY_COUNT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const KEY_COUNT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH_KEY_CHANGE_COMMAND: &str = "sudo sidecar join-token --finish";
 /// Suggested fix for a standalone host without a key. It is followed by the command
 /// [`INVITE_COMMAND`].
@@ -103,7 +103,7 @@ async fn report_join_line_problems(store: &KeyStore, line: JoinLineSource) {
     }
 }
 
-fn expelled_problem(command: ActorAndTime, line: JoinLineSource) -> Problem {
+fn expelled_problem(command: AuditStamp, line: JoinLineSource) -> Problem {
     Problem::failed("keys", "this host is no longer a member of its cluster")
         .with_cause(TrustRejection::Expelled(command))
         .with_remedy(format!(
@@ -229,7 +229,7 @@ async fn warn_if_several_keys_persist(count: impl Fn() -> usize, reporter: &mut 
             (last_single.elapsed() >= MULTIPLE_KEYS_WARNING_DELAY)
                 .then(multiple_gossip_keys_warning),
         );
-        sleep(MANUAL_KEY_COUNT_CHECK_INTERVAL).await;
+        sleep(KEY_COUNT_CHECK_INTERVAL).await;
     }
 }
 
@@ -259,7 +259,7 @@ mod tests {
     async fn steps_of_a_running_change_are_reported_only_if_they_last() {
         let opened = KeyStore::open(StateDirectory::default(), &token(1), settings("h1"));
         let store = Arc::new(opened.unwrap().0);
-        let adopt = |document| store.modify_and_save_trust_state(|trust| trust.document = document);
+        let adopt = |document| store.modify_and_save(|trust| trust.document = document);
         tokio::spawn(report_key_problems(store.clone(), JoinLineSource::Stored));
         let (moment, long) = (Duration::from_secs(1), 2 * KEY_CHANGE_STALL_TIMEOUT);
         assert_eq!(remedies_after(long).await, [""; 0]);
@@ -269,7 +269,7 @@ mod tests {
         adopt(store.key_document().with_next_key_as_primary());
         assert_eq!(remedies_after(moment).await, ["finish"]);
         assert_eq!(remedies_after(long).await, ["finish"]);
-        adopt(store.key_document().without_former_primary_keys());
+        adopt(store.key_document().without_former_primaries());
         assert_eq!(remedies_after(moment).await, [""; 0]);
         adopt(
             store

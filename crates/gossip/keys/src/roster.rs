@@ -35,7 +35,7 @@ pub const GUEST_NAME_PREFIX: &str = "guest-";
 /// Maximum number of unexpired guests.
 pub const GUESTS_MAX: usize = 1024;
 /// How long an invitation or guest is kept after it expires, so that a rejection can say why.
-const EXPIRED_INVITE_AND_GUEST_RETENTION: Duration = Duration::from_secs(3 * 24 * 3600);
+const RETENTION_AFTER_EXPIRY: Duration = Duration::from_secs(3 * 24 * 3600);
 const DAY_SECONDS: u64 = 24 * 3600;
 
 /// Identifier of a gossip key, an invitation or an expulsion. It reveals no secret.
@@ -70,7 +70,7 @@ pub struct EnrolledHost {
 
 /// Records which host did something, and when.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ActorAndTime {
+pub struct AuditStamp {
     /// Time of the action.
     pub at: Timestamp,
     /// Name of the host.
@@ -84,13 +84,13 @@ pub struct ActorAndTime {
 pub struct Invitation {
     /// Who created the invitation, and when. Only that host accepts the invitation, so that two
     /// agents cannot both spend its last use.
-    pub made: ActorAndTime,
+    pub made: AuditStamp,
     /// Expiry time, by the inviter's clock.
     pub until: Timestamp,
     /// Maximum number of hosts that the invitation admits.
     pub uses: u32,
     /// The hosts that the invitation has admitted so far.
-    pub admitted: BTreeSet<ActorAndTime>,
+    pub admitted: BTreeSet<AuditStamp>,
     /// Whether an expulsion has cancelled the invitation, because the expelled host may have had
     /// its join line.
     pub is_cancelled: bool,
@@ -100,7 +100,7 @@ pub struct Invitation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expulsion {
     /// Who ran the `expel` command, and when.
-    pub made: ActorAndTime,
+    pub made: AuditStamp,
     /// Name of the expelled host.
     pub host: String,
     /// Fingerprints of the expelled host: one per installation under that name. Empty if it never
@@ -115,13 +115,13 @@ pub struct Expulsion {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guest {
     /// Who invited the guest, and when.
-    pub made: ActorAndTime,
+    pub made: AuditStamp,
     /// Name of the guest. Several guest invitations may share a name.
     pub name: String,
     /// The guest's access rights.
     pub access: GuestTunnelAuthorization,
     /// The expulsion, of the guest or of its inviter, that revoked the guest.
-    pub ended: Option<ActorAndTime>,
+    pub ended: Option<AuditStamp>,
 }
 
 impl Guest {
@@ -197,7 +197,7 @@ impl Roster {
     }
 
     /// Whether an expelled host may have this gossip key.
-    pub(crate) fn is_gossip_key_compromised(&self, key: Id) -> bool {
+    pub(crate) fn is_key_compromised(&self, key: Id) -> bool {
         let mut all = self.expulsions.values();
         all.any(|expulsion| expulsion.compromised.contains(&key))
     }
@@ -255,14 +255,12 @@ impl Roster {
         // the revocation would add them back.
         let lifespan = match self.guests.len() > GUESTS_MAX {
             true => Duration::ZERO,
-            false => EXPIRED_INVITE_AND_GUEST_RETENTION,
+            false => RETENTION_AFTER_EXPIRY,
         };
         self.guests
             .retain(|_, guest| now < guest.access.until.plus(lifespan));
         let invitations = &mut self.invitations;
-        invitations.retain(|_, invitation| {
-            now < invitation.until.plus(EXPIRED_INVITE_AND_GUEST_RETENTION)
-        });
+        invitations.retain(|_, invitation| now < invitation.until.plus(RETENTION_AFTER_EXPIRY));
         while invitations.len() > INVITATIONS_MAX {
             let by_need = |(_, invitation): &(&Id, &Invitation)| {
                 (
@@ -290,7 +288,7 @@ impl Roster {
         // An expulsion from one roster may cancel an invitation or guest from the other. Do this
         // before merging the hosts, since a cancelled invitation must not keep a host in the
         // roster.
-        self.revoke_access_of_expelled_hosts();
+        self.revoke_expelled_hosts();
         self.merge_hosts(theirs.hosts, host_list_trust);
     }
 
@@ -357,11 +355,11 @@ impl Roster {
 
     /// Removes the expelled hosts, cancels the invitations that they created or used, and revokes
     /// their guests.
-    pub(crate) fn revoke_access_of_expelled_hosts(&mut self) {
+    pub(crate) fn revoke_expelled_hosts(&mut self) {
         let expelled = self.expelled_fingerprints();
         self.hosts.retain(|host, _| !expelled.contains(host));
         for invitation in self.invitations.values_mut() {
-            let is_expelled = |act: &ActorAndTime| expelled.contains(&act.fingerprint);
+            let is_expelled = |act: &AuditStamp| expelled.contains(&act.fingerprint);
             let is_exposed =
                 is_expelled(&invitation.made) || invitation.admitted.iter().any(is_expelled);
             invitation.is_cancelled |= is_exposed;

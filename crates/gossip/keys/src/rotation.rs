@@ -29,13 +29,13 @@ use crate::{
 
 /// How long an expulsion waits before it retires an old key. The delay lets all proxies get the new
 /// key, and lets datagrams that were encrypted with the old key arrive.
-const EXPULSION_KEY_RETIREMENT_DELAY: Duration = Duration::from_secs(1);
+const KEY_RETIREMENT_DELAY: Duration = Duration::from_secs(1);
 /// Time that a change waits for gossip to declare a silent member dead. In a small cluster that
 /// takes about 4 s.
 const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of times that one key change sends the keys to all members. Without concurrent
 /// changes, four such rounds are enough.
-const KEY_DISTRIBUTION_ROUNDS_MAX: usize = 16;
+const DISTRIBUTION_ROUNDS_MAX: usize = 16;
 
 /// The kind of cluster-wide key change to carry out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,26 +53,23 @@ pub enum KeyChange {
 impl KeyChange {
     /// Returns the next key document to distribute once all hosts have the one in `trust`; `None`
     /// if the change is complete.
-    fn key_document_for_next_step(
-        self,
-        trust: &TrustState,
-    ) -> Result<Option<KeyDocument>, KeyChangeError> {
+    fn next_document(self, trust: &TrustState) -> Result<Option<KeyDocument>, KeyChangeError> {
         let document = &trust.document;
-        let protection = document.encryption_mode;
+        let mode = document.encryption_mode;
         let next = match self {
             Self::Rotate => document
                 .has_next_key()
                 .then(|| document.with_next_key_as_primary()),
             Self::Finish if document.has_next_key() => return Err(KeyChangeError::NewKeyNotInUse),
-            Self::Finish if protection == EncryptionMode::Open => {
+            Self::Finish if mode == EncryptionMode::Open => {
                 Some(document.with_encryption_mode(EncryptionMode::Mixed))
             }
-            Self::Finish => document.has_unfinished_key_change().then(|| {
-                let document = document.without_former_primary_keys();
+            Self::Finish => document.has_unfinished_change().then(|| {
+                let document = document.without_former_primaries();
                 document.with_encryption_mode(EncryptionMode::Private)
             }),
             Self::Expel => trust.next_expulsion_step(new_key()?),
-            Self::Open => match protection {
+            Self::Open => match mode {
                 EncryptionMode::Private => {
                     Some(document.with_encryption_mode(EncryptionMode::Mixed))
                 }
@@ -266,11 +263,11 @@ pub async fn change_keys(
         change,
         without,
     };
-    run.reject_unknown_excluded_hosts().await?;
+    run.reject_unknown_hosts().await?;
     let previous = store.key_document();
-    run.begin_change_unless_resuming().await?;
+    run.begin_unless_resuming().await?;
     // Another round is needed whenever this or another agent changes the keys, or a member dies.
-    for _ in 0..KEY_DISTRIBUTION_ROUNDS_MAX {
+    for _ in 0..DISTRIBUTION_ROUNDS_MAX {
         let document = store.key_document();
         let mut report = run.distribute_keys(&document).await;
         let trust = store.trust_state();
@@ -279,7 +276,7 @@ pub async fn change_keys(
         if trust.document != document {
             continue;
         }
-        let next = change.key_document_for_next_step(&trust)?;
+        let next = change.next_document(&trust)?;
         report.is_done = next.is_none();
         // If the primary key is unchanged at the end, a concurrent change has overwritten the
         // rotation.
@@ -291,7 +288,7 @@ pub async fn change_keys(
             Some(next) if !run.is_blocked_by_any(&report.problems) => {
                 run.replace_keys_if_unchanged(document, next).await;
             }
-            Some(_) if run.wait_for_silent_members_to_die(&report.problems).await => {}
+            Some(_) if run.await_failure_detection(&report.problems).await => {}
             _ => return Ok(report),
         }
     }
@@ -308,7 +305,7 @@ struct KeyChangeCoordinator<'a> {
 impl KeyChangeCoordinator<'_> {
     /// Rejects host names in `without` that no member knows. Without this check, an operator who
     /// mistyped a name would wrongly believe that the intended host was excluded from the change.
-    async fn reject_unknown_excluded_hosts(&self) -> Result<(), KeyChangeError> {
+    async fn reject_unknown_hosts(&self) -> Result<(), KeyChangeError> {
         if self.without.is_empty() || self.change == KeyChange::Expel {
             return Ok(());
         }
@@ -330,12 +327,9 @@ impl KeyChangeCoordinator<'_> {
     }
 
     /// Takes the first step of the key change, unless an interrupted change is being resumed.
-    async fn begin_change_unless_resuming(&self) -> Result<(), KeyChangeError> {
+    async fn begin_unless_resuming(&self) -> Result<(), KeyChangeError> {
         let trust = self.store.trust_state();
-        let (document, next) = (
-            trust.document.clone(),
-            self.change.key_document_for_next_step(&trust)?,
-        );
+        let (document, next) = (trust.document.clone(), self.change.next_document(&trust)?);
         let first = match self.change {
             KeyChange::Rotate if next.is_none() => {
                 if document.encryption_mode != EncryptionMode::Private {
@@ -363,7 +357,7 @@ impl KeyChangeCoordinator<'_> {
     async fn replace_keys_if_unchanged(&self, before: KeyDocument, new: KeyDocument) {
         let retires_keys = new.keys().count() < before.keys().count();
         if retires_keys && self.change == KeyChange::Expel {
-            tokio::time::sleep(EXPULSION_KEY_RETIREMENT_DELAY).await;
+            tokio::time::sleep(KEY_RETIREMENT_DELAY).await;
         }
         // If a concurrent change prevents the replacement, the next distribution round notices.
         let replace = move |trust: &mut TrustState| {
@@ -371,7 +365,7 @@ impl KeyChangeCoordinator<'_> {
                 trust.document = new;
             }
         };
-        self.store.update_on_blocking_thread(replace).await;
+        self.store.modify_and_save_async(replace).await;
     }
 
     /// Whether any host's problem blocks the change. Hosts in `without` are ignored, with one
@@ -388,7 +382,7 @@ impl KeyChangeCoordinator<'_> {
     ///
     /// An unreachable host stays a member for a few seconds. Without this wait, the outcome of the
     /// change would depend on whether it started within those seconds.
-    async fn wait_for_silent_members_to_die(&self, problems: &KeyChangeProblemsByHost) -> bool {
+    async fn await_failure_detection(&self, problems: &KeyChangeProblemsByHost) -> bool {
         let is_unblocked_with = |members: &[Member]| {
             let mut problems = problems.clone();
             for (name, problem) in &mut problems {
@@ -423,10 +417,10 @@ impl KeyChangeCoordinator<'_> {
         let outcomes = store
             .exchange_keys_with_all(members, RosterSyncScope::Updates)
             .await;
-        let mut supplied = store.hosts_that_fetched_current_key();
+        let mut supplied = store.current_key_fetchers();
         for (_, outcome) in &outcomes {
-            if let Ok(KeyExchangeOutcome::Synced(holding)) = outcome {
-                supplied.extend(holding.supplied.iter().cloned());
+            if let Ok(KeyExchangeOutcome::Synced(key_status)) = outcome {
+                supplied.extend(key_status.supplied.iter().cloned());
             }
         }
         for (member, outcome) in outcomes {
@@ -465,9 +459,9 @@ impl KeyChangeCoordinator<'_> {
     ) -> Option<HostKeyProblem> {
         let own = match outcome {
             KeyExchangeOutcome::ManualKeys(own) => own,
-            KeyExchangeOutcome::Synced(holding) => {
-                offline_hosts.extend(holding.absent);
-                return (!holding.survives_restart).then_some(HostKeyProblem::NotStored);
+            KeyExchangeOutcome::Synced(key_status) => {
+                offline_hosts.extend(key_status.absent);
+                return (!key_status.survives_restart).then_some(HostKeyProblem::NotStored);
             }
         };
         let is_private = own.verify_incoming || own.verify_outgoing;

@@ -157,11 +157,11 @@ impl JoinToken {
     /// Returns the invitation, if this token is one.
     pub fn invitation_credentials(&self) -> Option<InvitationCredentials> {
         let (secret, inviter) = self.key.secret_bytes().split_first_chunk()?;
-        let invited = InvitationCredentials {
+        let credentials = InvitationCredentials {
             secret: InvitationSecret(*secret),
             inviter: Fingerprint(inviter.try_into().ok()?),
         };
-        self.is_invitation.then_some(invited)
+        self.is_invitation.then_some(credentials)
     }
 
     /// Returns the token as one word, without characters that a shell interprets.
@@ -318,25 +318,25 @@ mod tests {
     }
 
     fn invitation() -> (InvitationCredentials, JoinToken) {
-        let invited = InvitationCredentials {
+        let credentials = InvitationCredentials {
             secret: InvitationSecret([1; 16]),
             inviter: Fingerprint([2; 16]),
         };
         let invitation = JoinToken {
-            key: invited.pack_into_token_key(),
+            key: credentials.pack_into_token_key(),
             is_invitation: true,
             ..token(&["10.0.0.1"])
         };
-        (invited, invitation)
+        (credentials, invitation)
     }
 
     #[test]
     fn invitation_is_told_from_a_key_by_the_comma_before_its_seeds() {
-        let (invited, invitation) = invitation();
+        let (credentials, invitation) = invitation();
         let content = [&[0, 32][..], &[1; 16], &[2; 16], b"\x07default,10.0.0.1"].concat();
         assert_eq!(JoinToken::decode(&content).as_ref(), Some(&invitation));
         let parsed = JoinToken::parse(&invitation.encode()).unwrap();
-        assert_eq!(parsed.invitation_credentials(), Some(invited));
+        assert_eq!(parsed.invitation_credentials(), Some(credentials));
         assert_eq!(token(&["10.0.0.1"]).invitation_credentials(), None);
     }
 

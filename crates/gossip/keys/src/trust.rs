@@ -21,13 +21,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     key_document::KeyDocument,
-    roster::{ActorAndTime, Expulsion, Guest, Id, InvitationState, Roster},
+    roster::{AuditStamp, Expulsion, Guest, Id, InvitationState, Roster},
 };
 
 /// How long after redeeming an invitation a host may redeem it again. Without this limit, the host
 /// could use the invitation to fetch new gossip keys even after the key it was given had been
 /// retired.
-const INVITATION_REDEEM_RETRY_WINDOW: Duration = Duration::from_secs(120);
+const REDEEM_RETRY_WINDOW: Duration = Duration::from_secs(120);
 
 /// The access-control state that all agents of a cluster share.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct PeerCredentials {
 pub enum TrustRejection {
     /// The host was expelled. The value records who expelled it, and when.
     #[error("{} expelled this host at {}", .0.host, truncate_to_seconds(.0.at))]
-    Expelled(ActorAndTime),
+    Expelled(AuditStamp),
     /// The host has no gossip key that admits it.
     #[error("the hosts have no common gossip key")]
     NoKey,
@@ -86,7 +86,7 @@ pub enum TrustRejection {
     /// The guest or its inviter was expelled. The value records who ordered the expulsion, and
     /// when.
     #[error("{} revoked the invitation in SIDECAR_JOIN at {}", .0.host, truncate_to_seconds(.0.at))]
-    GuestExpelled(ActorAndTime),
+    GuestExpelled(AuditStamp),
     /// The server knows no guest with the client's key.
     #[error("it does not know the invitation in SIDECAR_JOIN")]
     UnknownGuest,
@@ -135,7 +135,7 @@ impl TrustState {
     }
 
     fn is_compromised(&self, key: &Key) -> bool {
-        !self.roster.expulsions.is_empty() && self.roster.is_gossip_key_compromised(key_id(key))
+        !self.roster.expulsions.is_empty() && self.roster.is_key_compromised(key_id(key))
     }
 
     /// Whether an expelled host may have one of the valid keys.
@@ -205,15 +205,15 @@ impl TrustState {
         let invitation = self.roster.invitations.get_mut(&fingerprint_of(secret));
         let invitation = invitation.filter(|invitation| invitation.made.fingerprint == own);
         let invitation = invitation.ok_or(TrustRejection::Forgotten)?;
-        let is_recent = |act: &ActorAndTime| {
-            act.fingerprint == peer.fingerprint && now < act.at.plus(INVITATION_REDEEM_RETRY_WINDOW)
+        let is_recent = |act: &AuditStamp| {
+            act.fingerprint == peer.fingerprint && now < act.at.plus(REDEEM_RETRY_WINDOW)
         };
         let is_repeated = invitation.admitted.iter().any(is_recent)
             && self.roster.hosts.contains_key(&peer.fingerprint);
         match invitation.state(now) {
             _ if is_repeated && now < invitation.until => {}
             InvitationState::Open => {
-                invitation.admitted.insert(ActorAndTime {
+                invitation.admitted.insert(AuditStamp {
                     at: now,
                     host: peer.name.clone(),
                     fingerprint: peer.fingerprint,
@@ -295,7 +295,7 @@ impl TrustState {
     pub(crate) fn expel(
         &mut self,
         id: Id,
-        made: ActorAndTime,
+        made: AuditStamp,
         host: &str,
         fingerprints: BTreeSet<Fingerprint>,
     ) {
@@ -309,7 +309,7 @@ impl TrustState {
         for invitation in self.roster.invitations.values_mut() {
             invitation.is_cancelled |= invitation.has_uses_left();
         }
-        self.roster.revoke_access_of_expelled_hosts();
+        self.roster.revoke_expelled_hosts();
     }
 
     /// Records this host's own expulsion, as reported by a member.
@@ -317,7 +317,7 @@ impl TrustState {
         &mut self,
         own: Fingerprint,
         name: &str,
-        expelled_by: ActorAndTime,
+        expelled_by: AuditStamp,
     ) {
         let expulsion = Expulsion {
             made: expelled_by,
@@ -329,7 +329,7 @@ impl TrustState {
         self.roster.expulsions.insert(own, expulsion);
         // Also remove this host's earlier key pairs, which would look like new hosts with its name.
         self.roster.hosts.retain(|_, host| host.name != name);
-        self.roster.revoke_access_of_expelled_hosts();
+        self.roster.revoke_expelled_hosts();
     }
 
     /// Returns the keys for the next step of the rotation that follows an expulsion, or `None` once
@@ -339,7 +339,7 @@ impl TrustState {
     pub(crate) fn next_expulsion_step(&self, new_key: Key) -> Option<KeyDocument> {
         let document = &self.document;
         if !self.is_compromised(document.primary()) {
-            let retire = || document.with_matching_keys_retired(|key| self.is_compromised(key));
+            let retire = || document.with_keys_retired(|key| self.is_compromised(key));
             return self.has_compromised_key().then(retire);
         }
         if document
@@ -351,7 +351,7 @@ impl TrustState {
         // If the keyring is full, retire the old keys first.
         let after_retiring_old_keys = || {
             document
-                .without_former_primary_keys()
+                .without_former_primaries()
                 .with_next_key(new_key.clone())
         };
         document

@@ -167,29 +167,29 @@ fn measure_false_deaths(minutes: f64, hours: Option<f64>) {
     while !enough(&network) {
         network.run_for(30 * SECOND);
     }
-    let tally = network.event_counts();
+    let counts = network.event_counts();
     let hours = (network.elapsed() - virtual_begin).as_secs_f64() / 3600.0;
     println!("# {HOSTS} hosts, 1 % of the datagrams lost, {hours:.2} virtual hours");
-    println!("datagrams lost        {}", tally.lost - before.lost);
+    println!("datagrams lost        {}", counts.lost - before.lost);
     println!(
         "probe rounds          {}",
-        tally.probes_succeeded - before.probes_succeeded
+        counts.probes_succeeded - before.probes_succeeded
     );
     println!(
         "unanswered rounds {}",
-        tally.probes_failed - before.probes_failed
+        counts.probes_failed - before.probes_failed
     );
     println!(
         "rows made suspect     {}",
-        tally.suspicions - before.suspicions
+        counts.suspicions - before.suspicions
     );
     println!(
         "refutations           {}",
-        tally.refutations - before.refutations
+        counts.refutations - before.refutations
     );
     println!(
         "false deaths          {}",
-        tally.deaths_declared - before.deaths_declared
+        counts.deaths_declared - before.deaths_declared
     );
 }
 

@@ -23,7 +23,7 @@ pub use driver::{
     PortSharingOptions, StartError, Stats, start, start_on_shared_port,
 };
 pub use node::{
-    BroadcastPriority, CLUSTER_NAME_BYTES_MAX, ClusterId, ClusterIdAndSeedHash, ClusterIdCodec,
+    BroadcastPriority, CLUSTER_NAME_BYTES_MAX, ClusterAffiliation, ClusterId, ClusterIdCodec,
     Config, Event, LostMember, Member, STREAM_USER_MESSAGE_BYTES_MAX, Subnet, TcpOnlyMember,
 };
 pub use wire::message::{NodeState, ProtocolVersions};

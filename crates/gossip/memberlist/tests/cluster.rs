@@ -134,10 +134,7 @@ fn oversized_broadcast_travels_by_stream() {
     assert_within(&mut network, SECOND, all_have);
     let node = network.node(0).expect("up");
     assert_eq!(
-        (
-            node.counters().broadcasts_by_stream,
-            node.queued_user_broadcast_count()
-        ),
+        (node.counters().broadcasts_by_stream, node.user_queue_len()),
         (1, 0)
     );
 }
@@ -172,7 +169,7 @@ fn application_state_reaches_both_sides_of_a_join() {
 #[test]
 fn tables_are_exchanged_only_if_digests_differ() {
     let mut network = Network::new(8, Instant::now());
-    network.set_omit_tables_if_digests_match(true);
+    network.set_digest_exchanges(true);
     for id in 0..8 {
         let mut config = Network::default_host_config(name(id), id);
         // State exchanges are the only source of information.

@@ -187,13 +187,13 @@ impl Delegate for Brief {
         Bytes::from_static(b"everything")
     }
 
-    fn digest_only_push_pull_request(&self, peer: &Member, members: u64) -> Option<Bytes> {
+    fn digest_only_request(&self, peer: &Member, members: u64) -> Option<Bytes> {
         peer.name
             .starts_with("brief")
             .then(|| with_digest("opening", members))
     }
 
-    fn digest_only_push_pull_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
+    fn digest_only_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
         theirs
             .starts_with(b"opening")
             .then(|| with_digest("reply", members))

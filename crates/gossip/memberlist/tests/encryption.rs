@@ -297,12 +297,12 @@ async fn join_works_with_an_old_key_and_after_a_switch() {
     let (a, _a_events_rx) = start(keyed_config("a", "", &[2, 1])).await;
     let (b, _b_events_rx) = start(keyed_config("b", "", &[1])).await;
     join(&b, &a).await;
-    b.replace_keys_and_verify_flags(ring(&[2, 1]).expect("keys"), false, false)
+    b.replace_encryption(ring(&[2, 1]).expect("keys"), false, false)
         .unwrap();
     assert!(!b.is_encrypting());
     // `a` accepts no plaintext.
     join_fails(&b, a.local_addr()).await;
-    b.replace_keys_and_verify_flags(ring(&[2]).expect("a key"), true, true)
+    b.replace_encryption(ring(&[2]).expect("a key"), true, true)
         .unwrap();
     join(&b, &a).await;
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 #[cfg(test)]
-use catalog::Service;
+use catalog::InstanceRecord;
 use catalog::{Snapshot, Status};
 
 use super::simulated_cluster::SimulatedCluster;
@@ -24,7 +24,7 @@ impl SimulatedCluster {
         let own = self
             .running_hosts()
             .flat_map(|(_, host)| host.own_services());
-        own.map(|service| ((&*service.hostname, &*service.id), service.status))
+        own.map(|record| ((&*record.hostname, &*record.id), record.status))
             .collect()
     }
 
@@ -43,9 +43,9 @@ impl SimulatedCluster {
         let mut audit = WrongRecordCounts::default();
         for (snapshot, hosts) in kinds.into_values() {
             let mut right = 0;
-            for service in snapshot.services().filter(|record| !record.is_tombstone()) {
-                match truth.get(&(&*service.hostname, &*service.id)) {
-                    Some(status) => right += usize::from(*status == service.status),
+            for instance in snapshot.instances().filter(|record| !record.is_tombstone()) {
+                match truth.get(&(&*instance.hostname, &*instance.id)) {
+                    Some(status) => right += usize::from(*status == instance.status),
                     None => audit.zombies += hosts,
                 }
             }
@@ -67,10 +67,10 @@ impl SimulatedCluster {
                 snapshot.members.size(),
                 host.state_machine().counters(),
             ));
-            for record in snapshot.services() {
+            for record in snapshot.instances() {
                 let is = truth.get(&(&*record.hostname, &*record.id)).copied();
                 if is.unwrap_or(Status::Tombstone) != record.status {
-                    let Service {
+                    let InstanceRecord {
                         hostname,
                         id: instance,
                         status,

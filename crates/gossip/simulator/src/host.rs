@@ -4,7 +4,7 @@
 use std::{cell::RefCell, net::SocketAddr, rc::Rc, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use catalog::{Service, Snapshot, Timestamp, WallAndMonotonicTime, json};
+use catalog::{InstanceRecord, Moment, Snapshot, Timestamp, json};
 use memberlist::{
     Event, Member,
     node::{Node, StreamRequest},
@@ -24,9 +24,9 @@ use sys::backoff::Backoff;
 
 /// Builds the update by which discovery would report that a local instance exists and has been
 /// health-checked.
-fn instance_present_update(service: Service) -> LocalInstanceUpdate {
+fn instance_present_update(record: InstanceRecord) -> LocalInstanceUpdate {
     LocalInstanceUpdate::Present {
-        service,
+        record,
         checked: true,
         can_serve: false,
         container_names: Vec::new(),
@@ -45,10 +45,10 @@ pub(super) struct WallClock {
 }
 
 impl WallClock {
-    pub(super) fn now(&self, monotonic: Instant) -> WallAndMonotonicTime {
+    pub(super) fn now(&self, monotonic: Instant) -> Moment {
         let since = monotonic.saturating_duration_since(self.start);
         let right = self.epoch.plus(since).as_unix_nanos();
-        WallAndMonotonicTime {
+        Moment {
             wall: Timestamp::from_unix_nanos(right + self.ahead_ns),
             monotonic,
         }
@@ -62,7 +62,7 @@ pub(super) struct SimulatedHost {
     name: String,
     core: ClusterStateMachine,
     /// Services that run on this host.
-    own: Vec<Service>,
+    own: Vec<InstanceRecord>,
     clock: WallClock,
     seeds: Rc<[SocketAddr]>,
     joined: bool,
@@ -94,7 +94,7 @@ impl SimulatedHost {
     pub(super) fn new_established_member(
         settings: HostSettings,
         replica: CatalogReplica,
-        own: Vec<Service>,
+        own: Vec<InstanceRecord>,
         now: Instant,
     ) -> Self {
         let mut host = Self {
@@ -134,7 +134,7 @@ impl SimulatedHost {
     }
 
     /// The services that run on this host.
-    pub(super) fn own_services(&self) -> &[Service] {
+    pub(super) fn own_services(&self) -> &[InstanceRecord] {
         &self.own
     }
 
@@ -163,22 +163,22 @@ impl SimulatedHost {
         &mut self,
         now: Instant,
         node: &mut Node,
-        change: impl FnOnce(&mut Vec<Service>),
+        change: impl FnOnce(&mut Vec<InstanceRecord>),
     ) -> Vec<StreamRequest> {
         let before = self.own.clone();
         change(&mut self.own);
         let now = self.clock.now(now);
         for gone in &before {
-            if !self.own.iter().any(|service| service.id == gone.id) {
+            if !self.own.iter().any(|record| record.id == gone.id) {
                 let id = gone.id.clone();
                 self.core
                     .handle_local_update(LocalInstanceUpdate::Gone { id }, now);
             }
         }
-        for service in self.own.clone() {
-            if !before.contains(&service) {
+        for record in self.own.clone() {
+            if !before.contains(&record) {
                 self.core
-                    .handle_local_update(instance_present_update(service), now);
+                    .handle_local_update(instance_present_update(record), now);
             }
         }
         self.execute_cluster_actions(now.monotonic, node)
@@ -193,9 +193,9 @@ impl SimulatedHost {
 
     fn announce_own_services(&mut self, now: Instant) {
         let now = self.clock.now(now);
-        for service in self.own.clone() {
+        for record in self.own.clone() {
             self.core
-                .handle_local_update(instance_present_update(service), now);
+                .handle_local_update(instance_present_update(record), now);
         }
     }
 
@@ -243,7 +243,7 @@ impl SimulatedHost {
                 Action::Changed(change) => {
                     let at = now.saturating_duration_since(self.clock.start);
                     let mut watch = self.watch.borrow_mut();
-                    watch.record_arrival(self.id, &change.service, at);
+                    watch.record_arrival(self.id, &change.record, at);
                 }
             }
         }
@@ -315,7 +315,7 @@ impl Application for SimulatedHost {
             .unwrap_or_else(|| json::encode_push_pull_state(ours).into())
     }
 
-    fn app_state_for_push_pull_reply(&self, now: Instant, theirs: &Bytes, _join: bool) -> Bytes {
+    fn push_pull_reply(&self, now: Instant, theirs: &Bytes, _join: bool) -> Bytes {
         anti_entropy::reply_to_opening_message(
             self.catalog_snapshot(),
             theirs,
@@ -323,12 +323,7 @@ impl Application for SimulatedHost {
         )
     }
 
-    fn digest_only_push_pull_request(
-        &self,
-        now: Instant,
-        peer: &Member,
-        members: u64,
-    ) -> Option<Bytes> {
+    fn digest_only_request(&self, now: Instant, peer: &Member, members: u64) -> Option<Bytes> {
         let clock = self.clock.now(now).wall;
         let ours = member_meta::is_agent(&peer.meta);
         ours.then(|| {
@@ -336,15 +331,10 @@ impl Application for SimulatedHost {
         })
     }
 
-    fn digest_only_push_pull_reply(
-        &self,
-        now: Instant,
-        theirs: &Bytes,
-        members: u64,
-    ) -> Option<Bytes> {
+    fn digest_only_reply(&self, now: Instant, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let (ours, clock) = (self.catalog_snapshot(), self.clock.now(now).wall);
         pages::reply_to_page_request(ours, theirs, self.has_joined(), clock)
-            .or_else(|| anti_entropy::reply_to_member_hash_opening(ours, theirs, clock, members))
+            .or_else(|| anti_entropy::reply_to_member_hash(ours, theirs, clock, members))
     }
 
     fn new_after_restart(&self, now: Instant) -> Self {

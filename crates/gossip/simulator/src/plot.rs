@@ -27,8 +27,7 @@ const PANEL_HEIGHT: f64 = 230.0;
 
 /// Shares of hosts, each with its label. For each share, the plot prints how long a change takes to
 /// reach that many hosts.
-const HOST_SHARES_SHOWN_IN_PLOT: [(f64, &str); 3] =
-    [(0.5, "50 %"), (0.99, "99 %"), (0.999, "99.9 %")];
+const PLOTTED_SHARES: [(f64, &str); 3] = [(0.5, "50 %"), (0.99, "99 %"), (0.999, "99.9 %")];
 /// Maximum number of points in a line of the traffic panel. More points would be too close together
 /// to see.
 const TRAFFIC_LINE_POINTS_MAX: usize = 400;
@@ -51,7 +50,7 @@ pub fn render_svg(report: &SimulationReport) -> String {
     ));
     canvas.draw_text("title", (24.0, 34.0), &title);
     canvas.draw_text("note", (24.0, 56.0), &report.settings.describe_run());
-    canvas.draw_change_propagation_panel(report.spread.as_ref());
+    canvas.draw_propagation_panel(report.spread.as_ref());
     canvas.draw_traffic_panel(&report.traffic);
     canvas.0 + "</svg>\n"
 }
@@ -59,7 +58,7 @@ pub fn render_svg(report: &SimulationReport) -> String {
 struct SvgCanvas(String);
 
 impl SvgCanvas {
-    fn draw_change_propagation_panel(&mut self, spread: Option<&ChangePropagationStats>) {
+    fn draw_propagation_panel(&mut self, spread: Option<&ChangePropagationStats>) {
         let heading = "Hosts that know of a change, by the time since the change";
         let Some(spread) = spread else {
             return self.draw_heading(PROPAGATION_PANEL_TOP_Y, heading, "no change was made");
@@ -74,7 +73,7 @@ impl SvgCanvas {
         self.draw_heading(
             PROPAGATION_PANEL_TOP_Y,
             heading,
-            &spread.describe_changes_reaching_all_hosts(),
+            &spread.describe_completion(),
         );
         let x = Axis::logarithmic(1.0, last.ms, units::format_millis);
         let y = Axis::linear(100.0, |percent| format!("{percent} %"));
@@ -83,10 +82,7 @@ impl SvgCanvas {
         points.extend((spread.curve.iter()).map(|point| (point.ms, point.share * 100.0)));
         points.push((f64::INFINITY, last.share * 100.0));
         self.draw_panel(PROPAGATION_PANEL_TOP_Y, &x, &y, &[("mean", points)]);
-        for ((share, name), below_top) in HOST_SHARES_SHOWN_IN_PLOT
-            .into_iter()
-            .zip([176.0, 198.0, 220.0])
-        {
+        for ((share, name), below_top) in PLOTTED_SHARES.into_iter().zip([176.0, 198.0, 220.0]) {
             if let Some(point) = spread.curve.iter().find(|point| point.share >= share) {
                 let label = format!("{name}: {}", units::format_millis(point.ms.max(0.0)));
                 self.draw_text(

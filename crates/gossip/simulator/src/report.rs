@@ -126,7 +126,7 @@ pub struct ChangePropagationStats {
 
 impl ChangePropagationStats {
     /// Describes how many changes have reached every host.
-    pub(super) fn describe_changes_reaching_all_hosts(&self) -> String {
+    pub(super) fn describe_completion(&self) -> String {
         let everywhere = units::format_count(self.changes_everywhere as u64);
         let changes = units::format_count_with_noun(self.changes, "change");
         format!("{everywhere} of {changes} reached all")

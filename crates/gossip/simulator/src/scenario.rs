@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catalog::Service;
+use catalog::InstanceRecord;
 use memberlist::sim::HostId;
 use rand::{RngExt, SeedableRng, seq::SliceRandom};
 use rand_pcg::Pcg64Mcg;
@@ -22,7 +22,7 @@ const CHURN_INSTANCES: usize = 100;
 /// Maximum number of instances replaced in a deployment.
 const DEPLOYMENT_INSTANCES_MAX: usize = 100;
 /// How long to wait at the end of a scenario for changes that have not reached all hosts.
-const CHANGE_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the network profile `partition` splits the cluster, each time for
 /// [`PARTITION_DURATION`].
 const PARTITION_INTERVAL: Duration = Duration::from_secs(20);
@@ -96,7 +96,7 @@ impl ScenarioRun<'_> {
             let delay = Duration::from_millis(400).mul_f64(0.75 + 0.5 * self.rng.random::<f64>());
             self.advance_virtual_time(delay);
         }
-        self.wait_until_changes_reach_all();
+        self.wait_for_propagation();
     }
 
     fn run_churn(&mut self, time: Duration) {
@@ -111,7 +111,7 @@ impl ScenarioRun<'_> {
             instance = (instance + 1) % CHURN_INSTANCES;
             self.advance_virtual_time(SECOND / self.options.rate);
         }
-        self.wait_until_changes_reach_all();
+        self.wait_for_propagation();
     }
 
     fn run_deploy(&mut self, time: Duration) {
@@ -122,9 +122,9 @@ impl ScenarioRun<'_> {
         let delay = time / u32::try_from(instances).unwrap_or(u32::MAX);
         for &host in &hosts[..instances] {
             let (old, new) = (instance_id(host, 0), instance_id(host, 0xf0_0000));
-            let successor = |own: &mut Vec<Service>| {
+            let successor = |own: &mut Vec<InstanceRecord>| {
                 if let Some(first) = own.iter().find(|own| own.id == old).cloned() {
-                    own.push(Service {
+                    own.push(InstanceRecord {
                         id: new.clone(),
                         image: format!("{}-next", first.image),
                         ..first
@@ -133,11 +133,11 @@ impl ScenarioRun<'_> {
             };
             self.cluster.change_services(host, &new, true, successor);
             self.advance_virtual_time(delay / 2);
-            let retire = |own: &mut Vec<Service>| own.retain(|own| own.id != old);
+            let retire = |own: &mut Vec<InstanceRecord>| own.retain(|own| own.id != old);
             self.cluster.change_services(host, &old, true, retire);
             self.advance_virtual_time(delay / 2);
         }
-        self.wait_until_changes_reach_all();
+        self.wait_for_propagation();
     }
 
     fn run_join(&mut self) -> anyhow::Result<()> {
@@ -155,7 +155,7 @@ impl ScenarioRun<'_> {
         self.cluster.network.crash(last);
         self.phase = "host joins";
         self.cluster.network.restart(last)?;
-        self.measure_time_to_convergence("a host that starts agrees with all others", 60 * SECOND);
+        self.measure_convergence("a host that starts agrees with all others", 60 * SECOND);
         Ok(())
     }
 
@@ -179,7 +179,7 @@ impl ScenarioRun<'_> {
             self.cluster.network.restart(host)?;
         }
         self.phase = "rack returns";
-        self.measure_time_to_convergence("all agree after the rack is back", 2 * time);
+        self.measure_convergence("all agree after the rack is back", 2 * time);
         Ok(())
     }
 
@@ -200,10 +200,7 @@ impl ScenarioRun<'_> {
             self.advance_virtual_time(delay);
         }
         self.phase = "after the last start";
-        self.measure_time_to_convergence(
-            "all agree after the last start",
-            2 * CHANGE_PROPAGATION_TIMEOUT,
-        );
+        self.measure_convergence("all agree after the last start", 2 * PROPAGATION_TIMEOUT);
         Ok(())
     }
 
@@ -230,15 +227,12 @@ impl ScenarioRun<'_> {
         self.phase = "together again";
         let apart: Vec<usize> = self.cluster.member_count_per_host().collect();
         let event = "the first to see more than its part";
-        self.measure_time_until(event, 2 * CHANGE_PROPAGATION_TIMEOUT, |cluster| {
+        self.measure_time_until(event, 2 * PROPAGATION_TIMEOUT, |cluster| {
             let mut counts = cluster.member_count_per_host().zip(&apart);
             counts.any(|(members, before)| members > *before)
         });
         self.controls_partitions = false;
-        self.measure_time_to_convergence(
-            "identical digests after that",
-            4 * CHANGE_PROPAGATION_TIMEOUT,
-        );
+        self.measure_convergence("identical digests after that", 4 * PROPAGATION_TIMEOUT);
     }
 
     /// Assigns each host randomly to one of `parts` parts.
@@ -257,16 +251,16 @@ impl ScenarioRun<'_> {
     }
 
     /// Waits until all changes have reached all hosts, or until a timeout.
-    fn wait_until_changes_reach_all(&mut self) {
+    fn wait_for_propagation(&mut self) {
         self.phase = "the last to hear";
-        let end = self.cluster.elapsed() + CHANGE_PROPAGATION_TIMEOUT;
+        let end = self.cluster.elapsed() + PROPAGATION_TIMEOUT;
         while self.cluster.elapsed() < end && !self.cluster.watch.borrow().have_all_changes_spread()
         {
             self.advance_virtual_time(SIMULATION_STEP);
         }
     }
 
-    fn measure_time_to_convergence(&mut self, name: &'static str, limit: Duration) {
+    fn measure_convergence(&mut self, name: &'static str, limit: Duration) {
         self.measure_time_until(name, limit, SimulatedCluster::has_converged);
     }
 

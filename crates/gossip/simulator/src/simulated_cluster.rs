@@ -9,11 +9,10 @@ use std::{
 };
 
 use catalog::{
-    CatalogState, Port, RecordAuthor, RecordExpiryPolicy, Service, Status, Timestamp,
-    WallAndMonotonicTime,
+    CatalogState, InstanceRecord, Moment, Port, RecordAuthor, RecordExpiryPolicy, Status, Timestamp,
 };
 use memberlist::{
-    ClusterIdAndSeedHash,
+    ClusterAffiliation,
     sim::{HostId, Network, NetworkFaults, SentTraffic},
 };
 use sys::version::Version;
@@ -109,7 +108,7 @@ impl SimulatedCluster {
         network.set_faults(faults);
 
         let epoch = start_time();
-        let now = WallAndMonotonicTime {
+        let now = Moment {
             wall: epoch,
             monotonic: start,
         };
@@ -148,10 +147,8 @@ impl SimulatedCluster {
                 watch: watch.clone(),
             };
             let state = &states[usize::from(id >= first)];
-            let replica = CatalogReplica::from_existing_state(
-                state.clone_with_local_hostname(&host_name(id)),
-                now,
-            );
+            let replica =
+                CatalogReplica::from_existing_state(state.clone_with_hostname(&host_name(id)), now);
             let own = (0..services)
                 .map(|service| initial_instance(id, service, epoch))
                 .collect();
@@ -192,7 +189,7 @@ impl SimulatedCluster {
         id: HostId,
         instance: &str,
         measure_spread: bool,
-        change: impl FnOnce(&mut Vec<Service>),
+        change: impl FnOnce(&mut Vec<InstanceRecord>),
     ) {
         self.network.with_application(id, |host, now, node| {
             host.change_services(now, node, change)
@@ -218,11 +215,11 @@ impl SimulatedCluster {
     /// Moves an instance to the next health status in the cycle alive, unhealthy, unknown. With
     /// only two statuses, a host that missed one change would see no difference after the next one;
     /// with three, it does.
-    pub(super) fn cycle_health_status(&mut self, id: HostId, service: usize, measure_spread: bool) {
-        let instance = instance_id(id, service);
+    pub(super) fn cycle_health_status(&mut self, id: HostId, record: usize, measure_spread: bool) {
+        let instance = instance_id(id, record);
         self.change_services(id, &instance, measure_spread, |own| {
-            for service in own.iter_mut().filter(|own| own.id == instance) {
-                service.status = match service.status {
+            for record in own.iter_mut().filter(|own| own.id == instance) {
+                record.status = match record.status {
                     Status::Alive => Status::Unhealthy,
                     Status::Unhealthy => Status::Unknown,
                     _ => Status::Alive,
@@ -243,7 +240,7 @@ impl SimulatedCluster {
                 number: env!("CARGO_PKG_VERSION"),
                 commit: "simulated",
             }),
-            membership: Some(ClusterIdAndSeedHash {
+            affiliation: Some(ClusterAffiliation {
                 cluster: None,
                 seeds: 0,
             }),
@@ -251,7 +248,7 @@ impl SimulatedCluster {
         };
         let config = self.network.config_mut(id);
         config.meta = meta.encode()?;
-        config.membership = Some(member_meta::CLUSTER_ID_AND_SEED_HASH_CODEC);
+        config.affiliation_codec = Some(member_meta::AFFILIATION_CODEC);
         Ok(self.network.restart(id)?)
     }
 
@@ -315,9 +312,9 @@ pub(super) fn instance_id(host: HostId, service: usize) -> String {
 
 /// Returns the record of an instance that a host runs at the start of the simulation. `service` is
 /// the number of its service.
-pub(super) fn initial_instance(host: HostId, service: usize, created: Timestamp) -> Service {
+pub(super) fn initial_instance(host: HostId, service: usize, created: Timestamp) -> InstanceRecord {
     let [_, _, high, low] = (host as u32 + 1).to_be_bytes();
-    Service {
+    InstanceRecord {
         id: instance_id(host, service),
         name: format!("service-{service:03}"),
         image: format!("team/service-{service:03}:1.2.3"),
@@ -328,7 +325,7 @@ pub(super) fn initial_instance(host: HostId, service: usize, created: Timestamp)
             port: 32_768 + (service % 16_384) as u16,
             service_port: 8000 + (service % 16_384) as u16,
             ip: format!("10.0.{high}.{low}"),
-            access: catalog::PortReachability::Public,
+            reachability: catalog::PortReachability::Public,
             claim_state: catalog::ServicePortOwnership::Holding,
         }]),
         updated: created,

@@ -76,7 +76,7 @@ impl TextReportWriter {
         }
         let missing = units::format_count(spread.missing);
         let pairs = units::format_count(spread.heard + spread.missing);
-        let reach = spread.describe_changes_reaching_all_hosts();
+        let reach = spread.describe_completion();
         let line = format!("  {reach}; {missing} of {pairs} arrivals missing");
         self.write_line(LineStyle::bad_if(spread.missing > 0), &line);
         if let Some(slowest) = &spread.slowest_change {

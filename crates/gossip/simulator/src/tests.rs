@@ -99,9 +99,9 @@ impl FaultRun {
                 self.record("replace", host);
                 self.fresh += 1;
                 let id = instance_id(host, 0xa0_0000 + self.fresh);
-                let replace = |own: &mut Vec<catalog::Service>| {
+                let replace = |own: &mut Vec<catalog::InstanceRecord>| {
                     let first = own.remove(0);
-                    own.push(catalog::Service {
+                    own.push(catalog::InstanceRecord {
                         id: id.clone(),
                         status: catalog::Status::Alive,
                         ..first
@@ -330,7 +330,7 @@ fn burst_does_not_delay_the_change_of_another_host() {
     let mut cluster = calm_cluster(20);
     cluster.change_services(3, "", false, |own| {
         let first = own[0].clone();
-        own.extend((0..500).map(|at| catalog::Service {
+        own.extend((0..500).map(|at| catalog::InstanceRecord {
             id: instance_id(3, 1000 + at),
             ..first.clone()
         }));
@@ -377,7 +377,7 @@ fn deploy(cluster: &mut SimulatedCluster, host: HostId, first: usize, count: usi
         .collect();
     cluster.change_services(host, "", false, |own| {
         let old = own[0].clone();
-        own.extend(ids.iter().map(|id| catalog::Service {
+        own.extend(ids.iter().map(|id| catalog::InstanceRecord {
             id: id.clone(),
             ..old.clone()
         }));

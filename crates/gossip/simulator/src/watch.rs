@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use catalog::{Service, Timestamp};
+use catalog::{InstanceRecord, Timestamp};
 use memberlist::sim::HostId;
 
 use super::report::{ChangePropagationStats, PropagationDelayRecorder};
@@ -45,7 +45,7 @@ impl ChangePropagationTracker {
     /// of changes, further records are not tracked.
     pub(super) fn start_tracking_change(
         &mut self,
-        record: &Service,
+        record: &InstanceRecord,
         pending_hosts: Vec<bool>,
         at: Duration,
     ) {
@@ -68,7 +68,7 @@ impl ChangePropagationTracker {
     }
 
     /// Records that `record` has arrived in the catalog of `host` at the time `at`.
-    pub(super) fn record_arrival(&mut self, host: HostId, record: &Service, at: Duration) {
+    pub(super) fn record_arrival(&mut self, host: HostId, record: &InstanceRecord, at: Duration) {
         if self.pending.is_empty() {
             return;
         }

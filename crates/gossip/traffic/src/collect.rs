@@ -16,10 +16,10 @@ use crate::{HostTrafficHandle, TrafficQuery, TrafficSummary, report::HostTraffic
 
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time between two traffic summaries. In a large cluster, the minimum is instead
-/// [`SUMMARY_REFRESH_INTERVAL_PER_HOST`] times the number of peers. Querying one peer takes less
+/// [`REFRESH_INTERVAL_PER_HOST`] times the number of peers. Querying one peer takes less
 /// than 0.5 ms of CPU time, so this keeps the CPU load low at any cluster size.
-const SUMMARY_REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(2);
-const SUMMARY_REFRESH_INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
 /// Limit on the average bandwidth for the peers' responses, before compression. The refresh
 /// interval grows to stay below it. This also bounds the traffic to the web page, because a summary
 /// is smaller than the responses it is made from.
@@ -75,15 +75,12 @@ impl ClusterTrafficCollector {
             self.own.refresh_and_get_history(),
             self.query_all_agents(&host, &query)
         );
-        let (query, peers) = self
-            .query_missing_instance_stats(&host, &hour, query, peers)
-            .await;
+        let (query, peers) = self.query_instance_stats(&host, &hour, query, peers).await;
         let guests = self.own.connected_guest_names();
         run_blocking_work(move || {
             let mut own = hour.report(&query);
             own.guests = guests;
-            let refresh =
-                summary_refresh_interval(peers.len(), bytes_transferred_per_summary(&own, &peers));
+            let refresh = summary_refresh_interval(peers.len(), bytes_per_summary(&own, &peers));
             let mut responses = Vec::with_capacity(peers.len() + 1);
             for (member, response) in peers {
                 responses.push((member.name, decode_response(response)));
@@ -96,7 +93,7 @@ impl ClusterTrafficCollector {
                 if responses.iter().any(|(name, _)| *name == host.name) {
                     continue;
                 }
-                if let Some(reason) = departed_host_missing_stats_reason(host, window_start) {
+                if let Some(reason) = missing_stats_reason(host, window_start) {
                     responses.push((host.name.clone(), Err(reason.to_owned())));
                 }
             }
@@ -139,10 +136,7 @@ impl ClusterTrafficCollector {
 
 /// Returns the reason to show for the missing calls of a former member. Returns `None` if that host
 /// cannot have made any calls since `window_start`.
-fn departed_host_missing_stats_reason(
-    host: &DepartedHost,
-    window_start: Timestamp,
-) -> Option<&'static str> {
+fn missing_stats_reason(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
     match host.departure {
         _ if host.kind == Some(Kind::Foreign) => None,
         // Always report a dead host as missing. Its proxy may still serve clients, if only its
@@ -166,7 +160,7 @@ fn decode_response(
 }
 
 /// Returns how many bytes are sent over the network to produce and deliver one summary.
-fn bytes_transferred_per_summary(own: &HostTrafficReport, peers: &PeerResponses) -> usize {
+fn bytes_per_summary(own: &HostTrafficReport, peers: &PeerResponses) -> usize {
     let responses = peers
         .iter()
         .filter_map(|(_, response)| response.as_ref().ok());
@@ -179,11 +173,9 @@ fn bytes_transferred_per_summary(own: &HostTrafficReport, peers: &PeerResponses)
 
 /// Returns a refresh interval that keeps summaries cheap, however large the cluster is.
 fn summary_refresh_interval(peers: usize, bytes: usize) -> Duration {
-    let for_processor = SUMMARY_REFRESH_INTERVAL_PER_HOST.mul_f64(peers as f64);
+    let for_processor = REFRESH_INTERVAL_PER_HOST.mul_f64(peers as f64);
     let for_network = Duration::from_secs_f64(bytes as f64 / RESPONSE_BYTES_PER_SECOND_MAX);
-    SUMMARY_REFRESH_INTERVAL_MIN
-        .max(for_processor)
-        .max(for_network)
+    REFRESH_INTERVAL_MIN.max(for_processor).max(for_network)
 }
 
 #[cfg(test)]
@@ -222,11 +214,7 @@ mod tests {
                 last_heard: Some(time(at)),
                 instances: Vec::new(),
             };
-            assert_eq!(
-                departed_host_missing_stats_reason(&host, time(100)),
-                expected,
-                "{host:?}"
-            );
+            assert_eq!(missing_stats_reason(&host, time(100)), expected, "{host:?}");
         }
     }
 

@@ -16,7 +16,7 @@ use crate::{
 impl ClusterTrafficCollector {
     /// Queries again those peers whose responses lack per-instance stats for a service that has
     /// errors. Returns the new query, and the responses of all peers.
-    pub(crate) async fn query_missing_instance_stats(
+    pub(crate) async fn query_instance_stats(
         &self,
         from: &str,
         history: &TrafficHistory,
@@ -28,7 +28,7 @@ impl ClusterTrafficCollector {
         }
         let history = history.clone();
         let planning = sys::task::run_blocking_work(move || {
-            let (query, members) = plan_follow_up_traffic_query(&history, query, &peers);
+            let (query, members) = plan_follow_up(&history, query, &peers);
             (query, members, peers)
         });
         let (query, members, mut peers) = planning.await;
@@ -43,7 +43,7 @@ impl ClusterTrafficCollector {
 }
 
 /// Returns the follow-up query and the members to send it to.
-fn plan_follow_up_traffic_query(
+fn plan_follow_up(
     history: &TrafficHistory,
     mut query: TrafficQuery,
     peers: &PeerResponses,

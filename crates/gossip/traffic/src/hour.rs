@@ -165,7 +165,7 @@ impl TrafficHistory {
                     without_instances += slice.length;
                 }
             }
-            for (step, weight) in overlapped_rate_curve_steps(age, slice.length) {
+            for (step, weight) in overlapped_steps(age, slice.length) {
                 for row in rows() {
                     let curve = &mut table.row_or_insert(&row.name, row.unit).curve;
                     curve.resize(RATE_CURVE_POINTS, 0.0);
@@ -234,10 +234,7 @@ impl TrafficHistory {
 /// Returns the index of each step of the rate curve that a time slice overlaps, with a weight.
 /// Multiplying the slice's call count by the weight gives the calls per second that it adds to the
 /// step.
-fn overlapped_rate_curve_steps(
-    age: Duration,
-    length: Duration,
-) -> impl Iterator<Item = (usize, f32)> {
+fn overlapped_steps(age: Duration, length: Duration) -> impl Iterator<Item = (usize, f32)> {
     let ages = (0..).map(|number| RATE_CURVE_STEP * number);
     let steps = (0..RATE_CURVE_POINTS).rev().zip(ages);
     steps.filter_map(move |(step, end)| {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use catalog::Snapshot;
-use discovery::{CallerIpOrCgroup, ContainerIndexByIpAndCgroup, DiscoveryStatus};
+use discovery::{CallerIndex, CallerKey, DiscoveryStatus};
 use proxy::{
     calls::{
         CallCountUnit, CallCounterReadContext, CallCountsFromClient, CallSource, Histogram,
@@ -32,15 +32,15 @@ use crate::{
 };
 
 /// Minimum interval between two periodic samples. Between this and
-/// [`PERIODIC_SAMPLE_INTERVAL_MAX`], the interval is chosen so that sampling takes 1 % of the time.
-const PERIODIC_SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(10);
-const PERIODIC_SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(60);
-const PERIODIC_SAMPLING_COST_DIVISOR: u32 = 100;
+/// [`PERIODIC_INTERVAL_MAX`], the interval is chosen so that sampling takes 1 % of the time.
+const PERIODIC_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const PERIODIC_COST_DIVISOR: u32 = 100;
 /// Minimum time between two samples that queries trigger. If sampling is slow,
-/// `ON_DEMAND_SAMPLING_COST_DIVISOR` extends the interval, so that sampling takes at most a fifth
+/// `ON_DEMAND_COST_DIVISOR` extends the interval, so that sampling takes at most a fifth
 /// of the time.
-const ON_DEMAND_SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
-const ON_DEMAND_SAMPLING_COST_DIVISOR: u32 = 5;
+const ON_DEMAND_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const ON_DEMAND_COST_DIVISOR: u32 = 5;
 /// How long to wait for discovery to report a new container that has already made a call.
 const CALLER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a query waits for a new sample.
@@ -89,7 +89,7 @@ impl HostTrafficHandle {
     pub fn call_totals_by_service(&self, routes: &Routes) -> BTreeMap<String, ServiceTotals> {
         self.request_traffic_sample();
         let mut totals = lock(&self.totals).clone();
-        totals.add_zero_totals_for_routed_services(routes);
+        totals.add_routed_services(routes);
         totals.0
     }
 
@@ -159,15 +159,15 @@ impl TrafficRecorder {
             // The view may have changed while sampling.
             let newest = self.views_rx.borrow().clone();
             lock(&traffic.totals).add_call_counts(&calls, &newest.routes);
-            let containers = self.wait_for_new_caller_containers(&calls, &unnamed).await;
+            let containers = self.wait_for_new_callers(&calls, &unnamed).await;
             unnamed = unidentified_callers(&calls, &containers);
             let mut sample = DataPlaneTrafficSample {
                 error,
                 is_uncounted: !self.planes.counts_calls(),
-                ..group_calls_into_traffic_sample(&calls, &containers, &view.catalog.hostname)
+                ..group_into_sample(&calls, &containers, &view.catalog.hostname)
             };
             for calls in counts.instances {
-                add_instance_calls_to_sample(&mut sample, calls, &newest.catalog);
+                add_instance_calls(&mut sample, calls, &newest.catalog);
             }
             lock(&traffic.guests).drain_into_sample(&mut sample);
             if let Some(member_tx) = &self.member_tx {
@@ -187,11 +187,11 @@ impl TrafficRecorder {
     /// Waits briefly for discovery to report the containers of new callers, and returns the
     /// container index. Does not wait for the callers in `unnamed`: they already had no name in the
     /// last sample, so they are not new containers.
-    async fn wait_for_new_caller_containers(
+    async fn wait_for_new_callers(
         &mut self,
         calls: &[CallCountsFromClient],
-        unnamed: &BTreeSet<CallerIpOrCgroup>,
-    ) -> Arc<ContainerIndexByIpAndCgroup> {
+        unnamed: &BTreeSet<CallerKey>,
+    ) -> Arc<CallerIndex> {
         let named = self.sources_rx.wait_for(|sources| {
             unidentified_callers(calls, &sources.containers).is_subset(unnamed)
         });
@@ -209,14 +209,11 @@ impl TrafficRecorder {
         took: Duration,
         has_host_network: bool,
     ) {
-        let interval = (took * PERIODIC_SAMPLING_COST_DIVISOR)
-            .clamp(PERIODIC_SAMPLE_INTERVAL_MIN, PERIODIC_SAMPLE_INTERVAL_MAX);
+        let interval =
+            (took * PERIODIC_COST_DIVISOR).clamp(PERIODIC_INTERVAL_MIN, PERIODIC_INTERVAL_MAX);
         let sample_requested = async {
             // A query that arrives during this sleep is not lost: `Notify` keeps one permit.
-            sleep_until(
-                began + ON_DEMAND_SAMPLE_INTERVAL_MIN.max(took * ON_DEMAND_SAMPLING_COST_DIVISOR),
-            )
-            .await;
+            sleep_until(began + ON_DEMAND_INTERVAL_MIN.max(took * ON_DEMAND_COST_DIVISOR)).await;
             traffic.wanted.notified().await;
         };
         let host_network_changed = async {
@@ -237,7 +234,7 @@ impl TrafficRecorder {
     }
 }
 
-fn caller_name(source: CallSource, containers: &ContainerIndexByIpAndCgroup) -> Option<&str> {
+fn caller_name(source: CallSource, containers: &CallerIndex) -> Option<&str> {
     match source {
         CallSource::Address { ip, connected } => containers.service_name_at(ip, connected),
         CallSource::ControlGroup(id) => containers.name_by_cgroup(id),
@@ -247,13 +244,13 @@ fn caller_name(source: CallSource, containers: &ContainerIndexByIpAndCgroup) -> 
 
 fn unidentified_callers(
     calls: &[CallCountsFromClient],
-    containers: &ContainerIndexByIpAndCgroup,
-) -> BTreeSet<CallerIpOrCgroup> {
+    containers: &CallerIndex,
+) -> BTreeSet<CallerKey> {
     let sources = calls.iter().map(|calls| calls.source);
     let unnamed = sources.filter(|source| caller_name(*source, containers).is_none());
     let origins = unnamed.filter_map(|source| match source {
-        CallSource::Address { ip, .. } => Some(CallerIpOrCgroup::Address(ip)),
-        CallSource::ControlGroup(id) => Some(CallerIpOrCgroup::ControlGroup(id)),
+        CallSource::Address { ip, .. } => Some(CallerKey::Address(ip)),
+        CallSource::ControlGroup(id) => Some(CallerKey::ControlGroup(id)),
         CallSource::Unknown | CallSource::Host => None,
     });
     origins.collect()
@@ -269,9 +266,9 @@ fn empty_caller_row(kind: CallerKind, name: &str) -> CallerTrafficRow {
 
 /// Groups call counts by service and caller. Calls since the last sample go into the sample's
 /// `calls` table. Open connections and waiting requests go into its `open` table.
-fn group_calls_into_traffic_sample(
+fn group_into_sample(
     calls: &[CallCountsFromClient],
-    containers: &ContainerIndexByIpAndCgroup,
+    containers: &CallerIndex,
     host: &str,
 ) -> DataPlaneTrafficSample {
     let mut sample = DataPlaneTrafficSample::default();
@@ -319,7 +316,7 @@ fn group_calls_into_traffic_sample(
     sample
 }
 
-fn add_instance_calls_to_sample(
+fn add_instance_calls(
     sample: &mut DataPlaneTrafficSample,
     calls: InstanceCallCounts,
     catalog: &Snapshot,

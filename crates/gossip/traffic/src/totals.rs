@@ -41,7 +41,7 @@ impl TotalsByService {
     /// Adds zero counts for the services that have a route but no calls yet. Otherwise a service's
     /// error metric would first appear with its first error, and monitoring would not see that
     /// error as an increase.
-    pub(crate) fn add_zero_totals_for_routed_services(&mut self, routes: &Routes) {
+    pub(crate) fn add_routed_services(&mut self, routes: &Routes) {
         for name in routed_services(routes) {
             self.get_or_insert_within_limit(name);
         }
@@ -85,7 +85,7 @@ mod tests {
             }
             .into(),
         );
-        totals.add_zero_totals_for_routed_services(&routes);
+        totals.add_routed_services(&routes);
         assert_eq!(totals.0["web"], ServiceTotals::default());
         totals.add_call_counts(&failed, &routes);
         totals.add_call_counts(&[], &routes);

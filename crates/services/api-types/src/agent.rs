@@ -35,7 +35,7 @@ impl AgentStatus {
         let is_stale = self
             .awaited
             .iter()
-            .any(|part| part == RoutingView::PENDING_STEP_CATALOG_SYNC);
+            .any(|part| part == RoutingView::CATALOG_SYNC_STEP);
         is_stale.then(|| {
             Problem::warning("cluster", "this view of the cluster may be out of date")
                 .with_cause("no cluster member responds")

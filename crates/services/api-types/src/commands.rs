@@ -52,7 +52,7 @@ pub struct DeployLockResponse {
 /// new instances on this host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Hold")]
-pub struct NewInstanceTrafficHoldState {
+pub struct TrafficHoldState {
     /// Whether the service has a hold now.
     pub held: bool,
 }
@@ -149,13 +149,13 @@ pub struct GossipKeyChangeResponse {
     /// Whether the change is complete.
     pub done: bool,
     /// Hosts that have not applied the change.
-    pub hosts: Vec<GossipKeyChangeHostProblem>,
+    pub hosts: Vec<KeyChangeProblem>,
 }
 
 /// A host that has not applied a change of the gossip keys.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "HostProblem")]
-pub struct GossipKeyChangeHostProblem {
+pub struct KeyChangeProblem {
     pub name: String,
     pub problem: String,
 }

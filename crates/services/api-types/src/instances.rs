@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{PortReachability, Service, Snapshot, Status, Timestamp};
+use catalog::{InstanceRecord, PortReachability, Snapshot, Status, Timestamp};
 use health::CheckStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -103,13 +103,13 @@ pub struct Port {
     pub observed: bool,
 }
 
-impl From<&Service> for Instance {
-    fn from(service: &Service) -> Self {
-        let declared = service
+impl From<&InstanceRecord> for Instance {
+    fn from(record: &InstanceRecord) -> Self {
+        let declared = record
             .port_list()
             .len()
-            .saturating_sub(service.tags.undeclared_port_count());
-        let ports = service
+            .saturating_sub(record.tags.undeclared_port_count());
+        let ports = record
             .port_list()
             .iter()
             .enumerate()
@@ -119,51 +119,47 @@ impl From<&Service> for Instance {
                 port: port.port,
                 service_port: port.service_port,
                 ip: port.ip.clone(),
-                private: match port.access {
+                private: match port.reachability {
                     PortReachability::Public => None,
                     PortReachability::Tunnel => Some(PrivateAccess::Tunnel),
                     PortReachability::Local => Some(PrivateAccess::Local),
                 },
             });
         Self {
-            id: service.id.clone(),
-            name: service.name.clone(),
-            image: service.image.clone(),
-            version: service.image_tag().to_owned(),
-            hostname: service.hostname.clone(),
-            status: service.status.into(),
+            id: record.id.clone(),
+            name: record.name.clone(),
+            image: record.image.clone(),
+            version: record.image_tag().to_owned(),
+            hostname: record.hostname.clone(),
+            status: record.status.into(),
             down: false,
-            created: service.created.to_string(),
-            updated: service.updated.to_string(),
-            mode: proxy_mode_of(service),
-            weight: service.weight(),
+            created: record.created.to_string(),
+            updated: record.updated.to_string(),
+            mode: proxy_mode_of(record),
+            weight: record.weight(),
             ports: ports.collect(),
-            sticky: service.tags.sticky_mode().map(|sticky| sticky.to_string()),
-            backup: service.tags.is_backup(),
-            closes: service.tags.closes_connections_on_failure(),
-            project: service.compose_project_name().map(|name| InstanceProject {
+            sticky: record.tags.sticky_mode().map(|sticky| sticky.to_string()),
+            backup: record.tags.is_backup(),
+            closes: record.tags.closes_on_failure(),
+            project: record.compose_project_name().map(|name| InstanceProject {
                 name: name.to_owned(),
-                services: service
-                    .tags
-                    .compose_service_names()
-                    .map(str::to_owned)
-                    .collect(),
-                data: service.tags.stores_local_data(),
+                services: record.tags.compose_services().map(str::to_owned).collect(),
+                data: record.tags.stores_local_data(),
             }),
         }
     }
 }
 
 /// Returns the mode in which the instance is routed; an unknown mode is returned unchanged.
-pub fn proxy_mode_of(service: &Service) -> Mode {
-    service
+pub fn proxy_mode_of(record: &InstanceRecord) -> Mode {
+    record
         .parsed_proxy_mode()
-        .map_or_else(|| service.proxy_mode.as_str().into(), Mode::from)
+        .map_or_else(|| record.proxy_mode.as_str().into(), Mode::from)
 }
 
 impl Instance {
     /// Converts a catalog record. `snapshot` is used to find out whether the record's host is dead.
-    pub fn from_record(snapshot: &Snapshot, record: &Service) -> Self {
+    pub fn from_record(snapshot: &Snapshot, record: &InstanceRecord) -> Self {
         Self {
             down: snapshot.is_tombstoned_by_host_death(record),
             ..record.into()
@@ -219,7 +215,7 @@ impl Instance {
 
     /// Returns the ports that clients reach through stand-ins: those that are private (their
     /// address is valid only on their own host) and have no service port.
-    pub fn private_ports_behind_stand_ins(&self) -> impl Iterator<Item = &Port> {
+    pub fn ports_behind_stand_ins(&self) -> impl Iterator<Item = &Port> {
         self.ports
             .iter()
             .filter(|port| port.service_port == 0 && port.private.is_some())
@@ -228,7 +224,7 @@ impl Instance {
     /// Returns whether other hosts cannot reach one of the instance's ports. That is the case if
     /// the port is private (its address is valid only on its own host), and that host has no gossip
     /// key, which tunnels require.
-    pub fn has_untunnelled_private_port(&self) -> bool {
+    pub fn has_untunnelled_port(&self) -> bool {
         self.ports
             .iter()
             .any(|port| port.private == Some(PrivateAccess::Local))
@@ -298,7 +294,7 @@ pub struct AgentHostContainer {
 /// host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Named")]
-pub struct ServiceOrContainerLookupResponse {
+pub struct NameLookupResponse {
     /// Number of instances of the service with this name, across all hosts. Removed instances are
     /// not counted.
     pub instances: usize,

@@ -9,6 +9,6 @@ mod instances;
 pub mod selection;
 mod string_enums;
 
-pub use discovery::docker::inventory::ProjectContainersAndVolumesByHost;
+pub use discovery::docker::inventory::ProjectInventory;
 
 pub use self::{agent::*, commands::*, homes::*, instances::*, string_enums::*};

@@ -1,7 +1,7 @@
 //! The load-balancing settings `Sticky`, `SidecarBackup` and `OnUnhealthy`, which every discovery
 //! source supports. Pure.
 
-use catalog::{Port, ProxyMode, Service, StickyMode, Tags};
+use catalog::{InstanceRecord, Port, ProxyMode, StickyMode, Tags};
 
 use crate::{Diagnostic, parse_bool};
 
@@ -24,12 +24,12 @@ const SHOWN_VALUE_CHARS_MAX: usize = 80;
 /// invalid one. `value` looks up a setting by name.
 ///
 /// A record that offers no port is left unchanged.
-pub(crate) fn apply_load_balancing_settings<'a>(
-    service: &mut Service,
+pub(crate) fn apply_balancing<'a>(
+    record: &mut InstanceRecord,
     value: impl Fn(&str) -> Option<&'a str>,
 ) -> Vec<Diagnostic> {
     let mut diagnostics = Vec::new();
-    if !service.port_list().iter().any(Port::is_routable) {
+    if !record.port_list().iter().any(Port::is_routable) {
         return diagnostics;
     }
     let value = |name: &str| value(name).unwrap_or_default().trim();
@@ -40,7 +40,7 @@ pub(crate) fn apply_load_balancing_settings<'a>(
             }
             value => value,
         };
-        if let Err((expected, likely)) = set_load_balancing_tag(&mut service.tags, name, value) {
+        if let Err((expected, likely)) = set_load_balancing_tag(&mut record.tags, name, value) {
             let value = String::from_iter(value.chars().take(SHOWN_VALUE_CHARS_MAX));
             let diagnostic = Diagnostic::new(format!("{name}={value:?} is not one of {expected}"));
             diagnostics.push(match likely {
@@ -49,8 +49,8 @@ pub(crate) fn apply_load_balancing_settings<'a>(
             });
         }
     }
-    if let Some(sticky) = service.tags.sticky_mode().filter(StickyMode::needs_http)
-        && service.parsed_proxy_mode() == Some(ProxyMode::Tcp)
+    if let Some(sticky) = record.tags.sticky_mode().filter(StickyMode::needs_http)
+        && record.parsed_proxy_mode() == Some(ProxyMode::Tcp)
     {
         let text =
             format!("{STICKY_LABEL}={sticky} has no effect in mode tcp, and needs ProxyMode=http");
@@ -75,7 +75,7 @@ fn set_load_balancing_tag(
         ),
         BACKUP_LABEL if parse_bool(value) == Some(true) => tags.mark_as_backup_instance(),
         BACKUP_LABEL => return Err(("true, false", None)),
-        _ if is("close") => tags.set_closes_connections_on_failure(),
+        _ if is("close") => tags.set_closes_on_failure(),
         _ if is("keep") => {}
         _ => return Err(("close, keep", Some("close"))),
     }

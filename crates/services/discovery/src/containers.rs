@@ -13,27 +13,27 @@ use std::{
 
 /// How long a lease (the period during which a container held an IP address or cgroup) is kept
 /// after it has ended. The next constant limits the number of such leases.
-const RELEASED_CALLER_KEY_RETENTION: Duration = Duration::from_secs(300);
+const ENDED_LEASE_RETENTION: Duration = Duration::from_secs(300);
 const ENDED_CALLER_LEASES_MAX: usize = 4096;
 
 /// Finds a running or recently stopped container by its IP address or cgroup. Includes containers
 /// that are not announced as services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ContainerIndexByIpAndCgroup {
-    leases: BTreeMap<CallerIpOrCgroup, Vec<CallerKeyOwnershipPeriod>>,
+pub struct CallerIndex {
+    leases: BTreeMap<CallerKey, Vec<CallerLease>>,
     pub(crate) has_host_network: bool,
 }
 
 /// The property of a connection that identifies the calling container: its IP address or cgroup ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum CallerIpOrCgroup {
+pub enum CallerKey {
     Address(IpAddr),
     ControlGroup(u64),
 }
 
 /// The period during which one container held an IP address or cgroup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct CallerKeyOwnershipPeriod {
+struct CallerLease {
     /// Full container ID.
     container: String,
     name: String,
@@ -46,16 +46,16 @@ struct CallerKeyOwnershipPeriod {
 pub(crate) struct RunningContainerIdentity {
     /// The container's service name.
     pub(crate) name: String,
-    pub(crate) caller_keys: BTreeSet<CallerIpOrCgroup>,
+    pub(crate) caller_keys: BTreeSet<CallerKey>,
     /// The earliest time at which the container can have acquired any of its new IP addresses or
     /// cgroups in `caller_keys`. It is recorded as holding them from this time on.
     pub(crate) since: SystemTime,
 }
 
-impl ContainerIndexByIpAndCgroup {
+impl CallerIndex {
     /// Returns the service name of the container that had this address at this time.
     pub fn service_name_at(&self, ip: IpAddr, time: SystemTime) -> Option<&str> {
-        let leases = self.leases.get(&CallerIpOrCgroup::Address(ip))?.iter();
+        let leases = self.leases.get(&CallerKey::Address(ip))?.iter();
         let covering = leases
             .filter(|lease| lease.since <= time && lease.until.is_none_or(|until| time <= until));
         // If several containers are recorded as holding the address at that time, pick the one
@@ -67,9 +67,7 @@ impl ContainerIndexByIpAndCgroup {
 
     /// Returns the service name of the container with this control group (version 2).
     pub fn name_by_cgroup(&self, control_group: u64) -> Option<&str> {
-        let leases = self
-            .leases
-            .get(&CallerIpOrCgroup::ControlGroup(control_group))?;
+        let leases = self.leases.get(&CallerKey::ControlGroup(control_group))?;
         leases.last().map(|lease| lease.name.as_str())
     }
 
@@ -82,7 +80,7 @@ impl ContainerIndexByIpAndCgroup {
     /// Records the `running` containers, which are keyed by full ID. If `is_complete` is set, every
     /// container that is missing from `running` is recorded as exited. Returns whether the index
     /// changed.
-    pub(crate) fn record_running_containers(
+    pub(crate) fn record_running(
         &mut self,
         running: &BTreeMap<&str, RunningContainerIdentity>,
         is_complete: bool,
@@ -107,11 +105,10 @@ impl ContainerIndexByIpAndCgroup {
         for (id, container) in running {
             for origin in &container.caller_keys {
                 let leases = self.leases.entry(*origin).or_default();
-                let is_current = |lease: &CallerKeyOwnershipPeriod| {
-                    lease.until.is_none() && lease.container == *id
-                };
+                let is_current =
+                    |lease: &CallerLease| lease.until.is_none() && lease.container == *id;
                 if !leases.iter().any(is_current) {
-                    leases.push(CallerKeyOwnershipPeriod {
+                    leases.push(CallerLease {
                         container: (*id).to_owned(),
                         name: container.name.clone(),
                         since: container.since,
@@ -121,11 +118,11 @@ impl ContainerIndexByIpAndCgroup {
                 }
             }
         }
-        self.prune_old_ownership_periods(now) || is_changed
+        self.prune_leases(now) || is_changed
     }
 
     /// Records that a container exited at `time`, and so released its IP addresses and cgroups.
-    /// This replaces any later end time that [`Self::record_running_containers`] has recorded.
+    /// This replaces any later end time that [`Self::record_running`] has recorded.
     /// Returns whether anything changed.
     pub(crate) fn record_exit(&mut self, id: &str, time: SystemTime) -> bool {
         let leases = self.leases.values_mut().flatten();
@@ -148,12 +145,12 @@ impl ContainerIndexByIpAndCgroup {
     /// Removes the leases (periods during which a container held an IP address or cgroup) that
     /// ended long ago. If too many ended leases remain, also removes the oldest of them. Returns
     /// whether any lease was removed.
-    fn prune_old_ownership_periods(&mut self, now: SystemTime) -> bool {
+    fn prune_leases(&mut self, now: SystemTime) -> bool {
         let leases = self.leases.values().flatten();
         let mut ends: Vec<SystemTime> = leases.filter_map(|lease| lease.until).collect();
         ends.sort_unstable();
         let surplus = ends.iter().rev().nth(ENDED_CALLER_LEASES_MAX).copied();
-        let last_expired = surplus.max(now.checked_sub(RELEASED_CALLER_KEY_RETENTION));
+        let last_expired = surplus.max(now.checked_sub(ENDED_LEASE_RETENTION));
         let is_expired = |until: SystemTime| Some(until) <= last_expired;
         self.leases.retain(|_, leases| {
             leases.retain(|lease| !lease.until.is_some_and(is_expired));
@@ -179,11 +176,7 @@ mod tests {
     fn running(name: &str, group: u64, since: u64) -> BTreeMap<&str, RunningContainerIdentity> {
         let container = RunningContainerIdentity {
             name: name.to_owned(),
-            caller_keys: [
-                CallerIpOrCgroup::Address(IP),
-                CallerIpOrCgroup::ControlGroup(group),
-            ]
-            .into(),
+            caller_keys: [CallerKey::Address(IP), CallerKey::ControlGroup(group)].into(),
             since: at(since),
         };
         [(name, container)].into()
@@ -191,12 +184,12 @@ mod tests {
 
     #[test]
     fn reused_address_has_the_name_of_its_holder_at_each_time() {
-        let mut containers = ContainerIndexByIpAndCgroup::default();
-        assert!(containers.record_running_containers(&running("job", 7, 10), false, at(11)));
-        assert!(!containers.record_running_containers(&running("job", 7, 10), true, at(12)));
+        let mut containers = CallerIndex::default();
+        assert!(containers.record_running(&running("job", 7, 10), false, at(11)));
+        assert!(!containers.record_running(&running("job", 7, 10), true, at(12)));
         // A listing shows the next container before the old one's exit event is read. The new
         // container was created long before it started.
-        containers.record_running_containers(&running("web", 8, 5), true, at(30));
+        containers.record_running(&running("web", 8, 5), true, at(30));
         assert!(containers.record_exit("job", at(20)));
         assert!(!containers.record_exit("job", at(21)));
         let names = [4, 15, 20, 21, 99].map(|time| containers.service_name_at(IP, at(time)));
@@ -209,35 +202,31 @@ mod tests {
 
     #[test]
     fn address_has_no_name_between_two_holders() {
-        let mut containers = ContainerIndexByIpAndCgroup::default();
-        containers.record_running_containers(&running("before", 7, 10), false, at(10));
+        let mut containers = CallerIndex::default();
+        containers.record_running(&running("before", 7, 10), false, at(10));
         containers.record_exit("before", at(11));
-        containers.record_running_containers(&running("after", 8, 13), false, at(13));
+        containers.record_running(&running("after", 8, 13), false, at(13));
         assert_eq!(containers.service_name_at(IP, at(12)), None);
     }
 
     #[test]
     fn ended_leases_are_bounded_in_time_and_number() {
-        let mut containers = ContainerIndexByIpAndCgroup::default();
+        let mut containers = CallerIndex::default();
         let mut many = running("web", 0, 0);
-        let groups = (1..ENDED_CALLER_LEASES_MAX as u64).map(CallerIpOrCgroup::ControlGroup);
+        let groups = (1..ENDED_CALLER_LEASES_MAX as u64).map(CallerKey::ControlGroup);
         many.get_mut("web").unwrap().caller_keys.extend(groups);
-        containers.record_running_containers(&running("job", u64::MAX, 0), true, at(0));
-        containers.record_running_containers(&many, true, at(1));
+        containers.record_running(&running("job", u64::MAX, 0), true, at(0));
+        containers.record_running(&many, true, at(1));
         many.get_mut("web").unwrap().caller_keys.clear();
         many.append(&mut running("db", 0, 2));
-        containers.record_running_containers(&many, true, at(2));
+        containers.record_running(&many, true, at(2));
         assert_eq!(containers.name_by_cgroup(u64::MAX), None);
         assert!(containers.leases.values().flatten().count() <= ENDED_CALLER_LEASES_MAX + 2);
 
         containers.record_exit("db", at(3));
-        containers.record_running_containers(&BTreeMap::new(), true, at(4));
+        containers.record_running(&BTreeMap::new(), true, at(4));
         assert_eq!(containers.name_by_cgroup(0), Some("db"));
-        assert!(containers.record_running_containers(
-            &BTreeMap::new(),
-            true,
-            at(3) + RELEASED_CALLER_KEY_RETENTION
-        ));
-        assert_eq!(containers, ContainerIndexByIpAndCgroup::default());
+        assert!(containers.record_running(&BTreeMap::new(), true, at(3) + ENDED_LEASE_RETENTION));
+        assert_eq!(containers, CallerIndex::default());
     }
 }

@@ -17,7 +17,7 @@ use std::{
 use catalog::{ContainerWithPrivatePorts, LocalHost, Protocol};
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
+    files::state_file::{RecoveryPolicy, StateDirectory, StateFile},
     task::changed_or_shutdown,
 };
 use tokio::sync::watch;
@@ -28,7 +28,7 @@ const CONTAINERS_STATE_FILE: StateFile = StateFile {
     version: 1,
     // The file takes about 200 bytes per container.
     bytes_max: 16 << 20,
-    kind: StaleOrCorruptFilePolicy::Plain,
+    recovery: RecoveryPolicy::Plain,
     consequence_if_lost: "unpublished ports are refused until Docker responds",
 };
 
@@ -80,7 +80,7 @@ pub fn load_stored_containers(directory: &StateDirectory) -> StoredContainers {
 }
 
 /// Saves the state to disk whenever it changes, until `shutdown`.
-pub async fn save_containers_on_change(
+pub async fn save_on_change(
     directory: StateDirectory,
     mut stored: StoredContainers,
     mut host_rx: watch::Receiver<LocalHost>,

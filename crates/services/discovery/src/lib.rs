@@ -23,9 +23,9 @@ pub mod limits {
 }
 
 pub use ::docker::DockerHealthResult;
-pub use containers::{CallerIpOrCgroup, ContainerIndexByIpAndCgroup};
+pub use containers::{CallerIndex, CallerKey};
 pub use diagnostic::{ContainerEdit, Diagnostic, TroubleshootingHints};
-pub use status::{DiscoveredObjectDiagnostics, DiscoveryStatus, SourceStatus, rfc3339_from_now};
+pub use status::{DiscoveryStatus, SourceStatus, SubjectDiagnostics, rfc3339_from_now};
 pub use supervise::{detect_available_sources, run};
 
 use std::{
@@ -34,7 +34,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use catalog::{LocalHost, Port, Service, Timestamp};
+use catalog::{InstanceRecord, LocalHost, Port, Timestamp};
 use tokio::sync::watch;
 
 use self::binding::PublishedTcpPort;
@@ -94,14 +94,14 @@ impl SourceName {
 pub struct Instance {
     /// Identity, ports and proxy mode. The status is [`catalog::Status::Unknown`] and `updated` is
     /// [`Timestamp::EPOCH`]; the health checker and the catalog writer fill them in.
-    pub service: Service,
+    pub record: InstanceRecord,
     /// The ports as written in the static file, with DNS names. Only set if `record` has resolved
     /// addresses in place of those names.
     pub written_ports: Option<Vec<Port>>,
     /// The health check, as the user configured it.
     pub check: CheckSpec,
     /// Result of Docker's health check, or a pod's readiness; `None` if there is neither.
-    pub engine_health: Option<DockerHealthResult>,
+    pub docker_health: Option<DockerHealthResult>,
     /// URL of the instance's webhook, which is notified of every change in the cluster.
     pub listener: Option<String>,
     /// The TCP ports of a container that are reachable from outside, sorted by their port number in
@@ -131,17 +131,17 @@ pub struct Instance {
     /// The container's name, if the instance is a container.
     pub container_name: Option<String>,
     /// Troubleshooting hints to include in health check problems.
-    pub guidance: TroubleshootingHints,
+    pub hints: TroubleshootingHints,
 }
 
 impl Instance {
     /// Creates a running instance from an instance record and a check. All other fields are empty.
-    pub fn new(service: Service, check: CheckSpec) -> Self {
+    pub fn new(record: InstanceRecord, check: CheckSpec) -> Self {
         Self {
-            service,
+            record,
             written_ports: None,
             check,
-            engine_health: None,
+            docker_health: None,
             listener: None,
             bindings: Vec::new(),
             container_ports: BTreeSet::new(),
@@ -153,7 +153,7 @@ impl Instance {
             project: None,
             compose_service: None,
             container_name: None,
-            guidance: TroubleshootingHints::default(),
+            hints: TroubleshootingHints::default(),
         }
     }
 
@@ -161,7 +161,7 @@ impl Instance {
     /// replacement. For a container, these are its name and its Compose `PROJECT/SERVICE`; only the
     /// latter contains a slash. For a static service with DNS names, they are its ports as
     /// `NAME:PORT`.
-    pub fn names_kept_across_replacement(&self) -> Vec<String> {
+    pub fn stable_names(&self) -> Vec<String> {
         let names = self.container_name.iter().chain(&self.compose_service);
         let ports = self.written_ports.iter().flatten();
         let targets = ports.map(|port| format!("{}:{}", port.ip, port.port));
@@ -170,10 +170,10 @@ impl Instance {
 
     /// Returns a copy of this instance whose ports have their DNS names instead of the resolved
     /// addresses; `None` if no name was resolved.
-    pub fn with_dns_names_instead_of_ips(&self) -> Option<Self> {
+    pub fn with_dns_names(&self) -> Option<Self> {
         self.written_ports.is_some().then(|| {
             let mut written = self.clone();
-            written.service.ports = written.written_ports.take();
+            written.record.ports = written.written_ports.take();
             written
         })
     }
@@ -311,16 +311,14 @@ pub fn parse_bool(text: &str) -> Option<bool> {
 
 /// Characters that are special in HTML, templates or configuration files, and that no service name
 /// needs.
-const CHARS_FORBIDDEN_IN_RECORDS: [char; 11] =
-    ['<', '>', '"', '\'', '`', '{', '}', '\\', ';', '#', '$'];
+const FORBIDDEN_CHARS: [char; 11] = ['<', '>', '"', '\'', '`', '{', '}', '\\', ';', '#', '$'];
 
 /// Finds a forbidden or invisible character in a service's name, proxy mode or image. Returns that
 /// field's value and the character.
-fn find_forbidden_char(service: &Service) -> Option<(&str, char)> {
-    let texts = [&service.name, &service.proxy_mode, &service.image];
+fn find_forbidden_char(record: &InstanceRecord) -> Option<(&str, char)> {
+    let texts = [&record.name, &record.proxy_mode, &record.image];
     texts.into_iter().find_map(|text| {
-        let is_unfit =
-            |char: &char| CHARS_FORBIDDEN_IN_RECORDS.contains(char) || is_invisible(*char);
+        let is_unfit = |char: &char| FORBIDDEN_CHARS.contains(char) || is_invisible(*char);
         let unfit = text.chars().find(is_unfit)?;
         Some((text.as_str(), unfit))
     })
@@ -356,7 +354,7 @@ pub type SourceSender = tokio::sync::mpsc::Sender<(SourceName, SourceEvent)>;
 #[derive(Debug, Clone)]
 pub struct DiscoverySettings {
     /// Address of the Docker daemon.
-    pub docker: docker::EngineEndpoint,
+    pub docker: docker::DaemonEndpoint,
     /// How a container's service name is derived.
     pub docker_naming: docker::ServiceNaming,
     /// Agent settings against which container labels are validated.

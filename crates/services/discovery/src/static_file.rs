@@ -29,7 +29,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use catalog::{PORTS_PER_HOST_MAX, Port, Service, Timestamp};
+use catalog::{InstanceRecord, PORTS_PER_HOST_MAX, Port, Timestamp};
 use problem::{Problem, ProblemReporter, shell_quote};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -156,7 +156,7 @@ impl StaticError {
     }
 
     /// The source state to report for this error.
-    fn discovery_source_state_name(&self) -> &'static str {
+    fn source_state(&self) -> &'static str {
         match self {
             Self::Read { error, .. } if error.kind() == io::ErrorKind::InvalidData => "invalid",
             Self::Missing { .. } | Self::NoFile { .. } | Self::Read { .. } => "unreachable",
@@ -186,7 +186,7 @@ pub fn parse(
     let targets: Option<ListWithIndexedErrors<StaticFileEntry>> =
         sys::json::decode(text).map_err(|error| {
             let (line, column) = (error.line(), error.column());
-            let problem = user_file::redact_value_in_serde_error(&error.to_string());
+            let problem = user_file::redact_serde_error(&error.to_string());
             let place = format!(" at line {line} column {column}");
             let problem = match problem.strip_suffix(&place).unwrap_or(&problem) {
                 _ if text.trim().is_empty() => "the file is empty; write [] if it has no services",
@@ -222,17 +222,17 @@ pub fn parse(
     for target in targets {
         let written = &target.service.name;
         let instance = entry_to_instance(&target, config, now);
-        let name = instance.service.name.clone();
+        let name = instance.record.name.clone();
         if name != *written {
             content.problems.push(warning(format!(
                 "static service {written:?} has spaces around its name, which are ignored"
             )));
         }
-        if ids.insert(instance.service.id.clone()) {
-            let service = &instance.service;
+        if ids.insert(instance.record.id.clone()) {
+            let record = &instance.record;
             let keys = target.misspelt_keys().into_iter();
-            let keys = keys.map(|key| misspelt_key_problem(service, key, &config.path));
-            let values = service_warnings(service).into_iter().map(warning);
+            let keys = keys.map(|key| misspelt_key_problem(record, key, &config.path));
+            let values = record_warnings(record).into_iter().map(warning);
             content.problems.extend(keys.chain(values));
             content.instances.push(instance);
         } else {
@@ -241,9 +241,9 @@ pub fn parse(
             )));
         }
     }
-    let services = content.instances.iter().map(|instance| &instance.service);
-    let of_others = services.filter(|service| service.hostname != config.hostname);
-    let ports = of_others.map(|service| service.port_list().len()).sum();
+    let records = content.instances.iter().map(|instance| &instance.record);
+    let of_others = records.filter(|record| record.hostname != config.hostname);
+    let ports = of_others.map(|record| record.port_list().len()).sum();
     if ports > PORTS_PER_HOST_MAX {
         let path = config.path.clone();
         return Err(StaticError::TooManyPorts { path, ports });
@@ -252,8 +252,12 @@ pub fn parse(
 }
 
 /// Reports a misspelt key of an entry. It is a failure only if the entry loses a route by it.
-fn misspelt_key_problem(service: &Service, (written, meant): (&str, &str), path: &Path) -> Problem {
-    let name = &service.name;
+fn misspelt_key_problem(
+    record: &InstanceRecord,
+    (written, meant): (&str, &str),
+    path: &Path,
+) -> Problem {
+    let name = &record.name;
     let what = format!("static service {name:?} has the unknown key {written:?}");
     let problem = match meant {
         "Ports" | "ServicePort" => {
@@ -262,7 +266,7 @@ fn misspelt_key_problem(service: &Service, (written, meant): (&str, &str), path:
         _ => Problem::warning("static", what).with_cause("the key is ignored"),
     };
     problem
-        .with_subject(&service.id)
+        .with_subject(&record.id)
         .with_remedy(format!("rename it to {meant:?} in {}", path.display()))
 }
 
@@ -289,10 +293,10 @@ fn is_yaml(text: &str) -> bool {
 }
 
 fn entry_to_instance(target: &StaticFileEntry, config: &StaticConfig, now: Timestamp) -> Instance {
-    let mut service = target
+    let mut record = target
         .service
         .to_record(&config.hostname, config.advertise_ip, now);
-    service.id = service.static_id();
+    record.id = record.static_id();
     let word = |text: &str| {
         let text = text.trim_matches(is_invisible);
         (!text.is_empty()).then(|| text.to_owned())
@@ -309,10 +313,10 @@ fn entry_to_instance(target: &StaticFileEntry, config: &StaticConfig, now: Times
         rise: word(&target.check.rise.0),
         fall: word(&target.check.fall.0),
     };
-    let mut instance = Instance::new(service, check);
+    let mut instance = Instance::new(record, check);
     instance.listener = listener;
     let file = config.path.display();
-    instance.guidance.remedy = match (&instance.check.kind, &instance.check.args) {
+    instance.hints.remedy = match (&instance.check.kind, &instance.check.args) {
         (None, None) => format!(r#"add "Check": {{"Type": "Tcp"}} to its entry in {file}"#),
         _ => format!(r#"correct "Check" in its entry in {file}"#),
     };
@@ -377,7 +381,7 @@ impl StaticFileWatcher {
     async fn watch(&mut self, reload_rx: watch::Receiver<u64>) {
         let mut watcher = FileWatcher::new(&[&self.config.path]).with_reload_trigger(reload_rx);
         loop {
-            let Ok(is_reload) = self.watch_dns_until_file_changes(&mut watcher).await else {
+            let Ok(is_reload) = self.watch_dns_until_reload(&mut watcher).await else {
                 return;
             };
             if is_reload {
@@ -393,12 +397,12 @@ impl StaticFileWatcher {
                 }
                 Err(error) => {
                     if let StaticError::Read { .. } = error {
-                        watcher.force_change_on_next_poll();
+                        watcher.force_change();
                     }
                     let (problem, count) =
                         (error.to_problem(&self.config.path), self.announced.len());
                     self.reporter.mark_source_unavailable(
-                        error.discovery_source_state_name(),
+                        error.source_state(),
                         problem,
                         count,
                         None,
@@ -411,10 +415,7 @@ impl StaticFileWatcher {
     /// Announces address changes of the file's DNS names, until the file changes or a reload is
     /// requested. Returns whether it was a reload. An error means that the event receiver is
     /// closed.
-    async fn watch_dns_until_file_changes(
-        &mut self,
-        watcher: &mut FileWatcher,
-    ) -> Result<bool, ()> {
+    async fn watch_dns_until_reload(&mut self, watcher: &mut FileWatcher) -> Result<bool, ()> {
         let mut edit = std::pin::pin!(watcher.changed());
         loop {
             let (path, problems) = (
@@ -425,7 +426,7 @@ impl StaticFileWatcher {
                 .set_diagnostics(DNS_DIAGNOSTICS_KEY, &path, None, problems);
             tokio::select! {
                 is_reload = &mut edit => return Ok(is_reload),
-                () = self.names.wait_for_address_or_problem_change() => {}
+                () = self.names.wait_for_change() => {}
             }
             let mut changed = Vec::new();
             for instance in self.announced.values_mut() {
@@ -447,10 +448,10 @@ impl StaticFileWatcher {
         let mut now = BTreeMap::new();
         for mut instance in content.instances {
             self.names.write_resolved_addresses(&mut instance);
-            if let Some(previous) = self.announced.get(&instance.service.id) {
-                instance.service.created = previous.service.created;
+            if let Some(previous) = self.announced.get(&instance.record.id) {
+                instance.record.created = previous.record.created;
             }
-            now.insert(instance.service.id.clone(), instance);
+            now.insert(instance.record.id.clone(), instance);
         }
         let previous = &self.announced;
         let added = now.keys().filter(|id| !previous.contains_key(*id)).count();
@@ -489,15 +490,16 @@ impl StaticFileWatcher {
 
 /// Returns warnings for an invalid proxy mode or address. These are not errors, because Go Sidecar
 /// accepts any text for them.
-fn service_warnings(service: &Service) -> Vec<String> {
-    let (name, mode) = (&service.name, &service.proxy_mode);
+fn record_warnings(record: &InstanceRecord) -> Vec<String> {
+    let (name, mode) = (&record.name, &record.proxy_mode);
     let mut faults = Vec::new();
-    if service.parsed_proxy_mode().is_none() {
+    if record.parsed_proxy_mode().is_none() {
         faults.push(format!("ProxyMode {mode:?} is not one of http, tcp, ws"));
     }
-    let ports = service.port_list().iter();
-    let ports = ports
-        .filter(|port| Service::port_ip_address(port).is_none() && !Port::is_dns_name(&port.ip));
+    let ports = record.port_list().iter();
+    let ports = ports.filter(|port| {
+        InstanceRecord::port_ip_address(port).is_none() && !Port::is_dns_name(&port.ip)
+    });
     faults.extend(ports.map(|port| {
         format!(
             "IP {:?} of port {} is not an address or a DNS name",

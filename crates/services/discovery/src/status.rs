@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use sys::text::{pluralize, truncate_list};
 use tokio::sync::watch;
 
-use crate::{ContainerIndexByIpAndCgroup, Instance, SourceName};
+use crate::{CallerIndex, Instance, SourceName};
 
 /// Maximum number of diagnostics per subject (a container, pod or file), and maximum number of
 /// subjects with diagnostics. Further diagnostics of a subject are only counted.
@@ -23,10 +23,10 @@ const DIAGNOSTICS_PER_SUBJECT_MAX: usize = 32;
 const DIAGNOSED_SUBJECTS_MAX: usize = 10_000;
 /// Maximum number of containers, pods or files per source whose problems are logged and registered.
 /// The limit leaves room for the problems of other components.
-const PROBLEM_REPORTERS_PER_SOURCE_MAX: usize = 256;
+const REPORTERS_PER_SOURCE_MAX: usize = 256;
 /// Maximum number of remembered names of former containers. The catalog keeps the same number of
 /// tombstones per host.
-const REMEMBERED_CONTAINER_NAMES_MAX: usize = 256;
+const FORMER_NAMES_MAX: usize = 256;
 
 /// The status of all sources.
 #[derive(Debug, Clone, Default)]
@@ -34,10 +34,10 @@ pub struct DiscoveryStatus {
     /// The status of each source that was started.
     pub sources: BTreeMap<SourceName, SourceStatus>,
     /// The Docker containers, indexed to identify callers.
-    pub containers: Arc<ContainerIndexByIpAndCgroup>,
+    pub containers: Arc<CallerIndex>,
     /// The diagnostics of each container, pod or file, by source and by a key that survives a
     /// rename.
-    diagnostics: BTreeMap<(SourceName, String), DiscoveredObjectDiagnostics>,
+    diagnostics: BTreeMap<(SourceName, String), SubjectDiagnostics>,
     /// The IDs of the announced containers by name, and the names and IDs of former ones, latest
     /// first.
     names: BTreeMap<String, String>,
@@ -78,7 +78,7 @@ impl SourceStatus {
 /// The diagnostics about one container, pod or file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Remarked")]
-pub struct DiscoveredObjectDiagnostics {
+pub struct SubjectDiagnostics {
     /// Name of the discovery source.
     pub source: String,
     /// Name of the container, pod or file.
@@ -89,7 +89,7 @@ pub struct DiscoveredObjectDiagnostics {
 
 impl DiscoveryStatus {
     /// Returns the diagnostics of all subjects.
-    pub fn diagnostics(&self) -> Vec<DiscoveredObjectDiagnostics> {
+    pub fn diagnostics(&self) -> Vec<SubjectDiagnostics> {
         self.diagnostics.values().cloned().collect()
     }
 
@@ -110,7 +110,7 @@ impl DiscoveryStatus {
     }
 
     /// Returns how many of a source's containers, pods or files have diagnostics.
-    pub fn count_subjects_with_diagnostics(&self, name: SourceName) -> usize {
+    pub fn diagnosed_subject_count(&self, name: SourceName) -> usize {
         let subjects = self.diagnostics.keys();
         subjects.filter(|(source, _)| *source == name).count()
     }
@@ -161,7 +161,7 @@ impl StatusReporter {
                 instance
                     .container_name
                     .clone()
-                    .map(|name| (name, instance.service.id.clone())),
+                    .map(|name| (name, instance.record.id.clone())),
             );
         }
         self.sources_tx.send_if_modified(|sources| {
@@ -170,9 +170,7 @@ impl StatusReporter {
                     sources.former_names.push_front((name, id));
                 }
             }
-            sources
-                .former_names
-                .truncate(REMEMBERED_CONTAINER_NAMES_MAX);
+            sources.former_names.truncate(FORMER_NAMES_MAX);
             // Do not wake the receivers: none of them reacts to a change of container names.
             false
         });
@@ -268,8 +266,7 @@ impl StatusReporter {
                 .remove(key)
                 .unwrap_or_default()
                 .replace_problems(None);
-        } else if self.subjects.len() < PROBLEM_REPORTERS_PER_SOURCE_MAX
-            || self.subjects.contains_key(key)
+        } else if self.subjects.len() < REPORTERS_PER_SOURCE_MAX || self.subjects.contains_key(key)
         {
             let reporter = self.subjects.entry(key.to_owned()).or_default();
             reporter.replace_problems(problems.into_iter().take(DIAGNOSTICS_PER_SUBJECT_MAX));
@@ -279,7 +276,7 @@ impl StatusReporter {
         self.sources_tx.send_modify(|sources| {
             sources.diagnostics.remove(&key);
             if !messages.is_empty() && sources.diagnostics.len() < DIAGNOSED_SUBJECTS_MAX {
-                let remarked = DiscoveredObjectDiagnostics {
+                let remarked = SubjectDiagnostics {
                     source,
                     subject,
                     remarks: messages,
@@ -339,15 +336,15 @@ mod tests {
         assert_eq!(remarked.remarks, ["stopping", "1"]);
         assert_eq!(reporter.subjects["ab"].problems(), [problem(1)]);
 
-        for number in 0..2 * PROBLEM_REPORTERS_PER_SOURCE_MAX {
+        for number in 0..2 * REPORTERS_PER_SOURCE_MAX {
             reporter.set_diagnostics(&number.to_string(), "web", None, vec![problem(number)]);
         }
-        assert_eq!(reporter.subjects.len(), PROBLEM_REPORTERS_PER_SOURCE_MAX);
+        assert_eq!(reporter.subjects.len(), REPORTERS_PER_SOURCE_MAX);
         reporter.retain_diagnostics(|key| key == "ab");
         assert_eq!(
             sources_rx
                 .borrow()
-                .count_subjects_with_diagnostics(SourceName::Docker),
+                .diagnosed_subject_count(SourceName::Docker),
             1
         );
         reporter.set_diagnostics("ab", "shop", None, Vec::new());

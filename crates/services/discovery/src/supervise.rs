@@ -13,7 +13,7 @@ use tracing::info;
 
 use super::{
     DiscoverySettings, SourceName, SourceSender,
-    docker::{self, DockerConfig, EngineEndpoint, EngineError},
+    docker::{self, DaemonEndpoint, DaemonError, DockerConfig},
     kubernetes,
     static_file::{self, DnsNames, StaticConfig},
 };
@@ -23,37 +23,37 @@ use net::resolver::Resolver;
 const DOCKER_PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for pinging a local Docker socket. It can be short, because a socket without a daemon
 /// refuses the connection within this time.
-const LOCAL_DOCKER_PING_TIMEOUT: Duration = Duration::from_millis(500);
+const LOCAL_PING_TIMEOUT: Duration = Duration::from_millis(500);
 /// The previous agent stored the ports that containers publish. If no Docker daemon appears, those
 /// ports stay reserved for this long after startup.
-const STORED_PORTS_TTL_WITHOUT_DOCKER: Duration = Duration::from_secs(300);
+const STORED_PORTS_TTL: Duration = Duration::from_secs(300);
 /// Interval between attempts to detect the discovery sources that are not available yet.
-const SOURCE_DETECTION_INTERVAL: Duration = Duration::from_secs(2);
+const DETECTION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Detects the available sources: a Docker daemon that responds or is about to start, and a static
 /// file that exists.
 pub async fn detect_available_sources(
-    docker: &EngineEndpoint,
+    docker: &DaemonEndpoint,
     static_file: &Path,
     resolver: &Resolver,
 ) -> Vec<SourceName> {
-    let engine = has_docker_daemon(docker, resolver)
+    let daemon = has_docker_daemon(docker, resolver)
         .await
         .then_some(SourceName::Docker);
     let file = static_file.exists().then_some(SourceName::Static);
-    engine.into_iter().chain(file).collect()
+    daemon.into_iter().chain(file).collect()
 }
 
-async fn has_docker_daemon(endpoint: &EngineEndpoint, resolver: &Resolver) -> bool {
-    if !matches!(endpoint, EngineEndpoint::Unix(_)) {
-        return docker::ping_engine(endpoint, resolver, DOCKER_PING_TIMEOUT)
+async fn has_docker_daemon(endpoint: &DaemonEndpoint, resolver: &Resolver) -> bool {
+    if !matches!(endpoint, DaemonEndpoint::Unix(_)) {
+        return docker::ping_daemon(endpoint, resolver, DOCKER_PING_TIMEOUT)
             .await
             .is_ok();
     }
     // Treat a timeout as a sign that the daemon is present. At boot, systemd holds the Docker
     // socket, and only starts Docker once this agent is routing.
-    let result = docker::ping_engine(endpoint, resolver, LOCAL_DOCKER_PING_TIMEOUT).await;
-    matches!(result, Ok(_) | Err(EngineError::Timeout(_)))
+    let result = docker::ping_daemon(endpoint, resolver, LOCAL_PING_TIMEOUT).await;
+    matches!(result, Ok(_) | Err(DaemonError::Timeout(_)))
 }
 
 /// Runs the discovery `sources` until `shutdown`. If `automatic` is set, also starts sources that
@@ -110,11 +110,11 @@ impl DiscoverySupervisor {
             let has_file = started.contains(&SourceName::Static) || settings.static_file.exists();
             let mut error = None;
             if !started.contains(&SourceName::Docker) {
-                error = docker::ping_engine(&settings.docker, &self.resolver, DOCKER_PING_TIMEOUT)
+                error = docker::ping_daemon(&settings.docker, &self.resolver, DOCKER_PING_TIMEOUT)
                     .await
                     .err();
             }
-            if error.is_some() && began.elapsed() >= STORED_PORTS_TTL_WITHOUT_DOCKER {
+            if error.is_some() && began.elapsed() >= STORED_PORTS_TTL {
                 self.forget_published_ports();
             }
             reporter.replace_problems(
@@ -137,7 +137,7 @@ impl DiscoverySupervisor {
             }
             tokio::select! {
                 () = self.shutdown.cancelled() => return,
-                () = tokio::time::sleep(SOURCE_DETECTION_INTERVAL) => {}
+                () = tokio::time::sleep(DETECTION_INTERVAL) => {}
                 Ok(()) = reload_rx.changed() => {}
             }
         }
@@ -152,9 +152,9 @@ impl DiscoverySupervisor {
 
     /// Returns a problem that explains why Docker was not auto-detected. Returns `None` if the
     /// Docker socket is merely missing and the host has a static file.
-    fn docker_absent_problem(&self, error: &EngineError, has_file: bool) -> Option<Problem> {
+    fn docker_absent_problem(&self, error: &DaemonError, has_file: bool) -> Option<Problem> {
         let mut problem = error.to_problem(&self.settings.docker);
-        if !matches!(error, EngineError::Connect(error) if error.kind() == ErrorKind::NotFound) {
+        if !matches!(error, DaemonError::Connect(error) if error.kind() == ErrorKind::NotFound) {
             return Some(problem);
         }
         let (docker, file) = (&self.settings.docker, self.settings.static_file.display());
@@ -253,7 +253,7 @@ mod tests {
     async fn socket_that_accepts_requests_has_an_engine_before_its_first_answer() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("docker.sock");
-        let (endpoint, resolver) = (EngineEndpoint::Unix(path.clone()), Resolver::default());
+        let (endpoint, resolver) = (DaemonEndpoint::Unix(path.clone()), Resolver::default());
         assert!(!has_docker_daemon(&endpoint, &resolver).await);
         let _listener = UnixListener::bind(path).unwrap();
         assert!(has_docker_daemon(&endpoint, &resolver).await);

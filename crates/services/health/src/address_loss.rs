@@ -24,7 +24,7 @@ impl AdvertisedIpPresence {
 
     /// Updates the state after a check. Returns true if the check failed while this host's
     /// advertised address is briefly missing from its interfaces. Such a failure must be ignored.
-    pub(super) fn should_ignore_check_failure(
+    pub(super) fn should_ignore_failure(
         &mut self,
         has_failed: bool,
         is_present: impl FnOnce() -> bool,
@@ -52,11 +52,11 @@ mod tests {
     fn failure_counts_unless_the_address_has_just_gone() {
         let (mut address, now) = (AdvertisedIpPresence::new(true), Instant::now());
         let later = now + SILENT_HOST_GRACE_PERIOD;
-        assert!(!address.should_ignore_check_failure(true, || true, now));
-        assert!(address.should_ignore_check_failure(true, || false, now));
-        assert!(!address.should_ignore_check_failure(true, || false, later));
-        assert!(!address.should_ignore_check_failure(false, || true, later));
-        assert!(address.should_ignore_check_failure(true, || false, later));
-        assert!(!AdvertisedIpPresence::new(false).should_ignore_check_failure(true, || false, now));
+        assert!(!address.should_ignore_failure(true, || true, now));
+        assert!(address.should_ignore_failure(true, || false, now));
+        assert!(!address.should_ignore_failure(true, || false, later));
+        assert!(!address.should_ignore_failure(false, || true, later));
+        assert!(address.should_ignore_failure(true, || false, later));
+        assert!(!AdvertisedIpPresence::new(false).should_ignore_failure(true, || false, now));
     }
 }

@@ -4,7 +4,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet, fmt, net::IpAddr};
 
-use catalog::{Port, Protocol, Service};
+use catalog::{InstanceRecord, Port, Protocol};
 use gotemplate::{Functions, ParameterType, Template, Value};
 
 use catalog::template_context::{TemplateInstance, port_behind_service_port};
@@ -57,7 +57,7 @@ impl fmt::Display for TemplatePortFunctionCall {
 /// `container` are the address of those ports instead.
 pub(super) fn evaluate_template(
     source: &str,
-    service: &Service,
+    record: &InstanceRecord,
     advertise_ip: IpAddr,
 ) -> Result<EvaluatedTemplate, ArgumentsError> {
     if !source.contains("{{") {
@@ -67,13 +67,13 @@ pub(super) fn evaluate_template(
         });
     }
     let host = advertise_ip.to_string();
-    let (evaluated, mut named) = execute_template(source, service, &host, &service.hostname)?;
+    let (evaluated, mut named) = execute_template(source, record, &host, &record.hostname)?;
     if named.is_empty() {
-        named.extend(service.port_list());
+        named.extend(record.port_list());
     }
     match named.first() {
         Some(port) if named.iter().all(|port| port.has_host_only_address()) => {
-            Ok(execute_template(source, service, &port.ip, &port.ip)?.0)
+            Ok(execute_template(source, record, &port.ip, &port.ip)?.0)
         }
         _ => Ok(evaluated),
     }
@@ -83,7 +83,7 @@ pub(super) fn evaluate_template(
 /// names.
 fn execute_template<'a>(
     source: &str,
-    service: &'a Service,
+    record: &'a InstanceRecord,
     host: &str,
     container: &str,
 ) -> Result<(EvaluatedTemplate, BTreeSet<&'a Port>), ArgumentsError> {
@@ -100,8 +100,8 @@ fn execute_template<'a>(
                             && port.port == number
                             && port.protocol() == Some(protocol)
                     };
-                    let by_name = || service.port_list().iter().find(is_named);
-                    service
+                    let by_name = || record.port_list().iter().find(is_named);
+                    record
                         .port_for_service_port(number, protocol)
                         .or_else(by_name)
                 });
@@ -115,7 +115,7 @@ fn execute_template<'a>(
             }
             Ok(match matched {
                 Some(port) => Value::Int(port.port.into()),
-                None => port_behind_service_port(service, number, protocol),
+                None => port_behind_service_port(record, number, protocol),
             })
         }
     };
@@ -125,7 +125,7 @@ fn execute_template<'a>(
         .with_function("tcp", &[ParameterType::Int64], port(Protocol::Tcp))
         .with_function("udp", &[ParameterType::Int64], port(Protocol::Udp));
     let template = Template::parse("check", source, &functions.names())?;
-    let text = template.execute(&Value::object(TemplateInstance::new(service)), &functions)?;
+    let text = template.execute(&Value::object(TemplateInstance::new(record)), &functions)?;
     drop(functions);
     let missing = missing.into_inner();
     Ok((EvaluatedTemplate { text, missing }, named.into_inner()))
@@ -138,16 +138,16 @@ mod tests {
     use super::*;
 
     /// The record from which Go produced the expected outputs below.
-    fn record() -> Service {
+    fn record() -> InstanceRecord {
         let port = |kind: &str, port, service_port| Port {
             kind: kind.to_owned(),
             port,
             service_port,
             ip: "10.20.0.11".to_owned(),
-            access: PortReachability::Public,
+            reachability: PortReachability::Public,
             claim_state: catalog::ServicePortOwnership::Holding,
         };
-        Service {
+        InstanceRecord {
             id: "a1b2c3d4e5f6".to_owned(),
             name: "web".to_owned(),
             image: "registry.example:5000/team/web:1.4.2".to_owned(),
@@ -250,7 +250,7 @@ mod tests {
             port: 80,
             service_port: 9500,
             ip: "172.17.0.2".to_owned(),
-            access: PortReachability::Tunnel,
+            reachability: PortReachability::Tunnel,
             claim_state: catalog::ServicePortOwnership::Holding,
         };
         let (mut mixed, mut only) = (record(), record());
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn instance_without_ports_has_an_empty_list() {
-        let service = Service {
+        let service = InstanceRecord {
             ports: None,
             ..record()
         };

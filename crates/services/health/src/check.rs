@@ -52,7 +52,7 @@ pub(super) struct CheckPlan {
     /// A possible explanation, shown only if the check fails without any response.
     pub(super) possible_cause: Option<Diagnostic>,
     /// Set while a default HTTP check has yet to find out whether the port speaks HTTP.
-    pub(super) trial: Option<HttpProtocolDetection>,
+    pub(super) protocol_detection: Option<HttpProtocolDetection>,
     /// Whether the check is postponed until it is known how this host, which is behind NAT, reaches
     /// the instance.
     pub(super) is_deferred: bool,
@@ -75,7 +75,7 @@ impl CheckPlan {
 
     /// Replaces a default HTTP check with its TCP fallback.
     pub(super) fn fall_back_to_tcp(&mut self) {
-        if let Some(trial) = self.trial.take() {
+        if let Some(trial) = self.protocol_detection.take() {
             (self.kind, self.check) = (CheckKind::Tcp, trial.fallback);
             self.default_notice = Some(self.default_check_notice());
         }
@@ -275,7 +275,7 @@ impl fmt::Debug for Check {
 }
 
 impl Check {
-    fn failing_for_unreachable_container() -> Self {
+    fn failing_as_unreachable() -> Self {
         let reason = "this host cannot connect to the container".to_owned();
         Self::Unusable { reason }
     }
@@ -303,7 +303,7 @@ impl Check {
 
 /// Notice for a published port that accepts connections, although the container itself cannot be
 /// reached.
-pub(super) fn unreachable_container_notice(reason: &str) -> Diagnostic {
+pub(super) fn unreachable_notice(reason: &str) -> Diagnostic {
     Diagnostic::new(format!(
         "the health check cannot connect to the container itself ({reason}), and a published port may accept \
          connections although no process listens; to check the process, use HealthCheck=HttpGet"
@@ -355,7 +355,7 @@ impl CheckDefaults {
 /// Returns the diagnostics for an instance's check on a host with these addresses. Callers must use
 /// only the suggested edits of the diagnostics. The texts are not fit to show, because they quote
 /// placeholder values instead of the agent's real defaults.
-pub fn health_check_fix_diagnostics(
+pub fn fix_diagnostics(
     instance: &Instance,
     advertise_ip: IpAddr,
     bind_ip: IpAddr,
@@ -370,7 +370,7 @@ pub fn health_check_fix_diagnostics(
 pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
     // Build the check from a static service's DNS name rather than its address, because the `Host`
     // header and TLS need the name. The dialer maps the name to the announced address.
-    let written = instance.with_dns_names_instead_of_ips();
+    let written = instance.with_dns_names();
     let instance = written.as_ref().unwrap_or(instance);
     let mut plan = CheckPlan {
         kind: CheckKind::AlwaysSuccessful,
@@ -380,7 +380,7 @@ pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> Check
         default_notice: None,
         cause: None,
         possible_cause: None,
-        trial: None,
+        protocol_detection: None,
         is_deferred: false,
         sockets: instance.sockets.clone(),
     };
@@ -411,7 +411,7 @@ pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> Check
             "health check arguments {redacted:?} are ignored because {reason}"
         ));
         plan.notices.push(match word {
-            None => notice.set_label(KIND_LABEL, guess_check_kind_from_args(args)),
+            None => notice.set_label(KIND_LABEL, guess_kind(args)),
             Some(_) => notice.with_label_removal_fix(ARGS_LABEL),
         });
     }
@@ -429,12 +429,12 @@ pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> Check
             notice.with_label_removal_fix(&label)
         }));
     }
-    plan.apply_instance_policy_settings(instance);
+    plan.apply_policy(instance);
     plan
 }
 
 /// The kind of check that these arguments are probably meant for.
-fn guess_check_kind_from_args(args: &str) -> &'static str {
+fn guess_kind(args: &str) -> &'static str {
     match args.split_once([' ', ':']) {
         Some(("http" | "https", _)) => "HttpGet",
         None if args.starts_with('/') => "HttpGet",
@@ -444,7 +444,7 @@ fn guess_check_kind_from_args(args: &str) -> &'static str {
 }
 
 impl CheckPlan {
-    fn apply_instance_policy_settings(&mut self, instance: &Instance) {
+    fn apply_policy(&mut self, instance: &Instance) {
         let spec = &instance.check;
         let (policy, bad) = policy::parse_policy(spec, self.policy);
         self.policy = policy;
@@ -482,7 +482,7 @@ impl CheckPlan {
 
     fn set_default_check(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         let authority = port::default_check_host_port(instance, defaults.advertise_ip);
-        if instance.service.tags.is_in_compose_project() {
+        if instance.record.tags.is_in_compose_project() {
             if let Some(check) = kinds::any_open_port_check(instance) {
                 (self.kind, self.check) = (CheckKind::Tcp, check);
             }
@@ -492,7 +492,7 @@ impl CheckPlan {
             let endpoint = &defaults.default_endpoint;
             let slash = if endpoint.starts_with('/') { "" } else { "/" };
             let mut url = format!("http://{authority}{slash}{endpoint}");
-            match arguments::evaluate_template(&url, &instance.service, defaults.advertise_ip) {
+            match arguments::evaluate_template(&url, &instance.record, defaults.advertise_ip) {
                 Ok(evaluated) => url = evaluated.text,
                 Err(error) => self.notices.push(template_error_notice(&url, &error)),
             }
@@ -501,7 +501,7 @@ impl CheckPlan {
             // No TCP fallback if headers are configured: the user clearly wants an HTTP request.
             let fallback = kinds::tcp_check(&authority, instance).ok();
             let fallback = fallback.filter(|_| instance.check.headers.0.is_empty());
-            self.trial = fallback.map(|fallback| HttpProtocolDetection {
+            self.protocol_detection = fallback.map(|fallback| HttpProtocolDetection {
                 fallback,
                 is_unlabelled: instance.is_unlabelled,
             });
@@ -509,8 +509,8 @@ impl CheckPlan {
                 self.fall_back_to_tcp();
             }
         }
-        if self.kind == CheckKind::AlwaysSuccessful && instance.guidance.is_unreachable {
-            self.use_tcp_check_on_remaining_ports(instance, defaults);
+        if self.kind == CheckKind::AlwaysSuccessful && instance.hints.is_unreachable {
+            self.check_remaining_ports(instance, defaults);
         }
         let (notice, spec) = (self.default_check_notice(), &instance.check);
         // Few servers respond on the URL path of the default HTTP check. So the notice suggests a
@@ -531,11 +531,9 @@ impl CheckPlan {
     /// Sets a TCP check for an instance whose unreachable ports were dropped from its record.
     /// Without that check, the instance would be mistaken for a worker without ports, and count as
     /// healthy. If the instance still serves over UDP, its check is left unchanged.
-    fn use_tcp_check_on_remaining_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
+    fn check_remaining_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         self.check = match build_address_check(CheckKind::Tcp, "", instance, defaults) {
-            _ if instance.service.port_list().is_empty() => {
-                Check::failing_for_unreachable_container()
-            }
+            _ if instance.record.port_list().is_empty() => Check::failing_as_unreachable(),
             Ok(check) if !port::are_public_ports_all_udp(instance) => check,
             _ => return,
         };
@@ -563,32 +561,31 @@ impl CheckPlan {
             CheckKind::AlwaysSuccessful => Ok(Check::AlwaysSuccessful),
             CheckKind::Docker => kinds::docker_check(instance).map_err(Diagnostic::new),
             CheckKind::Kubernetes => kinds::kubernetes_check(instance).map_err(Diagnostic::new),
-            _ => self.build_check_from_arguments(instance, defaults),
+            _ => self.build_check(instance, defaults),
         };
-        if check.is_err() && instance.guidance.is_unreachable {
+        if check.is_err() && instance.hints.is_unreachable {
             // The check's arguments refer to a port that was dropped as unreachable. Report the
             // unreachable port, since advice about the arguments would mislead.
-            self.check = Check::failing_for_unreachable_container();
+            self.check = Check::failing_as_unreachable();
             return;
         }
         self.check = check.unwrap_or_else(|diagnostic| {
             let reason = diagnostic.text.clone();
             let notice =
                 prefix_diagnostic_text("the health check can never succeed, because", diagnostic);
-            let notice = with_default_suggested_fix(notice, self.kind, instance, defaults);
+            let notice = with_default_fix(notice, self.kind, instance, defaults);
             self.notices.push(notice);
             Check::Unusable { reason }
         });
         if matches!(&self.check, Check::Tcp { container: Some(endpoints), .. } if endpoints.is_empty())
         {
-            self.notices.push(unreachable_container_notice(
-                "Docker reports no address for it",
-            ));
+            self.notices
+                .push(unreachable_notice("Docker reports no address for it"));
         }
         if self.check.has_constant_result() {
             return;
         }
-        match target::diagnose_wrong_check_address(self.kind, instance, defaults) {
+        match target::diagnose_wrong_address(self.kind, instance, defaults) {
             Some(WrongCheckAddress::Certain(diagnostic)) => {
                 self.cause.get_or_insert_with(|| diagnostic.clone());
                 self.notices.push(diagnostic);
@@ -598,7 +595,7 @@ impl CheckPlan {
         }
     }
 
-    fn build_check_from_arguments(
+    fn build_check(
         &mut self,
         instance: &Instance,
         defaults: &CheckDefaults,
@@ -606,11 +603,11 @@ impl CheckPlan {
         let (kind, notices) = (self.kind, &mut self.notices);
         let args = instance.check.args.as_deref().unwrap_or_default();
         let EvaluatedTemplate { text, missing } =
-            match arguments::evaluate_template(args, &instance.service, defaults.advertise_ip) {
+            match arguments::evaluate_template(args, &instance.record, defaults.advertise_ip) {
                 Ok(evaluated) => evaluated,
                 Err(error) => {
                     let notice = template_error_notice(args, &error);
-                    notices.push(with_default_suggested_fix(notice, kind, instance, defaults));
+                    notices.push(with_default_fix(notice, kind, instance, defaults));
                     let (text, missing) = (args.to_owned(), Vec::new());
                     if kind == CheckKind::HttpGet {
                         let headers = kinds::parse_headers(instance, notices);
@@ -621,7 +618,7 @@ impl CheckPlan {
             };
         let mut missing = missing
             .into_iter()
-            .map(|call| port::unmatched_template_port_notice(call, instance));
+            .map(|call| port::unmatched_port_notice(call, instance));
         let check = match kind {
             CheckKind::External => {
                 self.cause = shell_syntax_notice(&text, args);
@@ -649,7 +646,7 @@ fn prefix_diagnostic_text(start: &str, mut diagnostic: Diagnostic) -> Diagnostic
 
 /// If a notice has no suggested fix, adds labels for a working check: an HTTP request to the port
 /// that clients use, or else a TCP connection to it.
-fn with_default_suggested_fix(
+fn with_default_fix(
     notice: Diagnostic,
     kind: CheckKind,
     instance: &Instance,

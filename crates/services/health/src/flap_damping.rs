@@ -17,9 +17,9 @@ use super::policy::CheckPolicy;
 const FLAP_PENALTY_HALF_LIFE: Duration = Duration::from_secs(30);
 /// An instance with more penalty points than this is damped. Turning unhealthy three times, 20 s
 /// apart, is enough.
-const FLAP_PENALTY_TO_START_DAMPING: f64 = 2.0;
+const DAMPING_START_PENALTY: f64 = 2.0;
 /// Damping ends once the penalty has decayed to this number of points.
-const FLAP_PENALTY_TO_END_DAMPING: f64 = 1.0;
+const DAMPING_END_PENALTY: f64 = 1.0;
 /// Upper limit on an instance's flap penalty. It ensures that damping lasts at most three times
 /// [`FLAP_PENALTY_HALF_LIFE`].
 const FLAP_PENALTY_MAX: f64 = 8.0;
@@ -84,7 +84,7 @@ impl InstanceHealthState {
 
     /// Resets the count of consecutive results. Call this when the check changes. The instance
     /// keeps its status until the new check's results reach a threshold.
-    pub(super) fn reset_consecutive_results(&mut self) {
+    pub(super) fn reset_streak(&mut self) {
         (self.last, self.in_a_row) = (None, 0);
     }
 
@@ -141,13 +141,13 @@ impl InstanceHealthState {
         let left = self.penalty * (-age.div_duration_f64(FLAP_PENALTY_HALF_LIFE)).exp2();
         self.penalty = (left + 1.0).min(FLAP_PENALTY_MAX);
         self.penalty_at = Some(now);
-        self.is_damped |= self.penalty > FLAP_PENALTY_TO_START_DAMPING;
+        self.is_damped |= self.penalty > DAMPING_START_PENALTY;
     }
 
     /// Returns when the penalty will have decayed enough for damping to end; `None` if the instance
     /// is not damped.
     fn damping_ends_at(&self) -> Option<Instant> {
-        let half_lives = (self.penalty / FLAP_PENALTY_TO_END_DAMPING).log2().max(0.0);
+        let half_lives = (self.penalty / DAMPING_END_PENALTY).log2().max(0.0);
         let penalty_at = self.penalty_at.filter(|_| self.is_damped)?;
         Some(penalty_at + FLAP_PENALTY_HALF_LIFE.mul_f64(half_lives))
     }
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn restart_resets_the_count() {
         let (_, mut state, now) = play(policy(1, 2), Duration::from_secs(3), "+-");
-        state.reset_consecutive_results();
+        state.reset_streak();
         assert!(!state.record_result(false, &policy(1, 2), now));
         assert!(state.record_result(false, &policy(1, 2), now));
     }

@@ -143,14 +143,14 @@ fn build_request(target: &GrpcTarget) -> Result<Request<Full<Bytes>>, GrpcError>
         .header(CONTENT_TYPE, "application/grpc")
         .header(TE, "trailers")
         .header(USER_AGENT, USER_AGENT_VALUE)
-        .body(Full::new(encode_health_check_request(&target.service)))
+        .body(Full::new(encode_request(&target.service)))
         .map_err(|error| GrpcError::InvalidResponse {
             reason: error.to_string(),
         })
 }
 
 /// Encodes `HealthCheckRequest { string service = 1 }` as one uncompressed gRPC message.
-fn encode_health_check_request(service: &str) -> Bytes {
+fn encode_request(service: &str) -> Bytes {
     let mut message = BytesMut::new();
     if !service.is_empty() {
         message.put_u8(1 << 3 | 2);

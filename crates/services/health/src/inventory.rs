@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use catalog::Service;
+use catalog::InstanceRecord;
 use discovery::{Instance, SourceEvent, SourceName};
 
 /// A change of the inventory.
@@ -79,18 +79,18 @@ impl InstanceInventory {
             }
             SourceEvent::InitApply(instance) => match &mut listing.pending {
                 Some(pending) => {
-                    pending.insert(instance.service.id.clone(), instance);
+                    pending.insert(instance.record.id.clone(), instance);
                     Vec::new()
                 }
                 // Outside of a listing, treat `InitApply` as an ordinary update.
                 None => self.insert(source, instance).into_iter().collect(),
             },
-            SourceEvent::InitDone => self.replace_instances_with_listing(source),
+            SourceEvent::InitDone => self.apply_listing(source),
             SourceEvent::Apply(instance) => {
                 // Also update a listing in progress, so that completing it does not overwrite this
                 // newer version of the instance.
                 if let Some(pending) = &mut listing.pending {
-                    pending.insert(instance.service.id.clone(), instance.clone());
+                    pending.insert(instance.record.id.clone(), instance.clone());
                 }
                 self.insert(source, instance).into_iter().collect()
             }
@@ -105,7 +105,7 @@ impl InstanceInventory {
 
     /// Replaces the instances of a source with its complete listing. An `InitDone` without `Init`
     /// changes nothing; in particular, it removes no instances.
-    fn replace_instances_with_listing(&mut self, source: SourceName) -> Vec<InventoryChange> {
+    fn apply_listing(&mut self, source: SourceName) -> Vec<InventoryChange> {
         let listing = self.listings.entry(source).or_default();
         let Some(complete) = listing.pending.take() else {
             return Vec::new();
@@ -118,7 +118,7 @@ impl InstanceInventory {
             .map(|(id, _)| id.clone())
             .collect();
         let mut predecessors = match source {
-            SourceName::Static => self.find_replaced_static_instances(&complete, &gone),
+            SourceName::Static => self.find_static_predecessors(&complete, &gone),
             // A container or pod with a new ID is a different process, so it has no predecessor.
             _ => BTreeMap::new(),
         };
@@ -138,16 +138,16 @@ impl InstanceInventory {
     /// Maps the ID of each new static instance to the `gone` instance that it replaces. Editing an
     /// entry of the static file changes its ID, although the service keeps running. A match by port
     /// is preferred to a match by name, since several entries may have the same name.
-    fn find_replaced_static_instances(
+    fn find_static_predecessors(
         &self,
         complete: &BTreeMap<String, Instance>,
         gone: &[String],
     ) -> BTreeMap<String, String> {
         let static_entry = |id: &String| self.by_id.get(id)?.get(&SourceName::Static);
-        let mut old: Vec<&Service> = gone
+        let mut old: Vec<&InstanceRecord> = gone
             .iter()
             .filter_map(static_entry)
-            .map(|instance| &instance.service)
+            .map(|instance| &instance.record)
             .collect();
         let mut predecessors = BTreeMap::new();
         for is_same in [is_same_service, has_common_port, has_same_name] {
@@ -155,7 +155,7 @@ impl InstanceInventory {
                 if self.by_id.contains_key(id) || predecessors.contains_key(id) {
                     continue;
                 }
-                if let Some(at) = old.iter().position(|old| is_same(&new.service, old)) {
+                if let Some(at) = old.iter().position(|old| is_same(&new.record, old)) {
                     predecessors.insert(id.clone(), old.remove(at).id.clone());
                 }
             }
@@ -164,7 +164,7 @@ impl InstanceInventory {
     }
 
     fn insert(&mut self, source: SourceName, instance: Instance) -> Option<InventoryChange> {
-        let by = self.by_id.entry(instance.service.id.clone()).or_default();
+        let by = self.by_id.entry(instance.record.id.clone()).or_default();
         let before = by.values().next().cloned();
         by.insert(source, instance);
         let after = by.values().next();
@@ -189,16 +189,16 @@ impl InstanceInventory {
     }
 }
 
-fn is_same_service(new: &Service, old: &Service) -> bool {
+fn is_same_service(new: &InstanceRecord, old: &InstanceRecord) -> bool {
     has_common_port(new, old) && has_same_name(new, old)
 }
 
-fn has_common_port(new: &Service, old: &Service) -> bool {
+fn has_common_port(new: &InstanceRecord, old: &InstanceRecord) -> bool {
     let mut ports = new.port_list().iter();
     ports.any(|port| old.port_list().contains(port))
 }
 
-fn has_same_name(new: &Service, old: &Service) -> bool {
+fn has_same_name(new: &InstanceRecord, old: &InstanceRecord) -> bool {
     (&new.name, &new.hostname) == (&old.name, &old.hostname)
 }
 
@@ -212,7 +212,7 @@ mod tests {
     /// `a` is instance `a`, `a2` is instance `a` with another image.
     fn instance(image: &str) -> Instance {
         let mut instance = crate::tests::instance(&image[..1], None, None);
-        instance.service.image = image.to_owned();
+        instance.record.image = image.to_owned();
         instance
     }
 
@@ -236,7 +236,7 @@ mod tests {
                 predecessor,
             } => {
                 let replaced = predecessor.map_or_else(String::new, |id| format!("/{id}"));
-                format!("+{}{replaced}", instance.service.image)
+                format!("+{}{replaced}", instance.record.image)
             }
             InventoryChange::Gone { id } => format!("-{id}"),
             InventoryChange::Listed(source) => format!("!{source:?}"),
@@ -293,9 +293,9 @@ mod tests {
     fn predecessor_is_matched_by_port_then_by_name() {
         let entry = |id: &str, name: &str, port: u16| {
             let mut instance = instance(id);
-            instance.service.id = id.to_owned();
-            instance.service.name = name.to_owned();
-            instance.service.ports.as_mut().unwrap()[0].port = port;
+            instance.record.id = id.to_owned();
+            instance.record.name = name.to_owned();
+            instance.record.ports.as_mut().unwrap()[0].port = port;
             (Static, SourceEvent::InitApply(instance))
         };
         let (init, done) = ((Static, Init), (Static, InitDone));

@@ -23,7 +23,7 @@
 mod address_loss;
 mod arguments;
 mod check;
-mod engine;
+mod checker;
 mod flap_damping;
 mod grpc;
 mod inventory;
@@ -40,14 +40,12 @@ mod trial;
 
 /// The limits that `docs/reference/limits.md` states.
 pub mod limits {
-    pub use crate::{
-        check::kinds::CONFIGURED_HTTP_HEADERS_MAX, timeout_grace::TIMEOUT_GRACE_PERIOD,
-    };
+    pub use crate::{check::kinds::HEADERS_MAX, timeout_grace::TIMEOUT_GRACE_PERIOD};
 }
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use catalog::{LocalHost, Service, Snapshot, Timestamp};
+use catalog::{InstanceRecord, LocalHost, Snapshot, Timestamp};
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -55,7 +53,7 @@ use self::probe::Prober;
 pub use self::status::{
     CheckResultReport, CheckStatus, CheckStatuses, CheckTotals, FlapDampingStatus,
 };
-pub use self::{check::health_check_fix_diagnostics, engine::check_status_before_first_run};
+pub use self::{check::fix_diagnostics, checker::initial_check_status};
 use discovery::{SourceEvent, SourceName, WebhookUrls};
 use net::connector::Dialer;
 use sys::subprocess::reaper::ProcessReaper;
@@ -67,7 +65,7 @@ pub enum LocalInstanceUpdate {
     Present {
         /// The instance's record. Its status is the result of the checks, or `Unknown` before the
         /// first result. Its `updated` field is not meaningful.
-        service: Service,
+        record: InstanceRecord,
         /// Whether enough checks have run since discovery to decide the instance's status. One
         /// result is enough unless the user configured more. Until then, the catalog writer keeps
         /// the last status known to the cluster.
@@ -76,14 +74,14 @@ pub enum LocalInstanceUpdate {
         /// or flap-damped. It then gets traffic if it is the last instance of its service.
         can_serve: bool,
         /// The names that stay the same when this instance is replaced, and so identify its
-        /// replacement ([`discovery::Instance::names_kept_across_replacement`]).
+        /// replacement ([`discovery::Instance::stable_names`]).
         container_names: Vec<String>,
     },
     /// An instance's container has crashed. The instance is only shown if its service has no other
     /// instance.
     Crashed {
         /// The instance's record, with the status `Unhealthy`.
-        service: Service,
+        record: InstanceRecord,
         /// Time of the crash, by the Docker daemon's clock.
         ended: Timestamp,
     },
@@ -144,7 +142,7 @@ pub async fn run(
     let orphans = ProcessReaper::default();
     let probe = Prober::new(dialer, orphans.clone());
     let _orphans = AbortOnDropHandle::new(sys::task::spawn(orphans.run(shutdown.clone())));
-    engine::run(config, probe, events_rx, updates_tx, shutdown).await;
+    checker::run(config, probe, events_rx, updates_tx, shutdown).await;
 }
 
 #[cfg(test)]
@@ -155,8 +153,8 @@ mod tests {
     use super::*;
 
     /// An instance of `web` with service port 8080 behind 10.0.0.1:32768.
-    pub(super) fn service(id: &str) -> Service {
-        Service {
+    pub(super) fn service(id: &str) -> InstanceRecord {
+        InstanceRecord {
             id: id.to_owned(),
             name: "web".to_owned(),
             image: "web:1.0".to_owned(),
@@ -167,7 +165,7 @@ mod tests {
                 port: 32768,
                 service_port: 8080,
                 ip: "10.0.0.1".to_owned(),
-                access: catalog::PortReachability::Public,
+                reachability: catalog::PortReachability::Public,
                 claim_state: catalog::ServicePortOwnership::Holding,
             }]),
             updated: Timestamp::EPOCH,
@@ -179,7 +177,7 @@ mod tests {
         }
     }
 
-    /// An instance of [`service`] with a check of this kind.
+    /// An instance of [`record`] with a check of this kind.
     pub(super) fn instance(id: &str, kind: Option<&str>, args: Option<&str>) -> Instance {
         let check = CheckSpec {
             kind: kind.map(str::to_owned),

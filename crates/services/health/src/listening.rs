@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use catalog::{Port, Protocol, Service};
+use catalog::{InstanceRecord, Port, Protocol};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -30,11 +30,11 @@ const SOCKET_SCAN_BACKOFF_MAX: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of a container's ports that are examined. Also limits how many of its other
 /// listening ports a message lists.
-const DIAGNOSED_PORTS_PER_CONTAINER_MAX: usize = 8;
+const DIAGNOSED_PORTS_MAX: usize = 8;
 
 /// A container whose listening sockets are examined, to explain why it refuses connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ConnectionRefusingContainer {
+pub(super) struct RefusingContainer {
     id: String,
     /// The container's address, preferably IPv4.
     ip: IpAddr,
@@ -66,7 +66,7 @@ pub(super) struct ConnectionRefusalCause {
 pub(super) struct ListenDiagnosis {
     pub(super) id: String,
     pub(super) generation: u64,
-    pub(super) fault: Option<ConnectionRefusalCause>,
+    pub(super) refusal_cause: Option<ConnectionRefusalCause>,
 }
 
 /// Whether a container listens correctly on one of its ports.
@@ -79,25 +79,25 @@ enum PortListenState {
     Faulty(ConnectionRefusalCause),
 }
 
-impl ConnectionRefusingContainer {
+impl RefusingContainer {
     /// Collects the address and TCP ports of the instance's container, so that its sockets can be
     /// examined. Returns `None` unless the instance is a container that has its own address and
     /// offers a TCP port to clients.
     pub(super) fn from_instance(instance: &Instance) -> Option<Self> {
         let addresses = instance.own_network.as_ref()?.addresses.iter();
         let ip = *addresses.min_by_key(|ip| ip.is_ipv6())?;
-        let ports = instance.service.port_list().iter();
+        let ports = instance.record.port_list().iter();
         let ports = ports
             .filter(|port| port.is_routable() && port.protocol() == Some(Protocol::Tcp))
             .map(|port| OfferedPort {
                 number: container_port(instance, port),
                 service_port: port.service_port,
                 is_published: !port.has_host_only_address()
-                    && Service::port_ip_address(port) != Some(ip),
+                    && InstanceRecord::port_ip_address(port) != Some(ip),
             });
         let ports = Vec::from_iter(ports);
 
-        let id = instance.service.id.clone();
+        let id = instance.record.id.clone();
         (!ports.is_empty()).then_some(Self { id, ip, ports })
     }
 
@@ -119,7 +119,7 @@ impl ConnectionRefusingContainer {
             .iter()
             .find_map(|listener| self.offered_port(listener.port()))?;
         match self.classify_listen_state(port, listeners) {
-            PortListenState::Faulty(fault) => Some(fault),
+            PortListenState::Faulty(refusal_cause) => Some(refusal_cause),
             PortListenState::Settled | PortListenState::NotListening => None,
         }
     }
@@ -152,7 +152,7 @@ impl ConnectionRefusingContainer {
             };
             return PortListenState::Faulty(ConnectionRefusalCause {
                 cause: format!("its program listens on {listener}, {effect}"),
-                remedy: listen_on_all_addresses_remedy(endpoint),
+                remedy: wildcard_bind_remedy(endpoint),
                 is_certain: true,
             });
         }
@@ -166,9 +166,9 @@ impl ConnectionRefusingContainer {
             .find(|other| self.offered_port(**other).is_none())
         {
             Some(other) => offered.relabel_remedy(*other),
-            None => listen_on_all_addresses_remedy(endpoint),
+            None => wildcard_bind_remedy(endpoint),
         };
-        let others = format_list_up_to(others, DIAGNOSED_PORTS_PER_CONTAINER_MAX);
+        let others = format_list_up_to(others, DIAGNOSED_PORTS_MAX);
         PortListenState::Faulty(ConnectionRefusalCause {
             cause: format!("its program listens on port {others}, not on {port}"),
             remedy,
@@ -177,7 +177,7 @@ impl ConnectionRefusingContainer {
     }
 
     /// Examines the container until all its ports are open.
-    pub(super) async fn diagnose_until_ports_open(
+    pub(super) async fn diagnose_until_open(
         self,
         generation: u64,
         examined_tx: mpsc::Sender<ListenDiagnosis>,
@@ -186,16 +186,16 @@ impl ConnectionRefusingContainer {
         let mut process = None;
         loop {
             sleep(pauses.next_delay()).await;
-            let state = self.diagnose_first_closed_port(&mut process).await;
+            let state = self.diagnose_closed_port(&mut process).await;
             let is_settled = state == PortListenState::Settled;
-            let fault = match state {
-                PortListenState::Faulty(fault) => Some(fault),
+            let refusal_cause = match state {
+                PortListenState::Faulty(refusal_cause) => Some(refusal_cause),
                 PortListenState::Settled | PortListenState::NotListening => None,
             };
             let examined = ListenDiagnosis {
                 id: self.id.clone(),
                 generation,
-                fault,
+                refusal_cause,
             };
             if examined_tx.send(examined).await.is_err() || is_settled {
                 return;
@@ -205,11 +205,8 @@ impl ConnectionRefusingContainer {
 
     /// Returns the state of the first port that is not open. `process` caches one of the
     /// container's processes between calls.
-    async fn diagnose_first_closed_port(
-        &self,
-        process: &mut Option<ContainerPid>,
-    ) -> PortListenState {
-        for port in self.ports.iter().take(DIAGNOSED_PORTS_PER_CONTAINER_MAX) {
+    async fn diagnose_closed_port(&self, process: &mut Option<ContainerPid>) -> PortListenState {
+        for port in self.ports.iter().take(DIAGNOSED_PORTS_MAX) {
             let endpoint = SocketAddr::new(self.ip, port.number);
             let is_refused = match timeout(CONNECT_TIMEOUT, half_open::probe(endpoint)).await {
                 Ok(Ok(())) => continue,
@@ -217,17 +214,13 @@ impl ConnectionRefusingContainer {
                 Err(_) => false,
             };
             let (id, known) = (self.id.clone(), *process);
-            let found =
-                sys::task::spawn_blocking(move || find_container_listening_sockets(&id, known))
-                    .await;
+            let found = sys::task::spawn_blocking(move || find_listening_sockets(&id, known)).await;
             let state = match found.ok().flatten() {
                 Some((found, listeners)) => {
                     *process = Some(found);
                     self.classify_listen_state(port, &listeners)
                 }
-                None if is_refused => {
-                    PortListenState::Faulty(guess_connection_refusal_cause(endpoint))
-                }
+                None if is_refused => PortListenState::Faulty(guess_refusal_cause(endpoint)),
                 None => PortListenState::Settled,
             };
             if state != PortListenState::Settled {
@@ -249,7 +242,7 @@ fn container_port(instance: &Instance, port: &Port) -> u16 {
 }
 
 /// Finds a process of the container, and reads the listening TCP sockets in its network namespace.
-fn find_container_listening_sockets(
+fn find_listening_sockets(
     id: &str,
     known: Option<ContainerPid>,
 ) -> Option<(ContainerPid, Vec<SocketAddr>)> {
@@ -276,16 +269,16 @@ impl OfferedPort {
 }
 
 /// Guesses why a container refuses connections, for when the agent cannot see its processes.
-fn guess_connection_refusal_cause(endpoint: SocketAddr) -> ConnectionRefusalCause {
+fn guess_refusal_cause(endpoint: SocketAddr) -> ConnectionRefusalCause {
     ConnectionRefusalCause {
         cause: "if its program has started, it probably listens on 127.0.0.1, which is reachable only inside the container"
             .to_owned(),
-        remedy: listen_on_all_addresses_remedy(endpoint),
+        remedy: wildcard_bind_remedy(endpoint),
         is_certain: false,
     }
 }
 
-fn listen_on_all_addresses_remedy(endpoint: SocketAddr) -> String {
+fn wildcard_bind_remedy(endpoint: SocketAddr) -> String {
     let all = if endpoint.is_ipv4() {
         "0.0.0.0"
     } else {
@@ -338,7 +331,7 @@ mod tests {
                 service_port: 9601,
                 is_published: false,
             };
-            let container = ConnectionRefusingContainer {
+            let container = RefusingContainer {
                 id: String::new(),
                 ip: endpoint.parse::<SocketAddr>().unwrap().ip(),
                 ports: vec![port(80), port(443)],
@@ -346,7 +339,9 @@ mod tests {
             let state = match container.classify_listen_state(&port(80), &sockets) {
                 PortListenState::Settled => "settled".to_owned(),
                 PortListenState::NotListening => "awaited".to_owned(),
-                PortListenState::Faulty(fault) => format!("{}: {}", fault.cause, fault.remedy),
+                PortListenState::Faulty(refusal_cause) => {
+                    format!("{}: {}", refusal_cause.cause, refusal_cause.remedy)
+                }
             };
             assert!(state.contains(expected), "{listeners}: {state}");
         }

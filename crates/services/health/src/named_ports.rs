@@ -7,7 +7,7 @@
 
 use std::{io::ErrorKind, time::Duration};
 
-use catalog::{Port, Protocol, Service};
+use catalog::{InstanceRecord, Port, Protocol};
 use net::connector::{Address, DialError};
 use tokio::time::Instant;
 
@@ -18,7 +18,7 @@ use crate::{
 
 /// Maximum number of ports to test. The limit bounds the instance record, which lists each port
 /// that refuses connections. Further ports count as open.
-const TESTED_STAND_IN_PORTS_MAX: usize = 32;
+const TESTED_PORTS_MAX: usize = 32;
 /// Total timeout for testing all ports. Over a local Docker bridge, connecting takes microseconds.
 const PORT_TESTS_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -31,8 +31,8 @@ pub(super) struct StandInTargetPortProber {
 }
 
 impl StandInTargetPortProber {
-    pub(super) fn from_service(service: &Service) -> Self {
-        let addresses = ports_to_test(service).map(|port| Address {
+    pub(super) fn from_record(record: &InstanceRecord) -> Self {
+        let addresses = ports_to_test(record).map(|port| Address {
             host: port.ip.clone(),
             port: port.port,
         });
@@ -40,7 +40,7 @@ impl StandInTargetPortProber {
             pending: addresses.collect(),
             // An instance outside a project has no ports to test. Start with an empty result, so
             // that no change is ever reported.
-            refusing: (!service.tags.is_in_compose_project()).then(Vec::new),
+            refusing: (!record.tags.is_in_compose_project()).then(Vec::new),
         }
     }
 
@@ -50,7 +50,7 @@ impl StandInTargetPortProber {
 
     /// Tests the ports that are not open yet. Returns those that refuse connections, if that list
     /// has changed.
-    pub(super) async fn find_refusing_ports_if_changed(
+    pub(super) async fn retest_refusing_ports(
         &mut self,
         probe: &mut impl Probe,
     ) -> Option<Vec<u16>> {
@@ -82,12 +82,12 @@ impl StandInTargetPortProber {
     }
 }
 
-/// Returns the TCP ports that stand-ins forward to, up to [`TESTED_STAND_IN_PORTS_MAX`].
-pub(super) fn ports_to_test(service: &Service) -> impl Iterator<Item = &Port> {
-    let ports = service.port_list().iter();
+/// Returns the TCP ports that stand-ins forward to, up to [`TESTED_PORTS_MAX`].
+pub(super) fn ports_to_test(record: &InstanceRecord) -> impl Iterator<Item = &Port> {
+    let ports = record.port_list().iter();
     ports
         .filter(|port| port.is_routed_by_name() && port.protocol() == Some(Protocol::Tcp))
-        .take(TESTED_STAND_IN_PORTS_MAX)
+        .take(TESTED_PORTS_MAX)
 }
 
 fn is_connection_refused(failure: &ProbeFailure) -> bool {

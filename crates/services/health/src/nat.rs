@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use catalog::{LocalHost, Protocol, Service};
+use catalog::{InstanceRecord, LocalHost, Protocol};
 use discovery::{Instance, webhook_url};
 use net::{
     bind_address, connector::Address, hairpin, half_open, http_client::url_host_and_port,
@@ -38,7 +38,7 @@ use crate::check::{self, Check, CheckDefaults, CheckPlan};
 /// Connect timeout when testing a port that has never responded. The timeout is short because the
 /// instance's first health check waits for this test. It is still long enough, since the NAT router
 /// is only milliseconds away.
-const FIRST_PORT_TEST_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Connect timeout when testing a port that has responded before. It is long enough for Linux to
 /// retransmit a lost SYN after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -97,7 +97,7 @@ impl PathToOwnPort {
 
 /// Tests and tracks all instances' ports on the advertised address. Empty unless the host is behind
 /// NAT.
-pub(super) struct NatPortReachabilityTracker {
+pub(super) struct NatPortTracker {
     /// The advertised address, if it is on no local interface. Such an address can only be
     /// configured explicitly, so it never changes.
     public: Option<IpAddr>,
@@ -113,7 +113,7 @@ struct OwnPortTestTask {
     _task: AbortOnDropHandle<()>,
 }
 
-impl NatPortReachabilityTracker {
+impl NatPortTracker {
     pub(super) fn new(advertised: IpAddr, host_tx: watch::Sender<LocalHost>) -> Self {
         let (paths_tx, paths_rx) = watch::channel(BTreeMap::new());
         Self {
@@ -127,19 +127,13 @@ impl NatPortReachabilityTracker {
 
     /// Starts testing the ports that an instance offers, and those that its health check and its
     /// webhook use.
-    pub(super) fn start_testing_instance_ports(
-        &mut self,
-        instance: &Instance,
-        defaults: &CheckDefaults,
-    ) {
+    pub(super) fn start_testing(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         let Some(public) = self.public else { return };
-        let mut ports = self.routable_ports_on_advertised_ip(instance);
-        ports.extend(
-            self.ports_used_by_health_check(instance, &check::build_plan(instance, defaults).check),
-        );
+        let mut ports = self.advertised_ports(instance);
+        ports.extend(self.checked_ports(instance, &check::build_plan(instance, defaults).check));
         ports.extend(self.webhook_port(instance));
-        ports.retain(|port| !self.may_be_proxy_or_dns_socket(*port, &instance.service));
-        self.stop_testing_instance_ports(&instance.service.id, &ports);
+        ports.retain(|port| !self.may_be_own_socket(*port, &instance.record));
+        self.stop_testing(&instance.record.id, &ports);
         for port in ports {
             let test = self.tests.entry(port).or_insert_with(|| {
                 self.paths_tx.send_if_modified(|paths| {
@@ -159,13 +153,13 @@ impl NatPortReachabilityTracker {
                     _task: AbortOnDropHandle::new(task),
                 }
             });
-            test.users.insert(instance.service.id.clone());
+            test.users.insert(instance.record.id.clone());
         }
     }
 
     /// Removes instance `id` as a user of all ports except the `kept` ones, and stops testing the
     /// ports that no instance uses any more.
-    pub(super) fn stop_testing_instance_ports(&mut self, id: &str, kept: &[PortKey]) {
+    pub(super) fn stop_testing(&mut self, id: &str, kept: &[PortKey]) {
         for (port, test) in &mut self.tests {
             if !kept.contains(port) {
                 test.users.remove(id);
@@ -182,38 +176,36 @@ impl NatPortReachabilityTracker {
     pub(super) async fn publish_next_path_change(&mut self) {
         // This cannot fail: `self` holds the sender, so the channel stays open.
         let _ = self.paths_rx.changed().await;
-        self.publish_locally_reached_ports();
+        self.publish_local_ports();
     }
 
     /// Waits until every port has been tested, and publishes the results for routing.
-    pub(super) async fn wait_until_all_ports_tested(&self) {
+    pub(super) async fn wait_until_tested(&self) {
         let is_settled = |paths: &BTreeMap<PortKey, PathToOwnPort>| {
             paths.values().all(|path| *path != PathToOwnPort::Untested)
         };
         let _ = self.paths_tx.subscribe().wait_for(is_settled).await;
-        self.publish_locally_reached_ports();
+        self.publish_local_ports();
     }
 
     /// Builds an instance's check plan, using a local address for each port that this host cannot
     /// reach at its advertised address.
     pub(super) fn plan_check(&self, instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         let mut plan = check::build_plan(instance, defaults);
-        let checked = self.ports_used_by_health_check(instance, &plan.check);
+        let checked = self.checked_ports(instance, &plan.check);
         if let Some(ip) = checked
             .iter()
             .find_map(|port| self.local_ip_for_nat_port(*port))
         {
             let (mut instance, mut defaults) = (instance.clone(), defaults.clone());
-            let ports = instance.service.ports.iter_mut().flatten();
-            for port in ports.filter(|port| Service::port_ip_address(port) == self.public) {
+            let ports = instance.record.ports.iter_mut().flatten();
+            for port in ports.filter(|port| InstanceRecord::port_ip_address(port) == self.public) {
                 port.ip = ip.to_string();
             }
             defaults.advertise_ip = ip;
             plan = check::build_plan(&instance, &defaults);
         }
-        let mut ports = checked
-            .into_iter()
-            .chain(self.routable_ports_on_advertised_ip(instance));
+        let mut ports = checked.into_iter().chain(self.advertised_ports(instance));
         plan.is_deferred =
             ports.any(|port| self.path_to_port(port) == Some(PathToOwnPort::Untested));
         plan
@@ -231,7 +223,7 @@ impl NatPortReachabilityTracker {
         local.or_else(|| instance.listener.clone())
     }
 
-    fn publish_locally_reached_ports(&self) {
+    fn publish_local_ports(&self) {
         let mut local_ports = BTreeMap::new();
         for port in self.tests.keys() {
             local_ports.extend(self.local_ip_for_nat_port(*port).map(|ip| (*port, ip)));
@@ -253,19 +245,19 @@ impl NatPortReachabilityTracker {
         }
     }
 
-    fn routable_ports_on_advertised_ip(&self, instance: &Instance) -> Vec<PortKey> {
-        let ports = instance.service.public_ports();
+    fn advertised_ports(&self, instance: &Instance) -> Vec<PortKey> {
+        let ports = instance.record.public_ports();
         let ports = ports.filter(|port| port.is_routable() && self.is_advertised_ip(&port.ip));
         Vec::from_iter(ports.filter_map(|port| Some((port.protocol()?, port.port))))
     }
 
     /// The ports that a check uses. A command may use any port of its instance.
-    fn ports_used_by_health_check(&self, instance: &Instance, check: &Check) -> Vec<PortKey> {
+    fn checked_ports(&self, instance: &Instance, check: &Check) -> Vec<PortKey> {
         let address = match check {
             Check::HttpGet { url, .. } => url_host_and_port(url),
             Check::Tcp { address, .. } => Some(address.clone()),
             Check::Grpc { target } => Some(target.address.clone()),
-            Check::External { .. } => return self.routable_ports_on_advertised_ip(instance),
+            Check::External { .. } => return self.advertised_ports(instance),
             _ => None,
         };
         Vec::from_iter(address.and_then(|address| self.port_if_on_advertised_ip(&address)))
@@ -286,10 +278,10 @@ impl NatPortReachabilityTracker {
 
     /// Whether a local socket on this port may belong to the proxy or the agent's DNS server, which
     /// listen on all addresses in a bridged container.
-    fn may_be_proxy_or_dns_socket(&self, (protocol, number): PortKey, service: &Service) -> bool {
+    fn may_be_own_socket(&self, (protocol, number): PortKey, record: &InstanceRecord) -> bool {
         let host = self.host_tx.borrow();
         let is_proxied = host.bind.is_some_and(|ip| ip.is_unspecified())
-            && service.port_for_service_port(number, protocol).is_some();
+            && record.port_for_service_port(number, protocol).is_some();
         is_proxied || (protocol == Protocol::Udp && host.agent_ports.contains(&number))
     }
 }
@@ -325,10 +317,10 @@ impl OwnPortPathTester {
             return path.updated_by_port_test(self.protocol, None, ConnectOutcome::None);
         }
         let limit = match path {
-            PathToOwnPort::Untested | PathToOwnPort::Unlistened => FIRST_PORT_TEST_CONNECT_TIMEOUT,
+            PathToOwnPort::Untested | PathToOwnPort::Unlistened => FIRST_CONNECT_TIMEOUT,
             _ => CONNECT_TIMEOUT,
         };
-        let reply = match timeout(limit, self.connect_to_advertised_address(path)).await {
+        let reply = match timeout(limit, self.connect_advertised(path)).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) if is_resource_exhaustion(&error) && path != PathToOwnPort::Untested => {
                 return path;
@@ -345,13 +337,10 @@ impl OwnPortPathTester {
     async fn find_listening_ip(&self) -> Option<IpAddr> {
         let ip = source_address_for(self.public.ip()).filter(|ip| *ip != self.public.ip())?;
         let listens = hairpin::is_listening(self.protocol, SocketAddr::new(ip, self.public.port()));
-        (timeout(FIRST_PORT_TEST_CONNECT_TIMEOUT, listens).await == Ok(true)).then_some(ip)
+        (timeout(FIRST_CONNECT_TIMEOUT, listens).await == Ok(true)).then_some(ip)
     }
 
-    async fn connect_to_advertised_address(
-        &self,
-        path: PathToOwnPort,
-    ) -> std::io::Result<ConnectOutcome> {
+    async fn connect_advertised(&self, path: PathToOwnPort) -> std::io::Result<ConnectOutcome> {
         // Detecting a hairpin (a connection that the router sends back to this host) makes the
         // kernel scan all its connections. Once a hairpin is known, only test that the port
         // responds.
@@ -434,7 +423,7 @@ mod tests {
     #[test]
     fn check_takes_the_way_of_the_port_that_it_asks() {
         let public = [10, 0, 0, 1].into();
-        let mut nat = NatPortReachabilityTracker::new(public, watch::Sender::default());
+        let mut nat = NatPortTracker::new(public, watch::Sender::default());
         nat.public = Some(public);
         let paths = [
             (32768, PathToOwnPort::Local(LOCAL)),

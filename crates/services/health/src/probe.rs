@@ -3,9 +3,9 @@
 use std::{future::Future, net::SocketAddr, time::Duration};
 
 use super::{
-    check::{Check, unreachable_container_notice},
+    check::{Check, unreachable_notice},
     grpc::{self, GrpcError},
-    tcp::{self, ContainerListenerPresence},
+    tcp::{self, ListenerPresence},
 };
 use discovery::{Crash, Diagnostic};
 use net::{
@@ -233,7 +233,7 @@ pub(super) struct Prober {
     orphans: ProcessReaper,
     /// Whether connecting to the container's IP address is known to reach an unrelated container.
     /// This happens with a remote or rootless Docker daemon; see
-    /// [`tcp::check_container_is_listening`].
+    /// [`tcp::check_listening`].
     is_other_container_ip: bool,
 }
 
@@ -331,7 +331,7 @@ impl Prober {
             return Ok(success);
         }
         let published = may_confirm.then_some(published);
-        let state = tcp::check_container_is_listening(
+        let state = tcp::check_listening(
             published,
             endpoints,
             deadline,
@@ -343,15 +343,15 @@ impl Prober {
             fail(DialError::Connect { address, cause })
         })?;
         match state {
-            ContainerListenerPresence::Present => {}
-            ContainerListenerPresence::Absent(endpoint) => {
+            ListenerPresence::Present => {}
+            ListenerPresence::Absent(endpoint) => {
                 return Err(ProbeFailure::NoListener {
                     address: address.clone(),
                     endpoint,
                 });
             }
-            ContainerListenerPresence::Unreached(reason) => {
-                success.notice = Some(unreachable_container_notice(&reason));
+            ListenerPresence::Unreached(reason) => {
+                success.notice = Some(unreachable_notice(&reason));
             }
         }
         Ok(success)

@@ -27,7 +27,7 @@ const USERLAND_PROXY_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a process listens inside a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ContainerListenerPresence {
+pub(super) enum ListenerPresence {
     /// The container accepts connections.
     Present,
     /// No process listens at this endpoint.
@@ -47,12 +47,12 @@ pub(super) enum ContainerListenerPresence {
 ///
 /// # Errors
 /// Fails if this host is out of file descriptors. The container's state is then unknown.
-pub(super) async fn check_container_is_listening(
+pub(super) async fn check_listening(
     published: Option<SocketAddr>,
     endpoints: &[SocketAddr],
     deadline: Deadline,
     is_foreign: &mut bool,
-) -> io::Result<ContainerListenerPresence> {
+) -> io::Result<ListenerPresence> {
     let until = deadline.at.min(Instant::now() + CONTAINER_CONNECT_TIMEOUT);
     let mut refused = None;
     let mut reason = String::new();
@@ -62,7 +62,7 @@ pub(super) async fn check_container_is_listening(
         match timeout(share, half_open::probe(*endpoint)).await {
             Ok(Ok(())) => {
                 *is_foreign = false;
-                return Ok(ContainerListenerPresence::Present);
+                return Ok(ListenerPresence::Present);
             }
             Ok(Err(error)) if is_resource_exhaustion(&error) => return Err(error),
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -73,17 +73,17 @@ pub(super) async fn check_container_is_listening(
         }
     }
     let Some(endpoint) = refused else {
-        return Ok(ContainerListenerPresence::Unreached(reason));
+        return Ok(ListenerPresence::Unreached(reason));
     };
     if let Some(published) = published.filter(|_| !*is_foreign) {
         *is_foreign = keeps_connection_open(published, deadline).await?;
     }
     Ok(match is_foreign {
-        true => ContainerListenerPresence::Unreached(format!(
+        true => ListenerPresence::Unreached(format!(
             "{endpoint} refuses connections that the published port holds open, so it may belong to \
              another container"
         )),
-        false => ContainerListenerPresence::Absent(endpoint),
+        false => ListenerPresence::Absent(endpoint),
     })
 }
 
@@ -116,7 +116,7 @@ mod tests {
         Greets,
     }
 
-    async fn state_of(published: Published, endpoints: &[SocketAddr]) -> ContainerListenerPresence {
+    async fn state_of(published: Published, endpoints: &[SocketAddr]) -> ListenerPresence {
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = port.local_addr().unwrap();
         let mut accepted = Vec::new();
@@ -136,18 +136,13 @@ mod tests {
             let mut states = Vec::new();
             for _ in 0..2 {
                 let deadline = Deadline::after(Duration::from_secs(30));
-                let state = check_container_is_listening(
-                    Some(address),
-                    endpoints,
-                    deadline,
-                    &mut is_foreign,
-                )
-                .await;
+                let state =
+                    check_listening(Some(address), endpoints, deadline, &mut is_foreign).await;
                 states.push(state.unwrap());
             }
             states
         };
-        let states: Vec<ContainerListenerPresence> = tokio::select! {
+        let states: Vec<ListenerPresence> = tokio::select! {
             states = probe => states,
             () = serve => unreachable!("the server never returns"),
         };
@@ -169,8 +164,8 @@ mod tests {
         #[cfg(not(target_os = "linux"))]
         drop(socket);
         let (present, absent) = (
-            ContainerListenerPresence::Present,
-            ContainerListenerPresence::Absent(refusing),
+            ListenerPresence::Present,
+            ListenerPresence::Absent(refusing),
         );
         for (published, endpoints, expected) in [
             // A server that closes every connection at once.
@@ -183,8 +178,8 @@ mod tests {
             (Published::Greets, &[refusing], None),
         ] {
             let state = state_of(published, endpoints).await;
-            let state = Some(&state)
-                .filter(|state| !matches!(state, ContainerListenerPresence::Unreached(_)));
+            let state =
+                Some(&state).filter(|state| !matches!(state, ListenerPresence::Unreached(_)));
             assert_eq!(state, expected, "{published:?} {endpoints:?}");
         }
     }
@@ -195,7 +190,7 @@ mod tests {
         let nowhere = "255.255.255.255:80".parse().unwrap();
         let state = state_of(Published::Closes, &[nowhere]).await;
         assert!(
-            matches!(&state, ContainerListenerPresence::Unreached(reason) if reason.starts_with("255.255.255.255:80: ")),
+            matches!(&state, ListenerPresence::Unreached(reason) if reason.starts_with("255.255.255.255:80: ")),
             "{state:?}"
         );
     }

@@ -44,7 +44,7 @@ impl HttpProtocolDetection {
             return (HttpDetectionVerdict::Undecided, Err(failure));
         }
         let result = probe.run(request, limit).await;
-        match self.classify_http_probe_result(&result) {
+        match self.classify_result(&result) {
             HttpDetectionVerdict::Fallback => (
                 HttpDetectionVerdict::Fallback,
                 probe.run(&self.fallback, limit).await,
@@ -59,7 +59,7 @@ impl HttpProtocolDetection {
     /// broken HTTP server would pass the TCP check and get clients. A container without a service
     /// name or Sidecar labels has no clients, so it keeps the HTTP check only if the request
     /// passes.
-    fn classify_http_probe_result(&self, result: &ProbeResult) -> HttpDetectionVerdict {
+    fn classify_result(&self, result: &ProbeResult) -> HttpDetectionVerdict {
         match result {
             Ok(_) => HttpDetectionVerdict::Request,
             Err(failure) if failure.is_fd_shortage() => HttpDetectionVerdict::Undecided,

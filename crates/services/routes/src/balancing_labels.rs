@@ -4,7 +4,7 @@
 //! `Sticky` and `OnUnhealthy` apply to a service as soon as one of its instances has the label. If
 //! values differ, the oldest instance's wins.
 
-use catalog::{Port, Service, ServicePortOwnership, Status, StickyMode};
+use catalog::{InstanceRecord, Port, ServicePortOwnership, Status, StickyMode};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -35,17 +35,17 @@ impl LoadBalancingSettings {
     /// Returns the load-balancing settings of a service with these instances; `None` if no instance
     /// has the label `Sticky`, `SidecarBackup` or `OnUnhealthy`.
     pub(super) fn from_instances<'a>(
-        instances: impl Iterator<Item = &'a Service> + Clone,
+        instances: impl Iterator<Item = &'a InstanceRecord> + Clone,
     ) -> Option<Self> {
         let sticky = instances
             .clone()
             .filter(|instance| instance.tags.sticky_mode().is_some());
         let sticky = sticky
-            .min_by_key(|instance| claim_rank_by_instance_age(instance))
+            .min_by_key(|instance| age_rank(instance))
             .and_then(|instance| instance.tags.sticky_mode());
         let closes = instances
             .clone()
-            .any(|instance| instance.tags.closes_connections_on_failure());
+            .any(|instance| instance.tags.closes_on_failure());
         let has_backup = instances
             .into_iter()
             .any(|instance| instance.tags.is_backup());
@@ -62,7 +62,7 @@ impl LoadBalancingSettings {
     /// sessions. The last condition works because these settings only exist for a service with
     /// `Sticky`, `OnUnhealthy` or `SidecarBackup`. Without `Sticky`, the service must have one of
     /// the other two labels.
-    pub fn may_have_backup_instances(&self) -> bool {
+    pub fn may_have_backups(&self) -> bool {
         self.closes || self.sticky.is_none() || !self.standby.is_empty()
     }
 
@@ -78,13 +78,11 @@ impl LoadBalancingSettings {
 /// Whether an instance is on standby: it is a backup, and a healthy primary or an older healthy
 /// backup serves one of its ports.
 pub(super) fn is_standby_instance<'a>(
-    instance: &Service,
-    mut others: impl Iterator<Item = &'a Service>,
+    instance: &InstanceRecord,
+    mut others: impl Iterator<Item = &'a InstanceRecord>,
 ) -> bool {
-    let precedes = |other: &Service| {
-        !other.tags.is_backup()
-            || claim_rank_by_instance_age(other) < claim_rank_by_instance_age(instance)
-    };
+    let precedes =
+        |other: &InstanceRecord| !other.tags.is_backup() || age_rank(other) < age_rank(instance);
     instance.tags.is_backup()
         && others.any(|other| {
             other.is_alive()
@@ -95,17 +93,17 @@ pub(super) fn is_standby_instance<'a>(
 }
 
 /// Whether two instances offer the same port.
-pub(super) fn share_a_port(one: &Service, other: &Service) -> bool {
+pub(super) fn share_a_port(one: &InstanceRecord, other: &InstanceRecord) -> bool {
     non_waiting_service_ports(one)
         .any(|own| non_waiting_service_ports(other).any(|port| port == own))
 }
 
 /// Whether the instance's status allows its open connections to continue.
-pub(super) fn may_keep_open_connections(instance: &Service) -> bool {
+pub(super) fn may_keep_connections(instance: &InstanceRecord) -> bool {
     !matches!(instance.status, Status::Unhealthy | Status::Tombstone)
 }
 
-fn non_waiting_service_ports(instance: &Service) -> impl Iterator<Item = PortKey> {
+fn non_waiting_service_ports(instance: &InstanceRecord) -> impl Iterator<Item = PortKey> {
     let ports = instance
         .port_list()
         .iter()
@@ -113,6 +111,6 @@ fn non_waiting_service_ports(instance: &Service) -> impl Iterator<Item = PortKey
     ports.filter_map(|port: &Port| Some((port.protocol()?, port.service_port)))
 }
 
-fn claim_rank_by_instance_age(instance: &Service) -> ClaimRank<'_> {
+fn age_rank(instance: &InstanceRecord) -> ClaimRank<'_> {
     ClaimRank::new(ServicePortOwnership::Holding, instance)
 }

@@ -11,7 +11,7 @@ use super::{ProjectRoutesByService, RouteExclusion, stable_instance_hash};
 const HOSTS_IN_MESSAGE_MAX: usize = 4;
 /// The component name of problems that put data at risk. An alerting rule selects failures by this
 /// name.
-pub const DATA_AT_RISK_PROBLEM_COMPONENT: &str = "data";
+pub const DATA_AT_RISK_COMPONENT: &str = "data";
 
 /// Returns a hash that identifies a service's home (the host that holds its data), stable across
 /// versions. Its input never equals that of an instance's hash, as no instance ID contains the
@@ -22,7 +22,7 @@ pub(super) fn service_home_hash(service: &str, host: &str) -> u64 {
 
 /// Returns the problem of a stateful instance that runs with its own volume on a host other than
 /// `home`, which holds the service's data.
-pub(super) fn stateful_copy_off_home_problem(exclusion: &RouteExclusion, home: &str) -> Problem {
+pub(super) fn off_home_copy_problem(exclusion: &RouteExclusion, home: &str) -> Problem {
     let RouteExclusion {
         service,
         hostname,
@@ -31,7 +31,7 @@ pub(super) fn stateful_copy_off_home_problem(exclusion: &RouteExclusion, home: &
     } = exclusion;
     let choose = set_home_command(service, hostname);
     Problem::failed(
-        DATA_AT_RISK_PROBLEM_COMPONENT,
+        DATA_AT_RISK_COMPONENT,
         format!("a second copy of {service} runs on {hostname}: {id}"),
     )
     .with_subject(service)
@@ -47,7 +47,7 @@ pub(super) fn stateful_copy_off_home_problem(exclusion: &RouteExclusion, home: &
 
 /// Returns a problem for each service whose data may be split, because its callers write or have
 /// written to different volumes.
-pub(super) fn diverged_service_volumes_problems(
+pub(super) fn diverged_volume_problems(
     services: &ProjectRoutesByService,
     host: &LocalHost,
 ) -> Vec<Problem> {
@@ -70,7 +70,7 @@ pub(super) fn diverged_service_volumes_problems(
         } else if let (Some(copy), Some(home)) = (hosts.first(), host.homes.host_of(name))
             && copy != home
         {
-            problems.push(serving_away_from_home_problem(name, copy, home));
+            problems.push(forced_copy_problem(name, copy, home));
         }
     }
     problems
@@ -89,8 +89,8 @@ pub fn departed_home_remedy(service: &str) -> String {
 /// Reports that the user forced a copy of a stateful service to serve on the host `copy`, while
 /// `home`, the host with the service's data, is away. This is only a warning: until `home` returns,
 /// it cannot be told apart from the deliberate restore of a backup.
-fn serving_away_from_home_problem(service: &str, copy: &str, home: &str) -> Problem {
-    Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
+fn forced_copy_problem(service: &str, copy: &str, home: &str) -> Problem {
+    Problem::warning(DATA_AT_RISK_COMPONENT, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
         .with_subject(service)
         .with_cause(format!("the copy was started with --force, so connections will be balanced \
                           across both copies when it runs on {home} again"))
@@ -104,7 +104,7 @@ fn home_conflict_problems(homes: &Homes) -> Vec<Problem> {
         let conflicting_hosts = (!conflicting_hosts.is_empty())
             .then(|| format_list_up_to(conflicting_hosts, HOSTS_IN_MESSAGE_MAX))?;
         let problem = Problem::failed(
-            DATA_AT_RISK_PROBLEM_COMPONENT,
+            DATA_AT_RISK_COMPONENT,
             format!("{service} stored data on different hosts during a network partition"),
         )
         .with_subject(service)

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use catalog::{Protocol, Service, Snapshot};
+use catalog::{InstanceRecord, Protocol, Snapshot};
 
 use super::{
     Endpoint, ExclusionReason, RouteExclusion,
@@ -21,38 +21,38 @@ pub fn udp_endpoints(
 ) -> BTreeMap<String, Vec<(u16, Endpoint)>> {
     let mut by_service: BTreeMap<String, Vec<(u16, Endpoint)>> = BTreeMap::new();
     let instances = snapshot
-        .services()
+        .instances()
         .chain(snapshot.instances_of_silent_hosts());
-    for service in instances.filter(|service| service.is_alive()) {
+    for record in instances.filter(|record| record.is_alive()) {
         let others = snapshot
-            .services()
+            .instances()
             .chain(snapshot.instances_of_silent_hosts());
-        if is_standby_instance(service, others.map(AsRef::as_ref)) {
+        if is_standby_instance(record, others.map(AsRef::as_ref)) {
             continue;
         }
-        if is_excluded_stateful_duplicate(service, excluded) {
+        if is_excluded_duplicate(record, excluded) {
             continue;
         }
-        let shares_loopback = is_loopback_shared || *service.hostname == *snapshot.hostname;
+        let shares_loopback = is_loopback_shared || *record.hostname == *snapshot.hostname;
         let is_reachable =
             |ip: &IpAddr| is_unicast_address(ip) && (shares_loopback || !is_loopback(ip));
-        for port in service.public_ports() {
+        for port in record.public_ports() {
             if port.protocol() != Some(Protocol::Udp) || port.port == 0 {
                 continue;
             }
-            let Some(ip) = Service::port_ip_address(port).filter(is_reachable) else {
+            let Some(ip) = InstanceRecord::port_ip_address(port).filter(is_reachable) else {
                 continue;
             };
             let endpoint = Endpoint {
-                hostname: service.hostname.clone(),
-                id: service.id.clone(),
+                hostname: record.hostname.clone(),
+                id: record.id.clone(),
                 address: (ip, port.port).into(),
-                weight: service.weight(),
+                weight: record.weight(),
                 is_watched: false,
                 tunnel: None,
-                residence: None,
+                address_ownership: None,
             };
-            let endpoints = by_service.entry(service.name.clone()).or_default();
+            let endpoints = by_service.entry(record.name.clone()).or_default();
             endpoints.push((port.service_port, endpoint));
         }
     }
@@ -69,7 +69,7 @@ pub fn udp_endpoints(
     by_service
 }
 
-fn is_excluded_stateful_duplicate(instance: &Service, excluded: &[RouteExclusion]) -> bool {
+fn is_excluded_duplicate(instance: &InstanceRecord, excluded: &[RouteExclusion]) -> bool {
     instance.tags.is_routed_only_at_home()
         && excluded.iter().any(|exclusion| {
             matches!(exclusion.reason, ExclusionReason::SecondCopy(_))

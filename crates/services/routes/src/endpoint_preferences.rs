@@ -29,7 +29,7 @@ impl RouteLocalityPreferences {
     /// Weights a route's endpoints, and moves those with no share of the traffic to the reserve,
     /// which is only used when no endpoint responds. If traffic is ramping back up to nearby
     /// instances, returns a copy of the route with the weights that it will have after the ramp-up.
-    pub(super) fn weight_endpoints_by_locality(
+    pub(super) fn weight_endpoints(
         &mut self,
         key: RouteKey,
         policy: Option<LocalityPolicy>,
@@ -38,7 +38,7 @@ impl RouteLocalityPreferences {
         snapshot: &Snapshot,
         now: Instant,
     ) -> Option<Route> {
-        let unreachable = take_unreachable_endpoints(route, host);
+        let unreachable = take_unreachable(route, host);
         let mut after_return = None;
         let is_hashed = route
             .balancing
@@ -88,11 +88,7 @@ impl RouteLocalityPreferences {
 
     /// Returns the routes to recompute, because the topology changed or traffic is gradually
     /// shifting back to nearby instances.
-    pub(super) fn routes_with_stale_locality_weights(
-        &mut self,
-        snapshot: &Snapshot,
-        now: Instant,
-    ) -> Vec<RouteKey> {
+    pub(super) fn stale_routes(&mut self, snapshot: &Snapshot, now: Instant) -> Vec<RouteKey> {
         if self.by_route.is_empty() {
             self.locality_map = None;
             return Vec::new();
@@ -120,7 +116,7 @@ impl RouteLocalityPreferences {
 
 /// Removes and returns the endpoints on hosts that this host cannot connect to. If that applies to
 /// all endpoints, they stay in the route.
-fn take_unreachable_endpoints(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
+fn take_unreachable(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
     let hosts = &host.unreachable_members;
     let mut endpoints = route.endpoints.iter();
     if endpoints.all(|endpoint| hosts.contains(&endpoint.hostname)) {

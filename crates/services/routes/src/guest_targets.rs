@@ -17,7 +17,7 @@ use super::{
 /// Returns the service ports that at least one guest of this host may use, keyed by the hash with
 /// which a tunnel request names them. A guest is a client machine that is not a cluster member.
 /// `host` and `hostname` are this host's state and name.
-pub(super) fn guest_accessible_ports_by_tag(
+pub(super) fn guest_ports_by_tag(
     services: &BTreeMap<String, ServiceInstances>,
     host: &LocalHost,
     hostname: &str,
@@ -31,7 +31,7 @@ pub(super) fn guest_accessible_ports_by_tag(
         .values()
         .flat_map(ServiceInstances::routable_instance_ports)
     {
-        let instance = &offer.service;
+        let instance = &offer.record;
         if !guests
             .values()
             .any(|guest| guest.only.allows_instance(instance))
@@ -47,8 +47,8 @@ pub(super) fn guest_accessible_ports_by_tag(
             // An unhealthy instance may get traffic while its service has no healthy one. It is
             // still safe to use through a tunnel, because the receiving host verifies which service
             // the port belongs to.
-            let is_fallback = instance.tags.is_routable_when_all_unhealthy()
-                && offered.destination.tunnel.is_some();
+            let is_fallback =
+                instance.tags.is_last_resort() && offered.destination.tunnel.is_some();
             if !is_usable && !is_fallback {
                 continue;
             }
@@ -62,7 +62,7 @@ pub(super) fn guest_accessible_ports_by_tag(
                     *protocol,
                     offered.destination.instance_address(),
                 ),
-                residence: None,
+                address_ownership: None,
             };
             let onward = NextHop {
                 protocol: *protocol,
@@ -74,7 +74,7 @@ pub(super) fn guest_accessible_ports_by_tag(
                 is_standalone: instance.compose_project_name().is_none(),
                 onward: (!is_here).then_some(onward),
             };
-            targets.insert(target.tunnel_port_identity_hash(instance), guest_target);
+            targets.insert(target.identity_hash(instance), guest_target);
         }
     }
     targets

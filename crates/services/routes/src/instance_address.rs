@@ -2,22 +2,22 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use catalog::{LocalHost, Port, Protocol, Service};
+use catalog::{InstanceRecord, LocalHost, Port, Protocol};
 
 use super::{ExclusionReason, TunnelTarget};
 
 /// Returns a port's protocol and address from its instance record, or the reason why it cannot
 /// receive traffic.
 pub(super) fn port_target_from_record(
-    service: &Service,
+    record: &InstanceRecord,
     port: &Port,
     protocol: Protocol,
 ) -> Result<TunnelTarget, ExclusionReason> {
-    if protocol == Protocol::Tcp && service.parsed_proxy_mode().is_none() {
-        return Err(ExclusionReason::UnknownMode(service.proxy_mode.clone()));
+    if protocol == Protocol::Tcp && record.parsed_proxy_mode().is_none() {
+        return Err(ExclusionReason::UnknownMode(record.proxy_mode.clone()));
     }
     let no_address = || ExclusionReason::NoAddress(port.ip.clone());
-    let ip = Service::port_ip_address(port)
+    let ip = InstanceRecord::port_ip_address(port)
         .filter(is_unicast_address)
         .ok_or_else(no_address)?;
     if port.port == 0 {
@@ -27,21 +27,21 @@ pub(super) fn port_target_from_record(
     Ok(TunnelTarget {
         protocol,
         address,
-        residence: None,
+        address_ownership: None,
     })
 }
 
 /// Returns the announced address of the port that this host reaches at `local_address`. The inverse
 /// of [`LocalHost::local_address_for`].
 pub fn announced_address(
-    service: &Service,
+    record: &InstanceRecord,
     protocol: Protocol,
     local_address: SocketAddr,
 ) -> SocketAddr {
-    let ports = service.port_list().iter();
+    let ports = record.port_list().iter();
     let ports =
         ports.filter(|port| port.port == local_address.port() && port.protocol() == Some(protocol));
-    let ips = ports.filter_map(Service::port_ip_address);
+    let ips = ports.filter_map(InstanceRecord::port_ip_address);
     let ip = ips.min_by_key(|ip| (*ip != local_address.ip(), is_loopback(ip)));
     ip.map_or(local_address, |ip| {
         SocketAddr::new(ip, local_address.port())
@@ -64,7 +64,7 @@ pub fn is_loopback(ip: &IpAddr) -> bool {
 /// Whether a port that is announced for direct connections is in fact only reachable from its own
 /// host, because it is bound to a host-local address such as loopback. `is_loopback_shared` means
 /// that all hosts are on one machine.
-pub(super) fn is_reachable_only_from_own_host(
+pub(super) fn is_host_local(
     port: &Port,
     target: TunnelTarget,
     host: &LocalHost,

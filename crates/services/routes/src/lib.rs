@@ -62,26 +62,24 @@ mod wire_format;
 
 pub use balancing_labels::{LoadBalancingSettings, stable_instance_hash};
 pub use cow_port_map::PortMap;
-pub use data_homes::{DATA_AT_RISK_PROBLEM_COMPONENT, departed_home_remedy};
+pub use data_homes::{DATA_AT_RISK_COMPONENT, departed_home_remedy};
 pub use dns_udp_endpoints::udp_endpoints;
 pub use instance_address::{announced_address, is_loopback};
-pub use missing_services::{may_be_same_compose_service, runs_under_other_project_problem};
+pub use missing_services::{may_be_same_service, other_project_problem};
 pub use offered_ports::public_tcp_addresses;
 pub use port_ownership::{
     LocalPortClaimState, LocalPortClaimant, LocalPortClaims, PortClaimantHealth, RESERVATION_TTL,
     RenameStableWorkload,
 };
 pub use port_placement::{InterceptionMode, PortProxyPlacement};
-pub use project_problems::{PROXY_MODE_PROBLEM_COMPONENT, REDEPLOY_REMEDY};
+pub use project_problems::{PROXY_MODE_COMPONENT, REDEPLOY_REMEDY};
 pub use project_routes::{ProjectRoutesByService, ProjectServiceRoutes, ServiceAvailability};
 pub use router::Router;
-pub use scrape_targets::{ScrapeTarget, ScrapeTargets, choose_prometheus_targets_port};
+pub use scrape_targets::{ScrapeTarget, ScrapeTargets, choose_targets_port};
 pub use tunnels::{
     Destination, GuestAccessiblePort, NextHop, TunnelProxyConfig, TunnelTarget, TunneledPort,
 };
-pub use unrouted_problems::{
-    PrivatePortReason, late_instances_problem, only_backup_instances_problem,
-};
+pub use unrouted_problems::{PrivatePortReason, late_instances_problem, only_backups_problem};
 pub use view::{RouteDeriver, RoutingView, wait_for_routing};
 
 use std::{
@@ -91,7 +89,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{ContainerIpOwnershipEvidence, Port, Protocol, ProxyMode, Snapshot};
+use catalog::{AddressOwnership, Port, Protocol, ProxyMode, Snapshot};
 use serde::{Deserialize, Serialize};
 
 /// This host's routing table, derived from one catalog snapshot. Every data plane is configured
@@ -114,7 +112,7 @@ pub struct Routes {
     /// the instance's [`stable_instance_hash`]. Connections to these addresses must be closed.
     pub former_addresses: Arc<BTreeSet<(u64, IpAddr)>>,
     /// One hash for the recorded home of each stateful service, as returned by
-    /// [`Route::home_hash_if_endpoint_on_home`]. A home is the host that holds the service's data.
+    /// [`Route::home_hash_for`]. A home is the host that holds the service's data.
     /// Connections to an instance on a home stay open while the home's hash is in this set, even if
     /// the instance is unhealthy.
     pub homes: Arc<BTreeSet<u64>>,
@@ -203,7 +201,7 @@ impl Route {
     /// If `endpoint` is on the service's home (the host that holds its data), returns the hash that
     /// identifies that home. Connections to the endpoint are closed when the hash is removed from
     /// [`Routes::homes`].
-    pub fn home_hash_if_endpoint_on_home(&self, endpoint: &Endpoint) -> Option<u64> {
+    pub fn home_hash_for(&self, endpoint: &Endpoint) -> Option<u64> {
         let home = self
             .home
             .as_ref()
@@ -242,7 +240,7 @@ pub struct Endpoint {
     /// that must still have the address ([`TunnelTarget::address_ownership`]).
     #[serde(rename = "residence")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub residence: Option<ContainerIpOwnershipEvidence>,
+    pub address_ownership: Option<AddressOwnership>,
     /// Share of the traffic relative to the other endpoints of the route, 1 to 255.
     pub weight: u8,
     /// Whether a deploy is judging the instance by its calls, so that it must get its share of them
@@ -264,18 +262,14 @@ impl Endpoint {
         Destination {
             address: self.address,
             tunnel: self.tunnel,
-            address_ownership: self.residence,
+            address_ownership: self.address_ownership,
         }
     }
 
     /// Whether clients outside the cluster can connect to the endpoint's address: the endpoint
     /// needs no tunnel, and the instance's port for the service port `port` is not restricted to
     /// the instance's own host.
-    pub fn is_reachable_from_outside_cluster(
-        &self,
-        (protocol, port): PortKey,
-        snapshot: &Snapshot,
-    ) -> bool {
+    pub fn is_externally_reachable(&self, (protocol, port): PortKey, snapshot: &Snapshot) -> bool {
         let record = snapshot.instance_by_host_and_id(&self.hostname, &self.id);
         let real = record.and_then(|record| record.port_for_service_port(port, protocol));
         self.tunnel.is_none() && real.is_some_and(|real| !real.has_host_only_address())
@@ -435,11 +429,7 @@ impl Routes {
 
     /// Adds a port to [`Self::vacant`], or removes it. Successive versions of the routes share that
     /// map until it changes.
-    fn set_placement_of_unrouted_port(
-        &mut self,
-        port: PortKey,
-        placement: Option<PortProxyPlacement>,
-    ) {
+    fn set_vacant(&mut self, port: PortKey, placement: Option<PortProxyPlacement>) {
         if self.vacant.get(&port) == placement.as_ref() {
             return;
         }
@@ -454,7 +444,7 @@ impl Routes {
     /// and the TCP ports that the external proxy cannot serve or must not listen on
     /// ([`Route::needs_builtin_proxy`]).
     #[must_use]
-    pub fn subset_served_by_builtin_proxy(&self) -> Self {
+    pub fn builtin_subset(&self) -> Self {
         let mut vacant = BTreeMap::clone(&self.vacant);
         vacant.retain(|(protocol, _), placement| {
             *protocol == Protocol::Udp || placement.needs_builtin_proxy()

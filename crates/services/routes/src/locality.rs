@@ -28,11 +28,11 @@ use super::{Endpoint, Route};
 
 /// Maximum load of an instance, as a multiple of the load that it would get without locality
 /// preferences.
-const LOCALITY_OVERLOAD_FACTOR_MAX: f64 = 2.0;
+const OVERLOAD_FACTOR_MAX: f64 = 2.0;
 /// Lower bound on an instance's remaining capacity, as a fraction of its load limit. An instance at
 /// its limit must still be able to take requests while traffic is gradually shifting back to nearer
 /// instances.
-const SPARE_CAPACITY_FRACTION_MIN: f64 = 1e-6;
+const SPARE_FRACTION_MIN: f64 = 1e-6;
 /// If a locality tier's share of the requests would be this fraction or less, the tier gets no
 /// requests at all.
 const TIER_TRAFFIC_SHARE_MIN: f64 = 0.001;
@@ -43,7 +43,7 @@ const LOCALITY_RAMP_UP_STEPS: u32 = 5;
 /// from traffic shares. The sum fits the 1,024 round-robin slots that the kernel data plane has per
 /// service.
 const ENDPOINT_WEIGHT_MAX: f64 = 255.0;
-const ENDPOINT_WEIGHTS_TARGET_SUM: f64 = 1000.0;
+const TARGET_WEIGHT_SUM: f64 = 1000.0;
 /// Number of locality tiers: on the same host, in the same zone, in the same region, elsewhere.
 const LOCALITY_TIER_COUNT: usize = 4;
 
@@ -110,11 +110,7 @@ impl HostLocalityMap {
     }
 
     /// Returns a host's locality tiers, as far as they matter for this policy.
-    fn locality_tier_ids_of_host(
-        &self,
-        hostname: &str,
-        policy: LocalityPolicy,
-    ) -> HostLocalityTierIds {
+    fn tier_ids(&self, hostname: &str, policy: LocalityPolicy) -> HostLocalityTierIds {
         // A host's records can arrive before the host is known as a member. Treat such a host as
         // belonging only to the cluster tier.
         let unknown = [
@@ -209,7 +205,7 @@ impl RouteLocalityState {
 
 /// The load and capacity of one endpoint, as this host estimates them. A load of 1 is all the
 /// requests that one host sends.
-struct EndpointLoad {
+struct CandidateEndpoint {
     endpoint: Endpoint,
     tiers: HostLocalityTierIds,
     distance: usize,
@@ -223,7 +219,7 @@ struct EndpointLoad {
 
 /// The distribution of requests over a route's endpoints, by the rule in the module documentation.
 struct LocalityTrafficSplit {
-    candidates: Vec<EndpointLoad>,
+    candidates: Vec<CandidateEndpoint>,
     shares: CumulativeTierShares,
 }
 
@@ -233,21 +229,20 @@ impl LocalityTrafficSplit {
         route: &mut Route,
         locality_map: &HostLocalityMap,
     ) -> Self {
-        let own = locality_map.locality_tier_ids_of_host(&locality_map.hostname, policy);
+        let own = locality_map.tier_ids(&locality_map.hostname, policy);
         let endpoints = std::mem::take(&mut route.endpoints);
         let weights: f64 = endpoints
             .iter()
             .map(|endpoint| f64::from(endpoint.weight))
             .sum();
-        let limit =
-            LOCALITY_OVERLOAD_FACTOR_MAX * locality_map.hosts[CLUSTER_LOCALITY_TIER_ID] / weights;
+        let limit = OVERLOAD_FACTOR_MAX * locality_map.hosts[CLUSTER_LOCALITY_TIER_ID] / weights;
         let candidate = |endpoint: Endpoint| {
-            let tiers = locality_map.locality_tier_ids_of_host(&endpoint.hostname, policy);
+            let tiers = locality_map.tier_ids(&endpoint.hostname, policy);
             let mut levels = 0..LOCALITY_TIER_COUNT - 1;
             let distance = levels.find(|level| {
                 tiers[*level] == own[*level] && own[*level] != EMPTY_LOCALITY_TIER_ID
             });
-            EndpointLoad {
+            CandidateEndpoint {
                 tiers,
                 distance: distance.unwrap_or(LOCALITY_TIER_COUNT - 1),
                 load: 0.0,
@@ -256,7 +251,7 @@ impl LocalityTrafficSplit {
                 endpoint,
             }
         };
-        let mut candidates: Vec<EndpointLoad> = endpoints.into_iter().map(candidate).collect();
+        let mut candidates: Vec<CandidateEndpoint> = endpoints.into_iter().map(candidate).collect();
         // The fraction of this host's requests that no tier has taken yet.
         let mut left = if candidates.is_empty() { 0.0 } else { 1.0 };
         let parts = std::array::from_fn(|level| {
@@ -278,7 +273,7 @@ impl LocalityTrafficSplit {
                 if candidate.distance == level {
                     candidate.share = candidate
                         .capacity
-                        .max(SPARE_CAPACITY_FRACTION_MIN * (candidate.load + candidate.capacity));
+                        .max(SPARE_FRACTION_MIN * (candidate.load + candidate.capacity));
                 }
                 let (waiting, capacity) = totals_by_tier[&candidate.tiers[level]];
                 let assigned = candidate.capacity * (waiting.max(0.0) / capacity).min(1.0);
@@ -331,7 +326,7 @@ impl LocalityTrafficSplit {
             .iter()
             .map(|candidate| candidate.share)
             .fold(0.0, f64::max);
-        let unit = (heaviest / ENDPOINT_WEIGHT_MAX).max(1.0 / ENDPOINT_WEIGHTS_TARGET_SUM);
+        let unit = (heaviest / ENDPOINT_WEIGHT_MAX).max(1.0 / TARGET_WEIGHT_SUM);
         for candidate in self.candidates {
             let mut endpoint = candidate.endpoint;
             let weight = if candidate.share == 0.0 {
@@ -367,9 +362,7 @@ fn weight_rounding_offset(hostname: &str, endpoint: &Endpoint) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use catalog::{
-        CatalogState, Locality, ProxyMode, RecordExpiryPolicy, Timestamp, WallAndMonotonicTime,
-    };
+    use catalog::{CatalogState, Locality, Moment, ProxyMode, RecordExpiryPolicy, Timestamp};
     use proptest::prelude::*;
 
     use super::*;
@@ -378,7 +371,7 @@ mod tests {
     /// means unknown.
     fn cluster_of(own: &str, names: &[&str]) -> HostLocalityMap {
         let mut state = CatalogState::new(own, "test");
-        let now = WallAndMonotonicTime {
+        let now = Moment {
             wall: Timestamp::EPOCH,
             monotonic: Instant::now(),
         };
@@ -407,7 +400,7 @@ mod tests {
             weight: 100,
             is_watched: false,
             tunnel: None,
-            residence: None,
+            address_ownership: None,
         };
         Route {
             service: "web".to_owned(),
@@ -565,7 +558,7 @@ mod tests {
             for (endpoint, load) in route.endpoints.iter().zip(loads(policy, &hosts, &route)) {
                 let even = count * f64::from(endpoint.weight) / total;
                 // Each host rounds its weights, of which the largest is 255.
-                let wanted = 1.06 * (LOCALITY_OVERLOAD_FACTOR_MAX * even + count / ENDPOINT_WEIGHT_MAX);
+                let wanted = 1.06 * (OVERLOAD_FACTOR_MAX * even + count / ENDPOINT_WEIGHT_MAX);
                 prop_assert!(load <= wanted, "{endpoint:?}: {load}, even share {even}");
             }
         }

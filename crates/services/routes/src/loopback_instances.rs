@@ -15,7 +15,7 @@ use super::{
 /// If the host `hostname` has an instance in the route that is published only on loopback, prefers
 /// it to the loopback instances of other hosts. Does nothing if the service's labels ask for
 /// traffic to be spread across hosts.
-pub(super) fn prefer_own_loopback_instance(
+pub(super) fn prefer_own_loopback(
     route: &mut Route,
     claims: &[InstanceServicePortOffer],
     hostname: &str,
@@ -23,7 +23,7 @@ pub(super) fn prefer_own_loopback_instance(
     let is_on_loopback = |endpoint: &Endpoint| {
         let address = endpoint.destination().instance_address();
         let is_endpoint = |port: &Port| port.port == address.port() && port.is_tunnel_to_loopback();
-        let instances = claims.iter().map(|claim| &claim.service);
+        let instances = claims.iter().map(|claim| &claim.record);
         let mut same = instances
             .filter(|other| other.id == endpoint.id && other.hostname == endpoint.hostname);
         address.ip().is_loopback()
@@ -43,7 +43,7 @@ pub(super) fn prefer_own_loopback_instance(
 /// Whether the service asks for traffic to be spread across hosts: it picks instances by hashing,
 /// or its oldest instance has `Locality` set to `any` or `zone`.
 fn is_balanced_across_hosts(route: &Route, claims: &[InstanceServicePortOffer]) -> bool {
-    let instances = claims.iter().map(|claim| &*claim.service);
+    let instances = claims.iter().map(|claim| &*claim.record);
     let oldest =
         instances.min_by_key(|instance| ClaimRank::new(ServicePortOwnership::Holding, instance));
     route

@@ -10,18 +10,18 @@ use problem::{Problem, ProblemCode, shell_quote};
 
 use super::{ProjectRoutesByService, data_homes::departed_home_remedy};
 
-pub(super) fn stand_in_without_service_problems(
+pub(super) fn missing_service_problems(
     host: &LocalHost,
     named: &ProjectRoutesByService,
     snapshot: &Snapshot,
 ) -> Vec<Problem> {
-    let called = host.projects.stand_ins.iter();
+    let called = host.compose_issues.stand_ins.iter();
     let missing = called.filter(|name| !named.contains_key(*name));
     let problems = missing.filter_map(|name| {
         let problem = departed_home_problem(name, host, snapshot)
             .or_else(|| misnamed_project_problem(name, host, snapshot))
             .or_else(|| {
-                host.projects
+                host.compose_issues
                     .blocking
                     .contains(name)
                     .then(|| blocked_callers_problem(name))
@@ -35,7 +35,7 @@ pub(super) fn stand_in_without_service_problems(
     problems.collect()
 }
 
-fn not_running_anywhere_problem(name: &str) -> Problem {
+fn not_running_problem(name: &str) -> Problem {
     Problem::failed("compose", format!("no host runs {name}"))
         .with_command(format!("sidecar explain {}", shell_quote(name)))
 }
@@ -57,41 +57,32 @@ fn departed_home_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> O
     let home = host.homes.host_of(name).filter(|home| !is_listed(home))?;
     let cause = format!("the agent of {home}, which has its data, has stopped or left");
     Some(
-        not_running_anywhere_problem(name)
+        not_running_problem(name)
             .with_cause(cause)
             .with_remedy(departed_home_remedy(name)),
     )
 }
 
 fn misnamed_project_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
-    let services = host.projects.pending.get(name)?;
+    let services = host.compose_issues.pending.get(name)?;
     // If any record has this name, even that of a stopped instance, the project name is correct.
     if snapshot
-        .services_including_departed()
+        .instances_with_departed()
         .any(|record| record.name == name)
     {
         return None;
     }
-    let mut records = snapshot.services().filter(|record| !record.is_tombstone());
+    let mut records = snapshot.instances().filter(|record| !record.is_tombstone());
     let other = records.find(|record| {
-        may_be_same_compose_service(
-            name,
-            services,
-            &record.name,
-            record.tags.compose_service_names(),
-        )
+        may_be_same_service(name, services, &record.name, record.tags.compose_services())
     })?;
-    Some(runs_under_other_project_problem(
-        name,
-        &other.name,
-        &other.hostname,
-    ))
+    Some(other_project_problem(name, &other.name, &other.hostname))
 }
 
 /// Reports a missing service that containers are waiting for. Only a warning, since hosts are
 /// deployed in any order.
 fn blocked_callers_problem(name: &str) -> Problem {
-    not_running_anywhere_problem(name)
+    not_running_problem(name)
         .into_warning()
         .with_cause("containers are waiting to connect to it")
         .with_remedy("start it on its host, or place it on a host and deploy again")
@@ -102,7 +93,7 @@ fn blocked_callers_problem(name: &str) -> Problem {
 ///
 /// Both have the form `PROJECT/SERVICE`. `services` lists the services of `name`'s project, and
 /// `announced` those that `other`'s project announces.
-pub fn may_be_same_compose_service<'a>(
+pub fn may_be_same_service<'a>(
     name: &str,
     services: &BTreeSet<String>,
     other: &str,
@@ -116,9 +107,9 @@ pub fn may_be_same_compose_service<'a>(
 }
 
 /// Builds the warning for a service that no host runs, while `host` runs [what may be the same
-/// service](may_be_same_compose_service) under another project name. The two projects may also be
+/// service](may_be_same_service) under another project name. The two projects may also be
 /// separate on purpose, such as staging and production; only the operator knows.
-pub fn runs_under_other_project_problem(name: &str, other: &str, host: &str) -> Problem {
+pub fn other_project_problem(name: &str, other: &str, host: &str) -> Problem {
     let [project, other_project] =
         [name, other].map(|name| name.rsplit_once('/').map_or(name, |(project, _)| project));
     Problem::warning("compose", format!("no host runs {name}, but {host} runs {other}"))

@@ -8,20 +8,20 @@ use std::{
 };
 
 use catalog::{
-    HostDeathGraceStage, LocalityPolicy, Port, Protocol, ProxyMode, Service, ServicePortOwnership,
-    Status, StickyMode,
+    HostDeathGraceStage, InstanceRecord, LocalityPolicy, Port, Protocol, ProxyMode,
+    ServicePortOwnership, Status, StickyMode,
 };
 
 use super::{
     Destination, Endpoint, ExclusionReason, PortKey, ProjectServiceRoutes, Route, RouteExclusion,
     ServiceAvailability, TunnelTarget,
     balancing_labels::{
-        LoadBalancingSettings, is_standby_instance, may_keep_open_connections, share_a_port,
+        LoadBalancingSettings, is_standby_instance, may_keep_connections, share_a_port,
         stable_instance_hash,
     },
     instance_address::port_target_from_record,
     port_ownership::{self, ClaimRank},
-    project_routes::{can_serve_port_as_fallback, should_route_to_fallbacks},
+    project_routes::{can_serve_as_fallback, should_use_fallbacks},
 };
 
 /// All instances of one service, healthy or not, and the routing decisions that depend on no other
@@ -46,10 +46,10 @@ pub(super) struct ServiceInstances {
 /// The offered ports of one existing instance.
 #[derive(Debug)]
 pub(super) struct InstanceOfferedPorts {
-    pub(super) service: Arc<Service>,
+    pub(super) record: Arc<InstanceRecord>,
     /// Set if the instance's host is silent: it was just declared dead but may return
     /// ([`catalog::SilentHost`]).
-    pub(super) silence: Option<HostDeathGraceStage>,
+    pub(super) grace_stage: Option<HostDeathGraceStage>,
     pub(super) mode: Option<ProxyMode>,
     pub(super) addresses: Vec<(PortKey, OfferedPort)>,
     /// The ports that stand-ins forward to, keyed by their port number in the container.
@@ -61,7 +61,7 @@ pub(super) struct InstanceOfferedPorts {
 /// One existing instance that offers one service port at one address.
 #[derive(Debug)]
 pub(super) struct InstanceServicePortOffer {
-    pub(super) service: Arc<Service>,
+    pub(super) record: Arc<InstanceRecord>,
     pub(super) offered: OfferedPort,
 }
 
@@ -82,18 +82,18 @@ impl ServiceInstances {
         &self,
     ) -> impl Iterator<Item = &InstanceOfferedPorts> + Clone {
         let offers = self.offers.iter();
-        offers.filter(|offer| self.home_if_on_wrong_host(&offer.service).is_none())
+        offers.filter(|offer| self.home_if_on_wrong_host(&offer.record).is_none())
     }
 
     /// Returns the records behind [`Self::routable_instance_ports`], including instances that this
     /// host cannot reach.
-    fn records(&self) -> impl Iterator<Item = &Service> + Clone {
-        self.routable_instance_ports().map(|offer| &*offer.service)
+    fn records(&self) -> impl Iterator<Item = &InstanceRecord> + Clone {
+        self.routable_instance_ports().map(|offer| &*offer.record)
     }
 
     /// If the instance is stateful but runs on the wrong host, returns the service's home: the host
     /// that holds its data.
-    fn home_if_on_wrong_host(&self, instance: &Service) -> Option<&str> {
+    fn home_if_on_wrong_host(&self, instance: &InstanceRecord) -> Option<&str> {
         let home = self.home.as_deref()?;
         (instance.tags.is_routed_only_at_home() && instance.hostname != home).then_some(home)
     }
@@ -102,7 +102,7 @@ impl ServiceInstances {
     /// the oldest stateful instance is used, as in version 0.4.0. Health is ignored: a failed check
     /// must not send clients to an empty database.
     pub(super) fn select_home(&mut self, recorded: Option<&str>) {
-        let instances = self.offers.iter().map(|offer| &*offer.service);
+        let instances = self.offers.iter().map(|offer| &*offer.record);
         let copies = instances.filter(|instance| instance.tags.is_routed_only_at_home());
         let oldest =
             copies.min_by_key(|instance| ClaimRank::new(ServicePortOwnership::Holding, instance));
@@ -111,13 +111,13 @@ impl ServiceInstances {
     }
 
     /// Whether there are instances, and all are backups.
-    pub(super) fn has_only_backup_instances(&self) -> bool {
+    pub(super) fn has_only_backups(&self) -> bool {
         self.records().next().is_some() && self.records().all(|instance| instance.tags.is_backup())
     }
 
     /// Whether the service's [late](Service::is_late) instances get its HTTP traffic.
     pub(super) fn uses_late_instances(&self) -> bool {
-        self.records().any(Service::is_late) && should_route_to_fallbacks(self.records())
+        self.records().any(InstanceRecord::is_late) && should_use_fallbacks(self.records())
     }
 
     /// Builds the route of one of the service's ports. `claims` are the instances that offer that
@@ -130,14 +130,14 @@ impl ServiceInstances {
     ) -> Route {
         let mut modes = claims
             .iter()
-            .filter_map(|claim| claim.service.parsed_proxy_mode());
+            .filter_map(|claim| claim.record.parsed_proxy_mode());
         let first = modes.next().filter(|_| protocol == Protocol::Tcp);
         // Instances can only differ in mode on a port that stand-ins forward to. In that case use
         // tcp mode, which carries every protocol, so that no instance is left out.
         let mode = first
             .filter(|first| modes.all(|mode| mode == *first))
             .unwrap_or(ProxyMode::Tcp);
-        let is_standby = |instance: &Service| is_standby_instance(instance, self.records());
+        let is_standby = |instance: &InstanceRecord| is_standby_instance(instance, self.records());
         let mut balancing = LoadBalancingSettings::from_instances(self.records());
         if let Some(balancing) = &mut balancing {
             balancing
@@ -163,17 +163,21 @@ impl ServiceInstances {
             home: self.home.clone().filter(|_| self.is_home_recorded),
             ..Route::default()
         };
-        self.remove_instances_on_silent_hosts(&mut route);
+        self.exclude_silent_hosts(&mut route);
         route
     }
 
     /// Removes the instances of silent hosts from a route, provided that the route has other
     /// endpoints. A silent host was just declared dead, but may still return. The instances whose
     /// clients should wait for that return are listed in [`Route::silent`].
-    fn remove_instances_on_silent_hosts(&self, route: &mut Route) {
+    fn exclude_silent_hosts(&self, route: &mut Route) {
         let mut hosts = BTreeSet::new();
-        for offer in self.offers.iter().filter(|offer| offer.silence.is_some()) {
-            hosts.insert(offer.service.hostname.as_str());
+        for offer in self
+            .offers
+            .iter()
+            .filter(|offer| offer.grace_stage.is_some())
+        {
+            hosts.insert(offer.record.hostname.as_str());
         }
         let is_silent = |endpoint: &Endpoint| hosts.contains(endpoint.hostname.as_str());
         let has_others = !route.endpoints.iter().all(is_silent);
@@ -196,34 +200,34 @@ impl ServiceInstances {
     /// Whether the host of the instance `offer` is confirmed to be unreachable, and another
     /// instance can take over that instance's clients. Always false for a service with sticky
     /// sessions.
-    fn has_replacement_for_lost_host(&self, offer: &InstanceOfferedPorts) -> bool {
+    fn can_fail_over(&self, offer: &InstanceOfferedPorts) -> bool {
         let replaces = |other: &InstanceOfferedPorts| {
-            other.silence.is_none()
-                && other.service.is_alive()
-                && share_a_port(&offer.service, &other.service)
-                && !is_standby_instance(&other.service, self.records())
+            other.grace_stage.is_none()
+                && other.record.is_alive()
+                && share_a_port(&offer.record, &other.record)
+                && !is_standby_instance(&other.record, self.records())
         };
         let is_sticky = || {
             let sticky = LoadBalancingSettings::from_instances(self.records())
                 .and_then(|balancing| balancing.sticky);
             sticky.is_some_and(|sticky| !sticky.needs_http() || offer.mode != Some(ProxyMode::Tcp))
         };
-        offer.silence == Some(HostDeathGraceStage::Confirmed)
+        offer.grace_stage == Some(HostDeathGraceStage::Confirmed)
             && self.routable_instance_ports().any(replaces)
             && !is_sticky()
     }
 
     /// Recomputes which instances of an `OnUnhealthy=close` service may keep their open
     /// connections. Returns whether the result has changed.
-    pub(super) fn update_instances_keeping_connections(&mut self) -> bool {
+    pub(super) fn update_kept_connections(&mut self) -> bool {
         let closes = self
             .records()
-            .any(|instance| instance.tags.closes_connections_on_failure());
+            .any(|instance| instance.tags.closes_on_failure());
         let instances = self
             .routable_instance_ports()
-            .filter(|offer| closes && !self.has_replacement_for_lost_host(offer));
-        let instances = instances.map(|offer| &*offer.service).filter(|instance| {
-            may_keep_open_connections(instance) && !is_standby_instance(instance, self.records())
+            .filter(|offer| closes && !self.can_fail_over(offer));
+        let instances = instances.map(|offer| &*offer.record).filter(|instance| {
+            may_keep_connections(instance) && !is_standby_instance(instance, self.records())
         });
         let (mut retained, mut former) = (Vec::new(), Vec::new());
         for instance in instances {
@@ -238,43 +242,43 @@ impl ServiceInstances {
 
     /// Builds the routes by which stand-ins reach the service; `None` unless an instance is part of
     /// a multi-host project. `arrange` applies this host's endpoint preferences to each route.
-    pub(super) fn build_project_service_routes(
+    pub(super) fn build_project_routes(
         &self,
         name: &str,
         mut arrange: impl FnMut(PortKey, &mut Route, &[InstanceServicePortOffer]),
     ) -> Option<ProjectServiceRoutes> {
         let is_in_project =
-            |offer: &&InstanceOfferedPorts| offer.service.tags.is_in_compose_project();
+            |offer: &&InstanceOfferedPorts| offer.record.tags.is_in_compose_project();
         self.offers.iter().find(is_in_project)?;
         let mut named = ProjectServiceRoutes {
             home: self.home.clone(),
             ..ProjectServiceRoutes::default()
         };
         let mut ports = BTreeMap::<PortKey, Vec<InstanceServicePortOffer>>::new();
-        let uses_fallbacks = should_route_to_fallbacks(self.records());
+        let uses_fallbacks = should_use_fallbacks(self.records());
         for offer in self.routable_instance_ports().filter(is_in_project) {
-            let service = &offer.service;
-            if service.tags.stores_local_data() {
-                named.data_hosts.insert(service.hostname.clone());
+            let record = &offer.record;
+            if record.tags.stores_local_data() {
+                named.data_hosts.insert(record.hostname.clone());
             }
-            let has_ports = service.port_list().iter().any(Port::is_routed_by_name);
+            let has_ports = record.port_list().iter().any(Port::is_routed_by_name);
             if !has_ports || !offer.named.is_empty() {
                 named.availability = named
                     .availability
-                    .max(ServiceAvailability::from_instance(service));
+                    .max(ServiceAvailability::from_instance(record));
             }
             for &(port, offered) in &offer.named {
-                let mut service = service.clone();
-                if uses_fallbacks && can_serve_port_as_fallback(&service, port) {
-                    named.fallback_hosts.insert(service.hostname.clone());
+                let mut record = record.clone();
+                if uses_fallbacks && can_serve_as_fallback(&record, port) {
+                    named.fallback_hosts.insert(record.hostname.clone());
                     // No instance is healthy, so this unhealthy one gets the port's traffic. Treat
                     // it as alive, but change only a copy of its record.
-                    Arc::make_mut(&mut service).status = Status::Alive;
+                    Arc::make_mut(&mut record).status = Status::Alive;
                 }
                 ports
                     .entry(port)
                     .or_default()
-                    .push(InstanceServicePortOffer { service, offered });
+                    .push(InstanceServicePortOffer { record, offered });
             }
         }
         for (port, claims) in ports {
@@ -283,18 +287,18 @@ impl ServiceInstances {
             let with_mode = |mode| {
                 claims
                     .iter()
-                    .filter(move |claim| claim.service.parsed_proxy_mode() == Some(mode))
+                    .filter(move |claim| claim.record.parsed_proxy_mode() == Some(mode))
             };
             if port.0 == Protocol::Tcp && with_mode(ProxyMode::Http).next().is_some() {
-                let hosts = with_mode(ProxyMode::Tcp).map(|claim| claim.service.hostname.clone());
+                let hosts = with_mode(ProxyMode::Tcp).map(|claim| claim.record.hostname.clone());
                 named.tcp_hosts.extend(hosts);
             }
             let mut serving = claims.iter().filter(|claim| {
-                claim.service.is_alive() || (uses_fallbacks && claim.service.is_late())
+                claim.record.is_alive() || (uses_fallbacks && claim.record.is_late())
             });
             if port.0 == Protocol::Tcp
                 && !route.has_no_endpoints()
-                && serving.all(|claim| claim.service.tags.is_non_listening_port(port.1))
+                && serving.all(|claim| claim.record.tags.is_non_listening_port(port.1))
             {
                 named.refused.push(port);
             }
@@ -309,26 +313,26 @@ impl ServiceInstances {
         let tcp_claims = self.routable_instance_ports().flat_map(|offer| {
             let addresses = offer.addresses.iter();
             let tcp = addresses.filter(|(port, _)| port.0 == Protocol::Tcp);
-            tcp.map(|(_, offered)| (offered.claim_state, &*offer.service))
+            tcp.map(|(_, offered)| (offered.claim_state, &*offer.record))
         });
         let mode = port_ownership::winning_proxy_mode(tcp_claims);
         let mut excluded = Vec::new();
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for offer in &self.offers {
             excluded.extend_from_slice(&offer.rejected);
-            if let Some(home) = self.home_if_on_wrong_host(&offer.service) {
+            if let Some(home) = self.home_if_on_wrong_host(&offer.record) {
                 let reason = ExclusionReason::SecondCopy(home.to_owned());
-                excluded.push(new_exclusion(&offer.service, (Protocol::Tcp, 0), reason));
+                excluded.push(new_exclusion(&offer.record, (Protocol::Tcp, 0), reason));
                 continue;
             }
             for &(port, offered) in &offer.addresses {
                 if port.0 == Protocol::Udp || offer.mode == mode {
-                    let service = offer.service.clone();
+                    let record = offer.record.clone();
                     let claims = claims.entry(port).or_default();
-                    claims.push(InstanceServicePortOffer { service, offered });
+                    claims.push(InstanceServicePortOffer { record, offered });
                 } else if let Some(mode) = offer.mode {
                     let reason = ExclusionReason::ModeDiffers(mode);
-                    excluded.push(new_exclusion(&offer.service, port, reason));
+                    excluded.push(new_exclusion(&offer.record, port, reason));
                 }
             }
         }
@@ -346,7 +350,7 @@ impl InstanceOfferedPorts {
 
     /// Returns where this host connects to reach one of the instance's ports that stand-ins forward
     /// to; `None` if it cannot reach the port.
-    pub(super) fn destination_for_stand_in_port(&self, port: PortKey) -> Option<Destination> {
+    pub(super) fn stand_in_destination(&self, port: PortKey) -> Option<Destination> {
         let (_, offered) = self.named.iter().find(|(key, _)| *key == port)?;
         Some(offered.destination)
     }
@@ -357,18 +361,18 @@ impl InstanceOfferedPorts {
     /// The instance is reported as excluded from a service port only if it is alive and none of its
     /// ports can serve that service port.
     pub(super) fn from_record(
-        service: &Arc<Service>,
+        record: &Arc<InstanceRecord>,
         destination: impl Fn(&Port, TunnelTarget) -> Result<Destination, ExclusionReason>,
     ) -> Self {
         let mut addresses = Vec::new();
         let mut named = Vec::new();
         let mut rejected = Vec::new();
-        for port in service.port_list() {
+        for port in record.port_list() {
             let Some(protocol) = port.protocol().filter(|_| port.is_routable()) else {
                 continue;
             };
             let key = (protocol, port.service_port);
-            match port_target_from_record(service, port, protocol)
+            match port_target_from_record(record, port, protocol)
                 .and_then(|target| destination(port, target))
             {
                 Ok(destination) => {
@@ -383,17 +387,17 @@ impl InstanceOfferedPorts {
                         false => addresses.push((key, offered)),
                     }
                 }
-                Err(reason) => rejected.push(new_exclusion(service, key, reason)),
+                Err(reason) => rejected.push(new_exclusion(record, key, reason)),
             }
         }
         rejected.retain(|exclusion| {
             let port = (exclusion.protocol, exclusion.service_port);
-            service.is_alive() && !addresses.iter().any(|(served, _)| *served == port)
+            record.is_alive() && !addresses.iter().any(|(served, _)| *served == port)
         });
         Self {
-            service: service.clone(),
-            silence: None,
-            mode: service.parsed_proxy_mode(),
+            record: record.clone(),
+            grace_stage: None,
+            mode: record.parsed_proxy_mode(),
             addresses,
             named,
             rejected,
@@ -403,9 +407,9 @@ impl InstanceOfferedPorts {
 
 /// Returns an instance's TCP addresses that other hosts can connect to directly, by service port.
 /// Ignores the instance's health, and whether another service uses the same service port.
-pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
+pub fn public_tcp_addresses(record: &Arc<InstanceRecord>) -> Vec<(u16, SocketAddr)> {
     let addresses =
-        InstanceOfferedPorts::from_record(service, |_, target| Ok(target.address.into()))
+        InstanceOfferedPorts::from_record(record, |_, target| Ok(target.address.into()))
             .addresses
             .into_iter();
     let addresses = addresses
@@ -418,17 +422,17 @@ pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
 /// Returns the sorted endpoints of those instances in `claims` that satisfy `is_wanted`.
 fn sorted_endpoints(
     claims: &[InstanceServicePortOffer],
-    is_wanted: impl Fn(&Service) -> bool,
+    is_wanted: impl Fn(&InstanceRecord) -> bool,
 ) -> Vec<Endpoint> {
-    let wanted = claims.iter().filter(|claim| is_wanted(&claim.service));
+    let wanted = claims.iter().filter(|claim| is_wanted(&claim.record));
     let mut endpoints = Vec::from_iter(wanted.map(|claim| Endpoint {
-        hostname: claim.service.hostname.clone(),
-        id: claim.service.id.clone(),
+        hostname: claim.record.hostname.clone(),
+        id: claim.record.id.clone(),
         address: claim.offered.destination.address,
         tunnel: claim.offered.destination.tunnel,
-        residence: claim.offered.destination.address_ownership,
-        weight: claim.service.weight(),
-        is_watched: claim.service.tags.is_watched_by_deploy(),
+        address_ownership: claim.offered.destination.address_ownership,
+        weight: claim.record.weight(),
+        is_watched: claim.record.tags.is_watched_by_deploy(),
     }));
     endpoints.sort();
     endpoints.dedup();
@@ -437,17 +441,15 @@ fn sorted_endpoints(
 
 /// Returns a route's locality policy. If the instances disagree, the oldest instance's policy
 /// applies.
-pub(super) fn locality_policy_of_oldest_instance(
-    claims: &[InstanceServicePortOffer],
-) -> Option<LocalityPolicy> {
+pub(super) fn route_locality_policy(claims: &[InstanceServicePortOffer]) -> Option<LocalityPolicy> {
     let oldest = claims
         .iter()
-        .min_by_key(|claim| ClaimRank::new(ServicePortOwnership::Holding, &claim.service));
-    oldest?.service.locality
+        .min_by_key(|claim| ClaimRank::new(ServicePortOwnership::Holding, &claim.record));
+    oldest?.record.locality
 }
 
 pub(super) fn new_exclusion(
-    service: &Service,
+    record: &InstanceRecord,
     port: PortKey,
     reason: ExclusionReason,
 ) -> RouteExclusion {
@@ -455,10 +457,10 @@ pub(super) fn new_exclusion(
     RouteExclusion {
         service_port,
         protocol,
-        service: service.name.clone(),
-        hostname: service.hostname.clone(),
-        id: service.id.clone(),
-        is_static: service.is_static(),
+        service: record.name.clone(),
+        hostname: record.hostname.clone(),
+        id: record.id.clone(),
+        is_static: record.is_static(),
         reason,
     }
 }

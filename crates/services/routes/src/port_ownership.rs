@@ -21,7 +21,7 @@ mod reservations;
 mod waiting_claims;
 mod workload_identity;
 
-use catalog::{ProxyMode, Service, ServicePortOwnership, Timestamp};
+use catalog::{InstanceRecord, ProxyMode, ServicePortOwnership, Timestamp};
 
 pub use self::{
     local_claims::{LocalPortClaimState, LocalPortClaimant, LocalPortClaims, PortClaimantHealth},
@@ -42,7 +42,7 @@ pub(super) struct ClaimRank<'a> {
 }
 
 impl<'a> ClaimRank<'a> {
-    pub(super) fn new(claim_state: ServicePortOwnership, record: &'a Service) -> Self {
+    pub(super) fn new(claim_state: ServicePortOwnership, record: &'a InstanceRecord) -> Self {
         Self {
             claim_state,
             created: record.created,
@@ -57,25 +57,25 @@ impl<'a> ClaimRank<'a> {
 /// port and the state of each request. Returns `None` if all of them are still waiting for the
 /// port.
 pub(super) fn owning_service<'a>(
-    claims: impl Iterator<Item = (ServicePortOwnership, &'a Service)>,
+    claims: impl Iterator<Item = (ServicePortOwnership, &'a InstanceRecord)>,
 ) -> Option<&'a str> {
-    let (claim_state, record) = highest_ranked_port_claim(claims)?;
+    let (claim_state, record) = highest_ranked_claim(claims)?;
     (claim_state != ServicePortOwnership::Waiting).then_some(&record.name)
 }
 
 /// Returns a service's proxy mode. If its instances disagree, the one whose request for a TCP
 /// service port ranks highest ([`ClaimRank`]) decides.
 pub(super) fn winning_proxy_mode<'a>(
-    claims: impl Iterator<Item = (ServicePortOwnership, &'a Service)>,
+    claims: impl Iterator<Item = (ServicePortOwnership, &'a InstanceRecord)>,
 ) -> Option<ProxyMode> {
-    highest_ranked_port_claim(claims)?.1.parsed_proxy_mode()
+    highest_ranked_claim(claims)?.1.parsed_proxy_mode()
 }
 
 /// Returns why `record` is excluded from the route of a service port that is assigned to `owner`;
 /// `None` if no exclusion is to be reported. A conflict with another service is reported even if
 /// the instance is unhealthy, so that users see the conflict before it affects traffic.
-pub(super) fn port_ownership_exclusion_reason(
-    record: &Service,
+pub(super) fn exclusion_reason(
+    record: &InstanceRecord,
     owner: Option<&str>,
 ) -> Option<ExclusionReason> {
     match owner {
@@ -85,8 +85,8 @@ pub(super) fn port_ownership_exclusion_reason(
     }
 }
 
-fn highest_ranked_port_claim<'a>(
-    claims: impl Iterator<Item = (ServicePortOwnership, &'a Service)>,
-) -> Option<(ServicePortOwnership, &'a Service)> {
+fn highest_ranked_claim<'a>(
+    claims: impl Iterator<Item = (ServicePortOwnership, &'a InstanceRecord)>,
+) -> Option<(ServicePortOwnership, &'a InstanceRecord)> {
     claims.min_by_key(|&(claim_state, record)| ClaimRank::new(claim_state, record))
 }

@@ -25,7 +25,7 @@
 //! A new `InterceptionMode` needs a rule here, a socket in `proxy::builtin::listen::socket_opener`,
 //! and a flag in `wire_format` that a released proxy can ignore.
 
-use catalog::{LocalHost, Protocol, Service};
+use catalog::{InstanceRecord, LocalHost, Protocol};
 use serde::{Deserialize, Serialize};
 
 use super::{Destination, LoadBalancingSettings, PortKey, is_loopback};
@@ -108,7 +108,7 @@ impl PortProxyPlacement {
 
     /// Returns the interception mode that the built-in proxy uses if BPF steering is unavailable;
     /// `None` if that proxy opens no socket for the port.
-    pub fn interception_mode_without_bpf(self) -> Option<InterceptionMode> {
+    pub fn mode_without_bpf(self) -> Option<InterceptionMode> {
         match self {
             Self::AnyProxy { .. } => Some(InterceptionMode::Direct),
             Self::Builtin { fallback, .. } => Some(fallback),
@@ -126,7 +126,7 @@ impl PortProxyPlacement {
 /// An existing instance that claims the port.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ServicePortClaimant<'a> {
-    pub(super) service: &'a Service,
+    pub(super) record: &'a InstanceRecord,
     pub(super) destination: Destination,
     /// Whether the instance runs on this host.
     pub(super) is_here: bool,
@@ -138,7 +138,7 @@ pub(super) struct ServicePortClaimant<'a> {
 
 /// Whether an instance uses the service port's number as its real port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum ServicePortRealPortOverlap {
+enum PortOverlap {
     /// The instance has a different real port, or its own IP address.
     None,
     /// An instance listens on the service port's number on its host. Instances on other hosts count
@@ -151,32 +151,32 @@ enum ServicePortRealPortOverlap {
 
 /// Decides which proxy serves `port`, and how clients reach it. `previous` is the earlier decision,
 /// from the port's current route, if it has one.
-pub(super) fn decide_port_proxy_placement(
+pub(super) fn decide_placement(
     port: PortKey,
     claimants: &[ServicePortClaimant<'_>],
     host: &LocalHost,
     previous: Option<PortProxyPlacement>,
 ) -> PortProxyPlacement {
     let lacks_balancing = host.has_other_proxy
-        && LoadBalancingSettings::from_instances(claimants.iter().map(|claimant| claimant.service))
+        && LoadBalancingSettings::from_instances(claimants.iter().map(|claimant| claimant.record))
             .is_some();
     let needs_builtin = is_route_private(claimants, host) || lacks_balancing;
     let uses = claimants.iter();
-    let uses = uses.map(|claimant| find_service_port_overlap(port.1, claimant, host));
-    let number_use = uses.max().unwrap_or(ServicePortRealPortOverlap::None);
+    let uses = uses.map(|claimant| find_overlap(port.1, claimant, host));
+    let number_use = uses.max().unwrap_or(PortOverlap::None);
     // Leave the port number free if a container publishes it, even a stopped one: the container
     // must be able to start again at any time.
-    let is_published = host.published_ports.contains(&port)
-        && number_use != ServicePortRealPortOverlap::AtBindAddress;
+    let is_published =
+        host.published_ports.contains(&port) && number_use != PortOverlap::AtBindAddress;
     // When the built-in proxy takes over a port, HAProxy or Envoy may keep listening on that port
     // until it has received the new routes, or even longer.
     let is_held_by_other_proxy = needs_builtin && host.has_other_proxy && port.0 == Protocol::Tcp;
     // A port that was redirected stays redirected, because the container that needed the port
     // number has probably only stopped briefly.
-    let was_redirected = previous.and_then(PortProxyPlacement::interception_mode_without_bpf)
+    let was_redirected = previous.and_then(PortProxyPlacement::mode_without_bpf)
         == Some(InterceptionMode::Redirected);
     let is_needed = is_published
-        || number_use == ServicePortRealPortOverlap::OnHost
+        || number_use == PortOverlap::OnHost
         || is_held_by_other_proxy
         || was_redirected;
     let placement = match (is_needed, host.can_redirect_ports) {
@@ -187,8 +187,7 @@ pub(super) fn decide_port_proxy_placement(
     };
     // Do not use BPF steering if it would divert connections that are meant for the agent's own
     // port, or for an instance that listens on the service port's address.
-    let is_taken = host.agent_ports.contains(&port.1)
-        || number_use == ServicePortRealPortOverlap::AtBindAddress;
+    let is_taken = host.agent_ports.contains(&port.1) || number_use == PortOverlap::AtBindAddress;
     match host.can_steer_connections && port.0 == Protocol::Tcp && !is_taken {
         true => placement.with_bpf_steering(),
         false => placement,
@@ -203,23 +202,19 @@ pub(super) fn is_route_private(claimants: &[ServicePortClaimant<'_>], host: &Loc
     host.is_private || claimants.iter().any(|claimant| claimant.makes_private)
 }
 
-fn find_service_port_overlap(
-    number: u16,
-    claimant: &ServicePortClaimant<'_>,
-    host: &LocalHost,
-) -> ServicePortRealPortOverlap {
+fn find_overlap(number: u16, claimant: &ServicePortClaimant<'_>, host: &LocalHost) -> PortOverlap {
     let address = claimant.destination.instance_address();
-    let mut public_ports = claimant.service.public_ports();
+    let mut public_ports = claimant.record.public_ports();
     if address.port() != number || public_ports.all(|real| real.port != number) {
-        return ServicePortRealPortOverlap::None;
+        return PortOverlap::None;
     }
     let ip = address.ip();
     if claimant.is_here && host.bind == Some(ip) {
-        ServicePortRealPortOverlap::AtBindAddress
-    } else if !claimant.is_here || host.is_advertised_or_nat_address(ip) || is_loopback(&ip) {
-        ServicePortRealPortOverlap::OnHost
+        PortOverlap::AtBindAddress
+    } else if !claimant.is_here || host.is_own_address(ip) || is_loopback(&ip) {
+        PortOverlap::OnHost
     } else {
-        ServicePortRealPortOverlap::None
+        PortOverlap::None
     }
 }
 
@@ -240,9 +235,9 @@ mod tests {
     fn place(address: &str, facts: &str) -> PortProxyPlacement {
         let has = |fact: &str| facts.split(' ').any(|word| word == fact);
         let address: SocketAddr = address.parse().unwrap();
-        let service = instance("any", "1", "web", 1, &[(PORT.1, address.port())]);
+        let record = instance("any", "1", "web", 1, &[(PORT.1, address.port())]);
         let claimant = ServicePortClaimant {
-            service: &service,
+            record: &record,
             destination: address.into(),
             is_here: !has("remote"),
             makes_private: has("private"),
@@ -263,7 +258,7 @@ mod tests {
         } else {
             PORT
         };
-        decide_port_proxy_placement(port, &[claimant], &host, previous)
+        decide_placement(port, &[claimant], &host, previous)
     }
 
     #[test]
@@ -326,11 +321,7 @@ mod tests {
         ] {
             let placement = place("10.0.0.1:8080", facts);
             assert_eq!(placement.preferred_interception(), preferred, "{facts}");
-            assert_eq!(
-                placement.interception_mode_without_bpf(),
-                fallback,
-                "{facts}"
-            );
+            assert_eq!(placement.mode_without_bpf(), fallback, "{facts}");
             assert_eq!(placement.needs_builtin_proxy(), needs_builtin, "{facts}");
         }
     }

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use catalog::{LocalHost, ServiceHostAssignment, Snapshot, UnmanagedComposeContainer};
+use catalog::{LocalHost, ServiceHostAssignment, Snapshot, UnmanagedContainer};
 use problem::{Problem, Severity, shell_quote};
 use sys::text::format_list_up_to;
 
-use super::{DATA_AT_RISK_PROBLEM_COMPONENT, ProjectRoutesByService, missing_services};
+use super::{DATA_AT_RISK_COMPONENT, ProjectRoutesByService, missing_services};
 
 /// The component name of the problem that a service's proxy mode differs between hosts.
-pub const PROXY_MODE_PROBLEM_COMPONENT: &str = "mode";
+pub const PROXY_MODE_COMPONENT: &str = "mode";
 /// Maximum number of host names listed in one problem message.
 const HOSTS_IN_MESSAGE_MAX: usize = 4;
 /// The remedy for containers that differ from their project. It is deliberately not a command: the
@@ -23,7 +23,7 @@ pub(super) fn local_project_problems(
     named: &ProjectRoutesByService,
     snapshot: &Snapshot,
 ) -> Vec<Problem> {
-    let local = &host.projects;
+    let local = &host.compose_issues;
     // Count the service's home as a host with data, even while the service is stopped there.
     let other_data_hosts = |name: &str| {
         let running = named.get(name).into_iter();
@@ -35,11 +35,10 @@ pub(super) fn local_project_problems(
     };
     let uncovered = local.uncovered.iter();
     let uncovered = uncovered.filter_map(|(name, container)| {
-        container_outside_placement_problem(name, container, &other_data_hosts(name))
+        unplaced_container_problem(name, container, &other_data_hosts(name))
     });
     let unshared = host.plain_compose_services.iter();
-    let unshared =
-        unshared.filter_map(|name| stateful_name_conflict_problem(name, &other_data_hosts(name)));
+    let unshared = unshared.filter_map(|name| name_conflict_problem(name, &other_data_hosts(name)));
     let fallback = named
         .iter()
         .filter(|(_, service)| service.fallback_hosts.contains(&*snapshot.hostname));
@@ -51,7 +50,7 @@ pub(super) fn local_project_problems(
     uncovered
         .chain(mixed)
         .chain(unshared)
-        .chain(missing_services::stand_in_without_service_problems(
+        .chain(missing_services::missing_service_problems(
             host, named, snapshot,
         ))
         .chain(fallback)
@@ -63,7 +62,7 @@ fn mixed_modes_problem(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
     let (_, service) = name.rsplit_once('/').unwrap_or_default();
     let service = shell_quote(service);
     Problem::warning(
-        PROXY_MODE_PROBLEM_COMPONENT,
+        PROXY_MODE_COMPONENT,
         format!("{name} is routed in mode tcp"),
     )
     .with_subject(name)
@@ -88,7 +87,7 @@ fn unhealthy_gets_traffic_problem(name: &str) -> Problem {
 
 /// Reports a plain Compose service on this host that has the same name as a stateful service
 /// elsewhere. Only a warning, since the project may be unrelated.
-fn stateful_name_conflict_problem(name: &str, data_hosts: &[String]) -> Option<Problem> {
+fn name_conflict_problem(name: &str, data_hosts: &[String]) -> Option<Problem> {
     let hosts =
         (!data_hosts.is_empty()).then(|| format_list_up_to(data_hosts, HOSTS_IN_MESSAGE_MAX))?;
     let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
@@ -102,9 +101,9 @@ fn stateful_name_conflict_problem(name: &str, data_hosts: &[String]) -> Option<P
 /// Reports a Compose container that was started on this host without `sidecar compose`, or whose
 /// service was not deployed to this host. `data_hosts` are the other hosts on which the service
 /// stores data.
-fn container_outside_placement_problem(
+fn unplaced_container_problem(
     name: &str,
-    container: &UnmanagedComposeContainer,
+    container: &UnmanagedContainer,
     data_hosts: &[String],
 ) -> Option<Problem> {
     let started = format!(
@@ -114,7 +113,7 @@ fn container_outside_placement_problem(
     let outside = format!("{name} is running on a host that sidecar did not deploy it to");
     let (what, cause, remedy) = match container.placement_status {
         ServiceHostAssignment::Tool => {
-            return Some(run_only_service_running_problem(name, outside));
+            return Some(running_tool_problem(name, outside));
         }
         ServiceHostAssignment::PlacedHere => (
             format!("{name} is running, but is not registered in the cluster"),
@@ -148,7 +147,7 @@ fn container_outside_placement_problem(
         ),
     };
     let (part, severity) = match container.has_data || !data_hosts.is_empty() {
-        true => (DATA_AT_RISK_PROBLEM_COMPONENT, Severity::Failed),
+        true => (DATA_AT_RISK_COMPONENT, Severity::Failed),
         false => ("compose", Severity::Warning),
     };
     let problem = Problem {
@@ -166,7 +165,7 @@ fn container_outside_placement_problem(
 /// Reports a running tool service (one meant for `docker compose run`). Only a warning: the
 /// container has Sidecar's labels, so the cluster knows about its data, and it may be a backup job
 /// that exits by itself.
-fn run_only_service_running_problem(name: &str, what: String) -> Problem {
+fn running_tool_problem(name: &str, what: String) -> Problem {
     Problem::warning("compose", what)
         .with_subject(name)
         .with_cause("its Compose profile was not enabled in the last deploy")

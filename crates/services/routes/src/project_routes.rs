@@ -7,7 +7,7 @@
 //! With plain Compose, a failing `healthcheck` does not block traffic. As a result, many broken
 //! health checks go unnoticed. Also, the checks of clustered services only pass once the members
 //! can reach each other. While no instance is healthy, traffic therefore goes to the unhealthy
-//! instances that are marked as [fallbacks](catalog::Tags::is_routable_when_all_unhealthy). Their
+//! instances that are marked as [fallbacks](catalog::Tags::is_last_resort). Their
 //! status and the service's availability do not change, so anything that waits for health keeps
 //! waiting.
 
@@ -16,7 +16,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{Protocol, Service, Status};
+use catalog::{InstanceRecord, Protocol, Status};
 use serde::{Deserialize, Serialize};
 
 use super::{PortKey, Route};
@@ -69,7 +69,7 @@ pub enum ServiceAvailability {
 }
 
 impl ServiceAvailability {
-    pub(super) fn from_instance(instance: &Service) -> Self {
+    pub(super) fn from_instance(instance: &InstanceRecord) -> Self {
         match instance.status {
             Status::Alive => Self::Routed,
             Status::Unknown => Self::Starting,
@@ -82,19 +82,22 @@ impl ServiceAvailability {
 /// health check is not passing. That happens when no instance is alive. A service with
 /// `SidecarBackup` or `OnUnhealthy=close` never uses fallbacks, because its health check selects
 /// the primary instance.
-pub(super) fn should_route_to_fallbacks<'a>(
-    mut instances: impl Iterator<Item = &'a Service>,
+pub(super) fn should_use_fallbacks<'a>(
+    mut instances: impl Iterator<Item = &'a InstanceRecord>,
 ) -> bool {
     !instances.any(|instance| {
         let tags = &instance.tags;
-        instance.is_alive() || tags.is_backup() || tags.closes_connections_on_failure()
+        instance.is_alive() || tags.is_backup() || tags.closes_on_failure()
     })
 }
 
 /// Whether an instance that is not healthy may still get traffic on this port: it is marked as a
 /// fallback, is not draining, and does not refuse connections on the port.
-pub(super) fn can_serve_port_as_fallback(instance: &Service, (protocol, number): PortKey) -> bool {
-    instance.tags.is_routable_when_all_unhealthy()
+pub(super) fn can_serve_as_fallback(
+    instance: &InstanceRecord,
+    (protocol, number): PortKey,
+) -> bool {
+    instance.tags.is_last_resort()
         && matches!(instance.status, Status::Unknown | Status::Unhealthy)
         && (protocol == Protocol::Udp || !instance.tags.is_non_listening_port(number))
 }

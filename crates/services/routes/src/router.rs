@@ -8,21 +8,23 @@ use std::{
     time::Instant,
 };
 
-use catalog::{Homes, LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, merge_join_by};
+use catalog::{
+    Homes, InstanceRecord, LocalHost, Port, Protocol, ProxyMode, Snapshot, merge_join_by,
+};
 
 use super::{
     Destination, ExclusionReason, PortKey, RouteExclusion, Routes, TunnelProxyConfig, TunnelTarget,
     data_homes,
     endpoint_preferences::{RouteKey, RouteLocalityPreferences},
-    guest_targets::guest_accessible_ports_by_tag,
-    instance_address::{is_loopback, is_reachable_only_from_own_host, port_target_from_record},
+    guest_targets::guest_ports_by_tag,
+    instance_address::{is_host_local, is_loopback, port_target_from_record},
     loopback_instances,
     offered_ports::{
-        InstanceOfferedPorts, InstanceServicePortOffer, ServiceInstances,
-        locality_policy_of_oldest_instance, new_exclusion,
+        InstanceOfferedPorts, InstanceServicePortOffer, ServiceInstances, new_exclusion,
+        route_locality_policy,
     },
     port_ownership,
-    port_placement::{ServicePortClaimant, decide_port_proxy_placement, is_route_private},
+    port_placement::{ServicePortClaimant, decide_placement, is_route_private},
     scrape_targets,
 };
 
@@ -96,9 +98,9 @@ impl Router {
         let relocated = ids.filter(|id| before.containers.get(*id) != host.containers.get(*id));
         self.changed_containers.extend(relocated.cloned());
         if before.homes != host.homes {
-            self.mark_rehomed_services_stale(&before.homes);
+            self.mark_rehomed_stale(&before.homes);
         }
-        if host_change_affects_all_routes(&before, host) {
+        if affects_all_routes(&before, host) {
             self.due.extend(self.claimants.keys());
             self.due_names.extend(self.routes.named.keys().cloned());
         } else {
@@ -109,7 +111,7 @@ impl Router {
         }
     }
 
-    fn mark_rehomed_services_stale(&mut self, before: &Homes) {
+    fn mark_rehomed_stale(&mut self, before: &Homes) {
         let current = &self.host.homes;
         let services = before
             .service_host_pairs()
@@ -140,7 +142,7 @@ impl Router {
         // Remove instances before adding any. An instance keeps the same record when its host
         // changes between alive and silent (just declared dead). Removing the old entry later would
         // therefore also remove the new one.
-        for instance in instances_of_changed_silent_hosts(&older, snapshot) {
+        for instance in changed_silent_instances(&older, snapshot) {
             names.extend(self.remove_instance(instance));
         }
         for difference in snapshot.changes_since(&older) {
@@ -153,11 +155,11 @@ impl Router {
                 names.extend(self.add_instance(after, snapshot));
             }
         }
-        for instance in instances_of_changed_silent_hosts(snapshot, &older) {
+        for instance in changed_silent_instances(snapshot, &older) {
             names.extend(self.add_instance(instance, snapshot));
         }
-        let hosts = hosts_with_changed_tunnel_settings(&older, snapshot);
-        self.recompute_stale_destinations(&hosts, snapshot, &mut names);
+        let hosts = changed_tunnel_hosts(&older, snapshot);
+        self.refresh_destinations(&hosts, snapshot, &mut names);
         for name in &names {
             if let Some(instances) = self.services.get_mut(name) {
                 instances.select_home(self.host.homes.host_of(name));
@@ -174,10 +176,7 @@ impl Router {
 
         let mut ports = std::mem::take(&mut self.due);
         let mut exclusions_change = false;
-        for key in self
-            .preferences
-            .routes_with_stale_locality_weights(snapshot, now)
-        {
+        for key in self.preferences.stale_routes(snapshot, now) {
             match key {
                 RouteKey::ServicePort(port) => ports.insert(port),
                 RouteKey::Named(name, _) => names.insert(name),
@@ -186,8 +185,8 @@ impl Router {
         // Update all services before any port: which service gets a port depends on all services
         // that ask for it.
         for name in &names {
-            exclusions_change |= self.update_service_mode_and_claims(name, &mut ports);
-            self.update_project_service_routes(name, snapshot, now);
+            exclusions_change |= self.update_service(name, &mut ports);
+            self.update_project_routes(name, snapshot, now);
             self.update_scrape_targets(name, snapshot);
         }
         if !older.departed.ptr_eq(&snapshot.departed) {
@@ -200,7 +199,7 @@ impl Router {
             }
         }
         for &port in &ports {
-            exclusions_change |= self.update_port_owner_and_route(port, snapshot, now);
+            exclusions_change |= self.update_port(port, snapshot, now);
         }
         if self.is_retained_due {
             let services = self.services.values();
@@ -213,15 +212,15 @@ impl Router {
             self.is_retained_due = false;
         }
         if exclusions_change {
-            self.rebuild_excluded_instances();
+            self.rebuild_exclusions();
         }
         &self.routes
     }
 
     /// Recomputes the offered ports of instances whose records are unchanged, but which this host
-    /// may now reach differently. `tunnel_hosts` are the [`hosts_with_changed_tunnel_settings`].
+    /// may now reach differently. `tunnel_hosts` are the [`changed_tunnel_hosts`].
     /// Adds the affected services to `names`.
-    fn recompute_stale_destinations(
+    fn refresh_destinations(
         &mut self,
         tunnel_hosts: &[&str],
         snapshot: &Snapshot,
@@ -230,12 +229,12 @@ impl Router {
         let moved = std::mem::take(&mut self.changed_addresses);
         let is_all_due = std::mem::take(&mut self.is_all_due);
         if is_all_due || !moved.is_empty() {
-            for service in snapshot
-                .services()
+            for record in snapshot
+                .instances()
                 .chain(snapshot.instances_of_silent_hosts())
             {
-                if is_all_due || has_address_in(service, &moved) {
-                    self.recompute_instance_ports(service, snapshot, names);
+                if is_all_due || has_address_in(record, &moved) {
+                    self.recompute_instance_ports(record, snapshot, names);
                 }
             }
         }
@@ -243,109 +242,110 @@ impl Router {
             let Some(host) = snapshot.hosts.get(*name) else {
                 continue;
             };
-            for service in host.services() {
-                self.recompute_instance_ports(service, snapshot, names);
+            for record in host.instances() {
+                self.recompute_instance_ports(record, snapshot, names);
             }
         }
         let relocated = std::mem::take(&mut self.changed_containers);
         for id in &relocated {
-            if let Some(service) = snapshot.instance_by_host_and_id(&snapshot.hostname, id) {
-                self.recompute_instance_ports(service, snapshot, names);
+            if let Some(record) = snapshot.instance_by_host_and_id(&snapshot.hostname, id) {
+                self.recompute_instance_ports(record, snapshot, names);
             }
         }
     }
 
     fn recompute_instance_ports(
         &mut self,
-        service: &Arc<Service>,
+        record: &Arc<InstanceRecord>,
         snapshot: &Snapshot,
         names: &mut BTreeSet<String>,
     ) {
-        names.extend(self.remove_instance(service));
-        names.extend(self.add_instance(service, snapshot));
+        names.extend(self.remove_instance(record));
+        names.extend(self.add_instance(record, snapshot));
     }
 
     /// Removes an instance. Returns the name of its service if that may change routes.
-    fn remove_instance(&mut self, service: &Arc<Service>) -> Option<String> {
-        let instances = self.services.get_mut(&service.name)?;
+    fn remove_instance(&mut self, record: &Arc<InstanceRecord>) -> Option<String> {
+        let instances = self.services.get_mut(&record.name)?;
         let before = instances.offers.len();
         instances
             .offers
-            .retain(|offer| !Arc::ptr_eq(&offer.service, service));
-        (instances.offers.len() < before).then(|| service.name.clone())
+            .retain(|offer| !Arc::ptr_eq(&offer.record, record));
+        (instances.offers.len() < before).then(|| record.name.clone())
     }
 
     /// Adds an instance. Returns the name of its service if that may change routes.
-    fn add_instance(&mut self, service: &Arc<Service>, snapshot: &Snapshot) -> Option<String> {
-        if service.is_tombstone() {
+    fn add_instance(
+        &mut self,
+        record: &Arc<InstanceRecord>,
+        snapshot: &Snapshot,
+    ) -> Option<String> {
+        if record.is_tombstone() {
             return None;
         }
-        let mut offer = InstanceOfferedPorts::from_record(service, |port, target| {
-            self.destination_for_instance_port(service, port, target, snapshot)
+        let mut offer = InstanceOfferedPorts::from_record(record, |port, target| {
+            self.destination_for(record, port, target, snapshot)
         });
-        let silent = snapshot.silent.get(&*service.hostname);
-        offer.silence = silent.map(|host| host.stage);
+        let silent = snapshot.silent.get(&*record.hostname);
+        offer.grace_stage = silent.map(|host| host.stage);
         if offer.addresses.is_empty()
             && offer.rejected.is_empty()
-            && !service.tags.is_in_compose_project()
+            && !record.tags.is_in_compose_project()
         {
             return None;
         }
-        let instances = self.services.entry(service.name.clone()).or_default();
+        let instances = self.services.entry(record.name.clone()).or_default();
         instances.offers.push(offer);
-        Some(service.name.clone())
+        Some(record.name.clone())
     }
 
     /// Returns where this host connects to reach an instance's port, or why it cannot.
-    fn destination_for_instance_port(
+    fn destination_for(
         &self,
-        service: &Service,
+        record: &InstanceRecord,
         port: &Port,
         target: TunnelTarget,
         snapshot: &Snapshot,
     ) -> Result<Destination, ExclusionReason> {
-        if *service.hostname == *snapshot.hostname {
-            Ok(self
-                .resolve_local_tunnel_target(target, service, port)
-                .into())
-        } else if self.is_reachable_only_from_own_host(port, target) {
+        if *record.hostname == *snapshot.hostname {
+            Ok(self.resolve_local_target(target, record, port).into())
+        } else if self.is_host_local(port, target) {
             Err(ExclusionReason::OnLoopback(port.ip.clone()))
         } else {
-            target.remote_destination(port.access, service, snapshot, &self.host)
+            target.remote_destination(port.reachability, record, snapshot, &self.host)
         }
     }
 
     /// Returns `target`, a port on this host, with two details filled in: which container owns its
     /// IP address, and the address at which this host reaches it.
-    fn resolve_local_tunnel_target(
+    fn resolve_local_target(
         &self,
         target: TunnelTarget,
-        service: &Service,
+        record: &InstanceRecord,
         port: &Port,
     ) -> TunnelTarget {
-        let residence = self.host.container_ip_ownership_evidence(service, port);
+        let address_ownership = self.host.address_ownership(record, port);
         TunnelTarget {
-            residence,
+            address_ownership,
             address: self.host.local_address_for(target.protocol, target.address),
             ..target
         }
     }
 
-    fn is_reachable_only_from_own_host(&self, port: &Port, target: TunnelTarget) -> bool {
-        is_reachable_only_from_own_host(port, target, &self.host, self.is_loopback_shared)
+    fn is_host_local(&self, port: &Port, target: TunnelTarget) -> bool {
+        is_host_local(port, target, &self.host, self.is_loopback_shared)
     }
 
     /// Rebuilds [`Routes::tunnels`]: the tunnel keys, and the ports to which incoming tunnels may
     /// connect.
     fn update_tunnels(&mut self, snapshot: &Snapshot) {
-        let guest_targets =
-            guest_accessible_ports_by_tag(&self.services, &self.host, &snapshot.hostname);
+        let guest_targets = guest_ports_by_tag(&self.services, &self.host, &snapshot.hostname);
         let mut tunnels = TunnelProxyConfig {
             is_expected: !guest_targets.is_empty(),
             guest_targets,
             keys: self.host.tunnel_keys.clone(),
             trust: self.host.tunnel_trust.clone(),
-            namespaces: self.host.isolated_container_namespaces().collect(),
+            namespaces: self.host.isolated_namespaces().collect(),
             ..TunnelProxyConfig::default()
         };
         let own = snapshot.hosts.get(&snapshot.hostname);
@@ -358,24 +358,20 @@ impl Router {
         // remote agent that does not know which host is the home cannot tunnel to the wrong copy of
         // the data.
         let served = own.flat_map(|host| host.live_records());
-        for service in
-            served.filter(|service| !self.host.homes.is_data_instance_away_from_home(service))
-        {
-            for port in service.port_list() {
+        for record in served.filter(|record| !self.host.homes.is_away_from_home(record)) {
+            for port in record.port_list() {
                 let protocol = port.protocol().filter(|_| port.is_routable());
                 let target = protocol
-                    .and_then(|protocol| port_target_from_record(service, port, protocol).ok());
-                if let Some(target) =
-                    target.filter(|target| !self.is_reachable_only_from_own_host(port, *target))
-                {
-                    let tag = target.tunnel_port_identity_hash(service);
-                    let target = self.resolve_local_tunnel_target(target, service, port);
+                    .and_then(|protocol| port_target_from_record(record, port, protocol).ok());
+                if let Some(target) = target.filter(|target| !self.is_host_local(port, *target)) {
+                    let tag = target.identity_hash(record);
+                    let target = self.resolve_local_target(target, record, port);
                     let entry = tunnels.targets.entry(tag).or_insert(target);
                     // Two records map to the same tunnel target if a new container reuses the
                     // address of an old one whose record is not withdrawn yet. Keep the stronger
                     // evidence of which container has the address. Evidence that Docker has
                     // confirmed sorts highest.
-                    entry.residence = entry.residence.max(target.residence);
+                    entry.address_ownership = entry.address_ownership.max(target.address_ownership);
                     tunnels.is_expected |= is_any_private || port.has_host_only_address();
                 }
             }
@@ -388,20 +384,16 @@ impl Router {
     /// Recomputes a service's proxy mode and the service ports that it asks for, and adds the
     /// affected ports to `ports`. Returns whether the service had excluded instances before, or has
     /// any now.
-    fn update_service_mode_and_claims(
-        &mut self,
-        name: &str,
-        ports: &mut BTreeSet<PortKey>,
-    ) -> bool {
+    fn update_service(&mut self, name: &str, ports: &mut BTreeSet<PortKey>) -> bool {
         let Some(instances) = self.services.get_mut(name) else {
             return false;
         };
         let old_claims = std::mem::take(&mut instances.claims);
         let had_exclusions = !instances.excluded.is_empty();
         instances.select_proxy_mode();
-        self.is_retained_due |= instances.update_instances_keeping_connections();
+        self.is_retained_due |= instances.update_kept_connections();
         let has_exclusions = !instances.excluded.is_empty();
-        match instances.has_only_backup_instances() {
+        match instances.has_only_backups() {
             true => self.only_backups.insert(name.to_owned()),
             false => self.only_backups.remove(name),
         };
@@ -426,13 +418,13 @@ impl Router {
     }
 
     /// Recomputes the routes by which stand-ins reach the service `name`.
-    fn update_project_service_routes(&mut self, name: &str, snapshot: &Snapshot, now: Instant) {
+    fn update_project_routes(&mut self, name: &str, snapshot: &Snapshot, now: Instant) {
         let key = |port| RouteKey::Named(name.to_owned(), port);
         let new = self.services.get(name).and_then(|instances| {
-            instances.build_project_service_routes(name, |port, route, claims| {
-                self.preferences.weight_endpoints_by_locality(
+            instances.build_project_routes(name, |port, route, claims| {
+                self.preferences.weight_endpoints(
                     key(port),
-                    locality_policy_of_oldest_instance(claims),
+                    route_locality_policy(claims),
                     route,
                     &self.host,
                     snapshot,
@@ -475,12 +467,7 @@ impl Router {
 
     /// Recomputes which service gets a service port, and the port's route. Returns whether the port
     /// had excluded instances before, or has any now.
-    fn update_port_owner_and_route(
-        &mut self,
-        port: PortKey,
-        snapshot: &Snapshot,
-        now: Instant,
-    ) -> bool {
+    fn update_port(&mut self, port: PortKey, snapshot: &Snapshot, now: Instant) -> bool {
         let old_conflicts = self.port_conflicts.remove(&port);
         let had_exclusions = old_conflicts.is_some();
         if port.0 == Protocol::Tcp {
@@ -491,29 +478,28 @@ impl Router {
             .filter_map(|name| Some((name.as_str(), self.services.get(name)?.claims.get(&port)?)))
             .collect();
         let owner = port_ownership::owning_service(
-            flatten_port_claims(&claims).map(|claim| (claim.offered.claim_state, &*claim.service)),
+            flatten_port_claims(&claims).map(|claim| (claim.offered.claim_state, &*claim.record)),
         );
         let port_conflicts: Vec<RouteExclusion> = flatten_port_claims(&claims)
             .filter_map(|claim| {
-                let reason =
-                    port_ownership::port_ownership_exclusion_reason(&claim.service, owner)?;
-                Some(new_exclusion(&claim.service, port, reason))
+                let reason = port_ownership::exclusion_reason(&claim.record, owner)?;
+                Some(new_exclusion(&claim.record, port, reason))
             })
             .collect();
         let has_exclusions = !port_conflicts.is_empty();
         if has_exclusions {
             self.port_conflicts.insert(port, port_conflicts);
         }
-        let instances = port_claimants_from_claims(&claims, owner, snapshot);
+        let instances = port_claimants(&claims, owner, snapshot);
         let previous = self.routes.for_protocol(port.0).get(&port.1);
         let previous = previous.map(|route| route.placement);
-        let placement = decide_port_proxy_placement(port, &instances, &self.host, previous);
+        let placement = decide_placement(port, &instances, &self.host, previous);
         let Some(&(owner, owned)) = claims.iter().find(|(name, _)| Some(*name) == owner) else {
             // The port is not assigned to any service. If some service is waiting for it, record it
             // as a port without a route, so that its clients are refused instead of reaching a
             // container that publishes the same port number.
             let vacancy = (!claims.is_empty()).then_some(placement);
-            self.routes.set_placement_of_unrouted_port(port, vacancy);
+            self.routes.set_vacant(port, vacancy);
             if vacancy.is_none() {
                 self.claimants.remove(&port);
             }
@@ -526,11 +512,11 @@ impl Router {
         let mut route = self.services[owner].build_route(owner, protocol, owned);
         route.placement = placement;
         route.is_private = is_route_private(&instances, &self.host);
-        loopback_instances::prefer_own_loopback_instance(&mut route, owned, &snapshot.hostname);
+        loopback_instances::prefer_own_loopback(&mut route, owned, &snapshot.hostname);
         let key = RouteKey::ServicePort(port);
-        let after_return = self.preferences.weight_endpoints_by_locality(
+        let after_return = self.preferences.weight_endpoints(
             key,
-            locality_policy_of_oldest_instance(owned),
+            route_locality_policy(owned),
             &mut route,
             &self.host,
             snapshot,
@@ -545,7 +531,7 @@ impl Router {
         // other modes the route stays, so that the proxy responds with an error.
         let is_refused = route.has_no_endpoints() && route.mode == ProxyMode::Tcp;
         self.routes
-            .set_placement_of_unrouted_port(port, is_refused.then_some(placement));
+            .set_vacant(port, is_refused.then_some(placement));
         let routes = self.routes.for_protocol_mut(protocol);
         if is_refused {
             routes.remove(&number);
@@ -561,7 +547,7 @@ impl Router {
         self.preferences.next_locality_ramp_up_at(now)
     }
 
-    fn rebuild_excluded_instances(&mut self) {
+    fn rebuild_exclusions(&mut self) {
         let alone = self
             .services
             .values()
@@ -575,7 +561,7 @@ impl Router {
 }
 
 /// Whether this host's state has changed in a way that affects the route of every port.
-fn host_change_affects_all_routes(before: &LocalHost, after: &LocalHost) -> bool {
+fn affects_all_routes(before: &LocalHost, after: &LocalHost) -> bool {
     before.address != after.address
         || before.bind != after.bind
         || before.can_redirect_ports != after.can_redirect_ports
@@ -585,13 +571,14 @@ fn host_change_affects_all_routes(before: &LocalHost, after: &LocalHost) -> bool
 }
 
 /// Whether a port of an instance has one of these addresses.
-fn has_address_in(service: &Service, addresses: &BTreeSet<IpAddr>) -> bool {
-    let mut ports = service.port_list().iter();
-    ports.any(|port| Service::port_ip_address(port).is_some_and(|ip| addresses.contains(&ip)))
+fn has_address_in(record: &InstanceRecord, addresses: &BTreeSet<IpAddr>) -> bool {
+    let mut ports = record.port_list().iter();
+    ports
+        .any(|port| InstanceRecord::port_ip_address(port).is_some_and(|ip| addresses.contains(&ip)))
 }
 
 /// Returns all instances that ask for a service port. `claims` holds them grouped by service.
-fn port_claimants_from_claims<'a>(
+fn port_claimants<'a>(
     claims: &[(&str, &'a Vec<InstanceServicePortOffer>)],
     owner: Option<&str>,
     snapshot: &Snapshot,
@@ -599,9 +586,9 @@ fn port_claimants_from_claims<'a>(
     let mut claimants = Vec::new();
     for &(name, claims) in claims {
         claimants.extend(claims.iter().map(|claim| ServicePortClaimant {
-            service: &claim.service,
+            record: &claim.record,
             destination: claim.offered.destination,
-            is_here: *claim.service.hostname == *snapshot.hostname,
+            is_here: *claim.record.hostname == *snapshot.hostname,
             makes_private: claim.offered.is_private && Some(name) == owner,
         }));
     }
@@ -617,10 +604,10 @@ fn flatten_port_claims<'a>(
 
 /// Returns the instances of each host that is silent (just declared dead) in snapshot `one`. Hosts
 /// whose silent entry is unchanged in snapshot `other` are skipped.
-fn instances_of_changed_silent_hosts<'a>(
+fn changed_silent_instances<'a>(
     one: &'a Snapshot,
     other: &'a Snapshot,
-) -> impl Iterator<Item = &'a Arc<Service>> {
+) -> impl Iterator<Item = &'a Arc<InstanceRecord>> {
     let changed = one.silent.iter().filter(|(name, host)| {
         let known = other.silent.get(*name);
         known.is_none_or(|known| !Arc::ptr_eq(known, host))
@@ -629,10 +616,7 @@ fn instances_of_changed_silent_hosts<'a>(
 }
 
 /// Returns the members that started or stopped accepting tunnels, or whose tunnel settings changed.
-fn hosts_with_changed_tunnel_settings<'a>(
-    older: &'a Snapshot,
-    newer: &'a Snapshot,
-) -> Vec<&'a str> {
+fn changed_tunnel_hosts<'a>(older: &'a Snapshot, newer: &'a Snapshot) -> Vec<&'a str> {
     if older.topology_version == newer.topology_version {
         return Vec::new();
     }

@@ -14,7 +14,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use catalog::{ContainerIpOwnershipEvidence, Homes, Port, Protocol, Service, Snapshot};
+use catalog::{AddressOwnership, Homes, InstanceRecord, Port, Protocol, Snapshot};
 
 use serde::{Deserialize, Serialize};
 
@@ -42,7 +42,7 @@ pub struct ScrapeTarget {
     address: Option<SocketAddr>,
     tunnel: Option<TunneledPort>,
     #[serde(rename = "residence")]
-    residence: Option<ContainerIpOwnershipEvidence>,
+    address_ownership: Option<AddressOwnership>,
 }
 
 impl ScrapeTarget {
@@ -51,11 +51,11 @@ impl ScrapeTarget {
         Some(Destination {
             address: self.address?,
             tunnel: self.tunnel,
-            address_ownership: self.residence,
+            address_ownership: self.address_ownership,
         })
     }
 
-    fn new(instance: &Service, port: u16, destination: Option<Destination>) -> Self {
+    fn new(instance: &InstanceRecord, port: u16, destination: Option<Destination>) -> Self {
         Self {
             hostname: instance.hostname.clone(),
             id: instance.id.clone(),
@@ -63,14 +63,14 @@ impl ScrapeTarget {
             port,
             address: destination.map(|destination| destination.address),
             tunnel: destination.and_then(|destination| destination.tunnel),
-            residence: destination.and_then(|destination| destination.address_ownership),
+            address_ownership: destination.and_then(|destination| destination.address_ownership),
         }
     }
 }
 
 /// Returns the port on which a stand-in serves a service's scrape targets, skipping ports that the
 /// service itself uses.
-pub fn choose_prometheus_targets_port(is_used: &dyn Fn(u16) -> bool) -> u16 {
+pub fn choose_targets_port(is_used: &dyn Fn(u16) -> bool) -> u16 {
     let mut numbers = PROMETHEUS_TARGETS_PORT..=u16::MAX;
     numbers.find(|number| !is_used(*number)).unwrap_or(u16::MAX)
 }
@@ -87,37 +87,35 @@ pub(super) fn service_scrape_targets(
         .into_iter()
         .flat_map(ServiceInstances::routable_instance_ports)
     {
-        for port in tcp_ports_forwarded_by_stand_ins(&offer.service) {
-            let destination = offer.destination_for_stand_in_port((Protocol::Tcp, port));
-            targets.push(ScrapeTarget::new(&offer.service, port, destination));
+        for port in forwarded_tcp_ports(&offer.record) {
+            let destination = offer.stand_in_destination((Protocol::Tcp, port));
+            targets.push(ScrapeTarget::new(&offer.record, port, destination));
         }
     }
     // Add the instances of dead hosts. Skip those already added above: a host that was only just
     // declared dead still has its instances in `offers`.
     let offers = instances.map_or(&[][..], |instances| &instances.offers);
-    let is_offered = |lost: &Service| {
-        let mut offered = offers.iter().map(|offer| &offer.service);
+    let is_offered = |lost: &InstanceRecord| {
+        let mut offered = offers.iter().map(|offer| &offer.record);
         offered.any(|other| other.id == lost.id && other.hostname == lost.hostname)
     };
     let lost = dead_host_instances(snapshot).filter(|lost| lost.name == name);
-    for lost in
-        lost.filter(|lost| !is_offered(lost) && !homes.is_data_instance_away_from_home(lost))
-    {
-        targets.extend(
-            tcp_ports_forwarded_by_stand_ins(lost).map(|port| ScrapeTarget::new(lost, port, None)),
-        );
+    for lost in lost.filter(|lost| !is_offered(lost) && !homes.is_away_from_home(lost)) {
+        targets.extend(forwarded_tcp_ports(lost).map(|port| ScrapeTarget::new(lost, port, None)));
     }
     // Sort for a stable result, since `offers` is in the order in which the records arrived.
     targets.sort_by(|a, b| (&a.hostname, &a.id, a.port).cmp(&(&b.hostname, &b.id, b.port)));
     targets
 }
 
-pub(super) fn dead_host_instances(snapshot: &Snapshot) -> impl Iterator<Item = &Arc<Service>> {
+pub(super) fn dead_host_instances(
+    snapshot: &Snapshot,
+) -> impl Iterator<Item = &Arc<InstanceRecord>> {
     snapshot.departed.values().flat_map(|host| &host.instances)
 }
 
 /// Returns the TCP ports of a project's instance that stand-ins forward to.
-fn tcp_ports_forwarded_by_stand_ins(instance: &Service) -> impl Iterator<Item = u16> {
+fn forwarded_tcp_ports(instance: &InstanceRecord) -> impl Iterator<Item = u16> {
     let is_target = |port: &&Port| {
         instance.tags.is_in_compose_project()
             && port.is_routed_by_name()

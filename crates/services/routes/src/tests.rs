@@ -17,8 +17,8 @@ mod views;
 use std::{collections::BTreeMap, time::Instant};
 
 use catalog::{
-    CatalogState, LocalHost, Port, PortReachability, Protocol, RecordAuthor, Service,
-    ServicePortOwnership, Snapshot, Status, Timestamp, WallAndMonotonicTime,
+    CatalogState, InstanceRecord, LocalHost, Moment, Port, PortReachability, Protocol,
+    RecordAuthor, ServicePortOwnership, Snapshot, Status, Timestamp,
 };
 
 use super::*;
@@ -30,16 +30,16 @@ pub(super) fn instance(
     name: &str,
     created: i128,
     ports: &[(u16, u16)],
-) -> Service {
+) -> InstanceRecord {
     let port = |&(service_port, port): &(u16, u16)| Port {
         kind: "tcp".into(),
         port,
         service_port,
         ip: "10.0.0.1".into(),
-        access: PortReachability::Public,
+        reachability: PortReachability::Public,
         claim_state: ServicePortOwnership::Holding,
     };
-    Service {
+    InstanceRecord {
         id: id.into(),
         name: name.into(),
         image: "image:1".into(),
@@ -55,49 +55,49 @@ pub(super) fn instance(
     }
 }
 
-fn at_ip(ip: &str, mut service: Service) -> Service {
+fn at_ip(ip: &str, mut service: InstanceRecord) -> InstanceRecord {
     for port in service.ports.iter_mut().flatten() {
         port.ip = ip.into();
     }
     service
 }
 
-fn in_mode(mode: &str, mut service: Service) -> Service {
+fn in_mode(mode: &str, mut service: InstanceRecord) -> InstanceRecord {
     service.proxy_mode = mode.into();
     service
 }
 
-fn over_udp(mut service: Service) -> Service {
+fn over_udp(mut service: InstanceRecord) -> InstanceRecord {
     for port in service.ports.iter_mut().flatten() {
         port.kind = "udp".into();
     }
     service
 }
 
-fn with_access(access: PortReachability, mut service: Service) -> Service {
+fn with_access(access: PortReachability, mut service: InstanceRecord) -> InstanceRecord {
     for port in service.ports.iter_mut().flatten() {
-        port.access = access;
+        port.reachability = access;
     }
     service
 }
 
-fn with_status(status: Status, service: Service) -> Service {
-    Service { status, ..service }
+fn with_status(status: Status, service: InstanceRecord) -> InstanceRecord {
+    InstanceRecord { status, ..service }
 }
 
 fn seconds(seconds: i128) -> Timestamp {
     Timestamp::from_unix_nanos(seconds * 1_000_000_000)
 }
 
-fn now() -> WallAndMonotonicTime {
-    WallAndMonotonicTime {
+fn now() -> Moment {
+    Moment {
         wall: seconds(1_000),
         monotonic: Instant::now(),
     }
 }
 
 /// The catalog of the host `own`.
-fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> CatalogState {
+fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a InstanceRecord>) -> CatalogState {
     let mut state = CatalogState::new(own, "test");
     for service in services {
         state
@@ -108,7 +108,7 @@ fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> Cata
 }
 
 /// Replaces the record of an instance by a newer one.
-fn announce(state: &mut CatalogState, mut record: Service) {
+fn announce(state: &mut CatalogState, mut record: InstanceRecord) {
     record.updated = seconds(1_001 + i128::from(state.snapshot().version));
     state
         .merge_record(record, RecordAuthor::Own, now())
@@ -124,11 +124,11 @@ fn hostnames(endpoints: &[Endpoint]) -> Vec<&str> {
     Vec::from_iter(endpoints.iter().map(|endpoint| &*endpoint.hostname))
 }
 
-fn snapshot<'a>(services: impl IntoIterator<Item = &'a Service>) -> Snapshot {
+fn snapshot<'a>(services: impl IntoIterator<Item = &'a InstanceRecord>) -> Snapshot {
     state("here", services).snapshot().clone()
 }
 
-fn routes<'a>(services: impl IntoIterator<Item = &'a Service>) -> Routes {
+fn routes<'a>(services: impl IntoIterator<Item = &'a InstanceRecord>) -> Routes {
     Routes::from_snapshot(&snapshot(services))
 }
 
@@ -228,11 +228,7 @@ fn port_used_by_the_host_is_redirected_or_left_alone() {
     let mut listens = |host: &LocalHost| {
         router.set_host(host);
         let routes = router.apply_snapshot(&snapshot);
-        [80, 81, 82, 83, 84].map(|port| {
-            routes.by_port[&port]
-                .placement
-                .interception_mode_without_bpf()
-        })
+        [80, 81, 82, 83, 84].map(|port| routes.by_port[&port].placement.mode_without_bpf())
     };
     let [direct, redirected] = [InterceptionMode::Direct, InterceptionMode::Redirected].map(Some);
     let first_redirected = [redirected, redirected, direct, redirected, direct];
@@ -271,7 +267,7 @@ fn other_proxies_get_only_ports_at_which_they_may_listen() {
         udp: [(82, route(PortProxyPlacement::default()))].into(),
         ..Routes::default()
     });
-    let fallback = routes.subset_served_by_builtin_proxy();
+    let fallback = routes.builtin_subset();
     assert!(fallback.by_port.keys().eq([&81]) && fallback.udp.contains_key(&82));
 }
 
@@ -375,7 +371,7 @@ fn starting_instance_takes_no_port_from_an_older_one() {
 #[test]
 fn claim_state_decides_before_age() {
     let claim = |name, created, claim_state| {
-        instance("a", name, name, created, &[(80, 8001)]).with_service_port_ownership(claim_state)
+        instance("a", name, name, created, &[(80, 8001)]).with_claim_state(claim_state)
     };
     let waiting = claim("waiting", 1, ServicePortOwnership::Waiting);
     let acting = claim("acting", 2, ServicePortOwnership::Acting);
@@ -393,8 +389,8 @@ fn claim_state_decides_before_age() {
 
 #[test]
 fn waiting_instance_sets_no_mode() {
-    let old = instance("a", "1", "web", 1, &[(81, 1)])
-        .with_service_port_ownership(ServicePortOwnership::Waiting);
+    let old =
+        instance("a", "1", "web", 1, &[(81, 1)]).with_claim_state(ServicePortOwnership::Waiting);
     let old = with_status(Status::Unhealthy, old);
     let young = in_mode("http", instance("b", "2", "web", 9, &[(80, 2)]));
     let routes = routes([&young, &old]);

@@ -13,7 +13,7 @@ use std::{
 };
 
 use catalog::{
-    ContainerIpOwnershipEvidence, LocalHost, NetworkNamespace, PortReachability, Protocol, Service,
+    AddressOwnership, InstanceRecord, LocalHost, NetworkNamespace, PortReachability, Protocol,
     Snapshot, TunnelAuthConfig, TunnelKey,
 };
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ pub struct Destination {
     pub tunnel: Option<TunneledPort>,
     /// If the destination is an unpublished port of a container on this host, identifies the
     /// container that must still have the address.
-    pub address_ownership: Option<ContainerIpOwnershipEvidence>,
+    pub address_ownership: Option<AddressOwnership>,
 }
 
 /// Port of an instance behind a tunnel.
@@ -69,7 +69,7 @@ pub struct TunnelProxyConfig {
     /// tunnel to reach one of the `targets`.
     pub is_expected: bool,
     /// The network namespaces of containers that can only be reached from inside, by IP address
-    /// ([`LocalHost::isolated_container_namespaces`]).
+    /// ([`LocalHost::isolated_namespaces`]).
     pub namespaces: BTreeMap<IpAddr, NetworkNamespace>,
 }
 
@@ -84,7 +84,7 @@ pub struct TunnelTarget {
     /// still have the address.
     #[serde(rename = "residence")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub residence: Option<ContainerIpOwnershipEvidence>,
+    pub address_ownership: Option<AddressOwnership>,
 }
 
 /// A port of an instance that some guest (a client machine outside the cluster) may use.
@@ -145,7 +145,7 @@ impl From<SocketAddr> for Destination {
 impl From<TunnelTarget> for Destination {
     fn from(target: TunnelTarget) -> Self {
         Self {
-            address_ownership: target.residence,
+            address_ownership: target.address_ownership,
             ..target.address.into()
         }
     }
@@ -162,8 +162,8 @@ impl fmt::Display for Destination {
 }
 
 impl TunnelTarget {
-    pub(super) fn tunnel_port_identity_hash(self, service: &Service) -> u64 {
-        let (host, name) = (&service.hostname, &service.name);
+    pub(super) fn identity_hash(self, record: &InstanceRecord) -> u64 {
+        let (host, name) = (&record.hostname, &record.name);
         // NUL is a safe separator: no field may contain control characters.
         let identity = format!(
             "{host}\0{name}\0{}\0{}",
@@ -178,19 +178,19 @@ impl TunnelTarget {
     pub(super) fn remote_destination(
         self,
         access: PortReachability,
-        service: &Service,
+        record: &InstanceRecord,
         snapshot: &Snapshot,
         host: &LocalHost,
     ) -> Result<Destination, ExclusionReason> {
         let has_keys = !host.tunnel_keys.is_empty() && access != PortReachability::Local;
-        let peer = snapshot.tunnel_hosts.get(&*service.hostname);
+        let peer = snapshot.tunnel_hosts.get(&*record.hostname);
         let is_required = host.is_private || access != PortReachability::Public;
         match peer.filter(|peer| has_keys && (is_required || peer.is_private)) {
             Some(peer) => Ok(Destination {
                 address: peer.address,
                 tunnel: Some(TunneledPort {
                     address: self.address,
-                    tag: self.tunnel_port_identity_hash(service),
+                    tag: self.identity_hash(record),
                 }),
                 address_ownership: None,
             }),

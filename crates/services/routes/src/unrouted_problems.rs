@@ -6,7 +6,7 @@ use problem::Problem;
 use super::{ExclusionReason, RouteExclusion, data_homes, instance_address::is_loopback};
 
 /// Returns the problem of a service whose instances are all backups.
-pub fn only_backup_instances_problem(service: &str) -> Problem {
+pub fn only_backups_problem(service: &str) -> Problem {
     Problem::warning("backup", format!("service {service} has only backups"))
         .with_subject(service)
         .with_cause("all its instances on live hosts have SidecarBackup=true or Backup=true, so only the oldest healthy one gets traffic")
@@ -41,7 +41,7 @@ pub enum PrivatePortReason {
 impl PrivatePortReason {
     /// Determines why a record's port at `ip` and `port` is only reachable from its own host: it is
     /// either on a loopback address or unpublished.
-    pub fn from_private_port_address(ip: &str, port: u16) -> Self {
+    pub fn from_address(ip: &str, port: u16) -> Self {
         match ip.parse().is_ok_and(|ip| is_loopback(&ip)) {
             true => Self::OnLoopback,
             false => Self::Unpublished(port),
@@ -102,7 +102,7 @@ impl RouteExclusion {
                 format!("run an agent of this version with the cluster's gossip key on {host}")
             }
             ExclusionReason::SecondCopy(home) => {
-                return data_homes::stateful_copy_off_home_problem(self, home);
+                return data_homes::off_home_copy_problem(self, home);
             }
             ExclusionReason::NoPort => "publish the port with -p".to_owned(),
         };

@@ -12,8 +12,8 @@ use problem::ProblemReporter;
 use tokio::sync::watch;
 
 use super::{
-    RouteExclusion, Router, Routes, data_homes::diverged_service_volumes_problems,
-    late_instances_problem, only_backup_instances_problem, project_problems,
+    RouteExclusion, Router, Routes, data_homes::diverged_volume_problems, late_instances_problem,
+    only_backups_problem, project_problems,
 };
 
 /// A catalog snapshot and the routes derived from it, shared by all readers. Its version is the
@@ -38,7 +38,7 @@ impl RoutingView {
     pub const PENDING_STEP_AGENT_START: &'static str = "start";
     /// The entry of `pending_steps` while this host's copy of the catalog may be stale, because it
     /// is waiting for changes from a cluster member.
-    pub const PENDING_STEP_CATALOG_SYNC: &'static str = "changes from a member";
+    pub const CATALOG_SYNC_STEP: &'static str = "changes from a member";
 
     /// Returns the initial state, without records.
     pub fn empty(hostname: &str, cluster_name: &str) -> Self {
@@ -46,7 +46,7 @@ impl RoutingView {
     }
 
     /// Returns a view of routes without their catalog, for a process that receives only routes.
-    pub fn from_routes_without_catalog(routes: Routes) -> Arc<Self> {
+    pub fn from_routes(routes: Routes) -> Arc<Self> {
         Arc::new(Self {
             routes: Arc::new(routes),
             is_routing: true,
@@ -97,7 +97,7 @@ impl RouteDeriver {
 
     /// Makes the deriver log problems only at `debug` level. For guests, which cannot fix the
     /// cluster's problems.
-    pub fn with_problems_logged_at_debug(mut self) -> Self {
+    pub fn with_debug_logging(mut self) -> Self {
         for reporter in [
             &mut self.exclusions,
             &mut self.fallbacks,
@@ -117,14 +117,10 @@ impl RouteDeriver {
     /// Returns the routes of a snapshot for this host. Also reports problems: excluded instances,
     /// services with data on several hosts or with only backups or late instances, and those of this
     /// host's Compose projects.
-    pub fn derive_routes_and_report_problems(
-        &mut self,
-        snapshot: &Snapshot,
-        host: &LocalHost,
-    ) -> Arc<Routes> {
+    pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.apply_snapshot(snapshot);
-        let mut problems = diverged_service_volumes_problems(&newest.named, host);
+        let mut problems = diverged_volume_problems(&newest.named, host);
         problems.extend(project_problems::local_project_problems(
             host,
             &newest.named,
@@ -160,7 +156,7 @@ impl RouteDeriver {
             });
         }
         let backups = self.router.only_backups.iter();
-        let backups = backups.map(|name| only_backup_instances_problem(name));
+        let backups = backups.map(|name| only_backups_problem(name));
         let late = self.router.only_late.iter();
         let late = late.map(|name| late_instances_problem(name));
         self.fallbacks.replace_problems(backups.chain(late));

@@ -40,9 +40,7 @@ impl WirePortPlacement {
         let listen = match placement {
             PortProxyPlacement::Unserved => WireListenMode::Never,
             PortProxyPlacement::External => WireListenMode::Ceded,
-            _ if placement.interception_mode_without_bpf()
-                == Some(InterceptionMode::Redirected) =>
-            {
+            _ if placement.mode_without_bpf() == Some(InterceptionMode::Redirected) => {
                 WireListenMode::Redirected
             }
             _ => WireListenMode::Direct,

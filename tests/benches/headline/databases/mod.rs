@@ -41,19 +41,19 @@ pub(super) fn run_with_vpns() {
 
 fn compare(start_vpns: fn(&Lab) -> Vec<Vpn>) {
     let builds = builds();
-    let lab = Lab::alone(&["one", "two", "three", "four"][..2 * builds.len()]);
-    let engines = ways::start_engines(&lab);
+    let lab = Lab::exclusive(&["one", "two", "three", "four"][..2 * builds.len()]);
+    let daemons = ways::start_daemons(&lab);
     let vpns = start_vpns(&lab);
-    let (mut ways, _haproxies) = ways::without_sidecar(&lab, &engines, &vpns);
+    let (mut ways, _haproxies) = ways::without_sidecar(&lab, &daemons, &vpns);
     let (mut agents, mut memory) = (Vec::new(), Table::of_builds());
     for (index, (build, program)) in builds.iter().enumerate() {
-        let (its_ways, its_agents) = ways::with_sidecar(&lab, &engines, index, (build, program));
+        let (its_ways, its_agents) = ways::with_sidecar(&lab, &daemons, index, (build, program));
         ways.extend(its_ways);
         agents.push(its_agents);
     }
     let rates = measure(&ways);
     for index in 0..builds.len() {
-        stand_in_memory::add(&mut memory, index, &ways::stand_in(&engines, index));
+        stand_in_memory::add(&mut memory, index, &ways::stand_in(&daemons, index));
     }
 
     let names = Vec::from_iter(builds.iter().map(|(name, _)| *name));

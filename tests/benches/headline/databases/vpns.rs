@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use blackbox::{Lab, Process, eventually, require};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Each host's number, and that of its peer.
 const PEERS: [(usize, usize); 2] = [(1, 2), (2, 1)];
 
@@ -42,7 +42,7 @@ listen: {{port: 4242}}
 firewall: {{outbound: {all}, inbound: {all}}}"
         );
         let file = lab.write(&format!("nebula{own}.yml"), &settings);
-        lab.program(own - 1, "nebula", &["nebula", "-config", file.to_str().unwrap()])
+        lab.spawn(own - 1, "nebula", &["nebula", "-config", file.to_str().unwrap()])
     });
     Vpn {
         name: "Nebula",
@@ -55,7 +55,7 @@ fn wireguard_go(lab: &Lab) -> Vpn {
     // All hosts share the directory of its control sockets, which are named after the interfaces.
     let interface = |own| format!("wg{}-{own}", std::process::id());
     let processes = PEERS.map(|(own, _)| {
-        lab.program(
+        lab.spawn(
             own - 1,
             "wireguard",
             &["wireguard-go", "-f", &interface(own)],
@@ -92,7 +92,7 @@ fn configure_wireguard(lab: &Lab, interface: &dyn Fn(usize) -> String, network: 
             "wg set {interface} private-key key{own} listen-port {port} \
              peer $(wg pubkey <key{peer}) endpoint {endpoint}:{port} allowed-ips {network}.{peer}/32"
         );
-        eventually("the interface exists", PATIENCE, || {
+        eventually("the interface exists", TIMEOUT, || {
             shell(lab, own, &settings)
         });
         let address = format!(

@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use blackbox::{
-    Agent, Engine, Lab, Process, ProjectDirectory, eventually, postgres_programs, require,
+    Agent, DockerDaemon, Lab, Process, ProjectDirectory, eventually, postgres_programs, require,
 };
 
 use super::vpns::Vpn;
@@ -14,7 +14,7 @@ pub(super) const SAME_HOST: &str = "stand-in, same host";
 pub(super) const TUNNEL: &str = "stand-in and tunnel";
 const DIRECT: &str = "SidecarDirect, same host";
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const KEY: &str = "ZGF0YWJhc2VzIGJlbmNoIQ==";
 const PORTS: [u16; 3] = [5432, 6379, 5201];
 const EXPOSED: &str = "expose: ['5432', '6379', '5201']";
@@ -29,7 +29,7 @@ mv serve root; tar -C root -c . | docker import - usr";
 #[derive(Debug)]
 pub(super) struct Way<'a> {
     pub(super) name: String,
-    engine: &'a Engine,
+    daemon: &'a DockerDaemon,
     project: &'static str,
     /// An address, so that no new connection waits for DNS.
     pub(super) server: String,
@@ -37,10 +37,10 @@ pub(super) struct Way<'a> {
 
 impl<'a> Way<'a> {
     /// Fills the database behind `server`, a name or an address.
-    fn new(name: String, engine: &'a Engine, project: &'static str, server: &str) -> Self {
+    fn new(name: String, daemon: &'a DockerDaemon, project: &'static str, server: &str) -> Self {
         let mut way = Self {
             name,
-            engine,
+            daemon,
             project,
             server: server.to_owned(),
         };
@@ -49,7 +49,7 @@ impl<'a> Way<'a> {
             "{} -i -h {server} -U postgres >/dev/null 2>&1; echo $?",
             pgbench.display()
         );
-        eventually("the database answers", PATIENCE, || {
+        eventually("the database answers", TIMEOUT, || {
             match way.call(&fill).trim() {
                 "0" => Ok(()),
                 code => Err(format!("{}: pgbench has ended with {code}", way.name)),
@@ -67,7 +67,7 @@ impl<'a> Way<'a> {
     /// Runs a script in the client's container.
     pub(super) fn call(&self, script: &str) -> String {
         let client = format!("{}-app-1", self.project);
-        self.engine.docker(&[
+        self.daemon.docker(&[
             "exec",
             &client,
             "/bin/timeout",
@@ -85,36 +85,36 @@ pub(super) fn name(way: &str, build: &str) -> String {
 }
 
 /// Starts a daemon on each host.
-pub(super) fn start_engines(lab: &Lab) -> Vec<Engine> {
+pub(super) fn start_daemons(lab: &Lab) -> Vec<DockerDaemon> {
     for program in ["redis-server", "redis-benchmark", "iperf3"] {
         require(program);
     }
-    Vec::from_iter((0..lab.hosts().len()).map(|host| start_engine(lab, host)))
+    Vec::from_iter((0..lab.hosts().len()).map(|host| start_daemon(lab, host)))
 }
 
-fn start_engine(lab: &Lab, host: usize) -> Engine {
-    let engine = Engine::start(lab, lab.host(host), "");
+fn start_daemon(lab: &Lab, host: usize) -> DockerDaemon {
+    let daemon = DockerDaemon::start(lab, lab.host(host), "");
     let servers = format!(
         "cd /tmp; redis-server --protected-mode no --save '' & iperf3 -s &
 {0}/initdb -N -A trust data; echo 'host all all all trust' >>data/pg_hba.conf; exec {0}/postgres -D data -h '*' -k /tmp -F",
         postgres_programs().display()
     );
-    let directory = ProjectDirectory::new(lab, host, &engine, "image");
+    let directory = ProjectDirectory::new(lab, host, &daemon, "image");
     directory.write("serve", &servers);
-    directory.types(IMAGE_SCRIPT);
-    engine
+    directory.run(IMAGE_SCRIPT);
+    daemon
 }
 
 /// Plain Compose on one host. And servers on the second host: behind two HAProxies, and at published ports through each VPN.
 pub(super) fn without_sidecar<'a>(
     lab: &Lab,
-    engines: &'a [Engine],
+    daemons: &'a [DockerDaemon],
     vpns: &[Vpn],
 ) -> (Vec<Way<'a>>, [Process; 2]) {
-    project(lab, 0, &engines[0], "plain", EXPOSED).types("docker compose up -d");
-    project(lab, 1, &engines[1], "open", PUBLISHED).types("docker compose up -d db");
-    let haproxies = start_haproxies(lab, &engines[1]);
-    let way = |name: &str, server: &str| Way::new(name.to_owned(), &engines[0], "plain", server);
+    project(lab, 0, &daemons[0], "plain", EXPOSED).run("docker compose up -d");
+    project(lab, 1, &daemons[1], "open", PUBLISHED).run("docker compose up -d db");
+    let haproxies = start_haproxies(lab, &daemons[1]);
+    let way = |name: &str, server: &str| Way::new(name.to_owned(), &daemons[0], "plain", server);
     let mut ways = vec![
         way(PLAIN, "db"),
         way(HAPROXIES, &lab.host(0).ip.to_string()),
@@ -125,7 +125,7 @@ pub(super) fn without_sidecar<'a>(
 }
 
 /// Relays from the address of the first host to the servers of the second: about the most that two hops in user space can reach.
-fn start_haproxies(lab: &Lab, second: &Engine) -> [Process; 2] {
+fn start_haproxies(lab: &Lab, second: &DockerDaemon) -> [Process; 2] {
     let container = second.inspect("open-db-1");
     let servers = &container["NetworkSettings"]["Networks"]["open_default"]["IPAddress"];
     let (entrance, between) = (lab.host(0).ip, lab.host(1).ip);
@@ -148,7 +148,7 @@ fn start_haproxies(lab: &Lab, second: &Engine) -> [Process; 2] {
         }
         let file = lab.write(&format!("haproxy-{host}.cfg"), &config);
         let command = ["haproxy", "-db", "-f", file.to_str().unwrap()];
-        lab.program(host, "haproxy", &command)
+        lab.spawn(host, "haproxy", &command)
     })
 }
 
@@ -156,13 +156,13 @@ fn start_haproxies(lab: &Lab, second: &Engine) -> [Process; 2] {
 /// direct calls.
 pub(super) fn with_sidecar<'a>(
     lab: &Lab,
-    engines: &'a [Engine],
+    daemons: &'a [DockerDaemon],
     index: usize,
     (build, program): (&str, &Path),
 ) -> (Vec<Way<'a>>, [Agent; 2]) {
     let first = 2 * index;
     let agents = [first, first + 1].map(|host| {
-        let agent = engines[host]
+        let agent = daemons[host]
             .agent(lab, host)
             .program(program)
             .env("SIDECAR_GOSSIP_KEY", KEY);
@@ -171,14 +171,14 @@ pub(super) fn with_sidecar<'a>(
             .start()
     });
     for agent in &agents {
-        eventually("the agent is ready", PATIENCE, || agent.expect_ready());
+        eventually("the agent is ready", TIMEOUT, || agent.expect_ready());
     }
     let up = |host: usize, name: &str, services: &str, settings: &str| {
         let script = format!(
             "{} compose {services}; docker compose up -d",
             program.display()
         );
-        project(lab, host, &engines[host], name, settings).types(&script);
+        project(lab, host, &daemons[host], name, settings).run(&script);
     };
     up(first, "same", "app db", EXPOSED);
     up(first + 1, "spread", "db", EXPOSED);
@@ -189,13 +189,13 @@ pub(super) fn with_sidecar<'a>(
         up(first, "direct", "app db", &settings);
         ways.insert(0, (DIRECT, "direct"));
     }
-    let way = |(way, project)| Way::new(name(way, build), &engines[first], project, "db");
+    let way = |(way, project)| Way::new(name(way, build), &daemons[first], project, "db");
     (ways.into_iter().map(way).collect(), agents)
 }
 
 /// The ID of the stand-in that leads to the tunnel of the build with this index.
-pub(super) fn stand_in(engines: &[Engine], index: usize) -> String {
-    let container = engines[2 * index].inspect("spread-db-1");
+pub(super) fn stand_in(daemons: &[DockerDaemon], index: usize) -> String {
+    let container = daemons[2 * index].inspect("spread-db-1");
     container["Id"].as_str().unwrap().to_owned()
 }
 
@@ -203,11 +203,11 @@ pub(super) fn stand_in(engines: &[Engine], index: usize) -> String {
 fn project<'lab>(
     lab: &'lab Lab,
     host: usize,
-    engine: &Engine,
+    daemon: &DockerDaemon,
     name: &str,
     settings: &str,
 ) -> ProjectDirectory<'lab> {
-    let directory = ProjectDirectory::new(lab, host, engine, name);
+    let directory = ProjectDirectory::new(lab, host, daemon, name);
     let common = "image: usr, volumes: ['/usr:/usr:ro']";
     let file = format!(
         "services:

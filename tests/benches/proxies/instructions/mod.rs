@@ -13,7 +13,7 @@ use std::{
     net::{Shutdown, SocketAddr, TcpStream},
 };
 
-use blackbox::{Host, Lab, SETTLED, builds, require};
+use blackbox::{Host, Lab, WAIT_TIMEOUT, builds, require};
 
 use self::pairs::{HTTP, Pair, Route, TCP, TUNNEL_HTTP, TUNNEL_TCP};
 
@@ -87,14 +87,14 @@ fn measure(title: &str, sender: &Host, pair: &Pair, route: Route, load: Load) ->
     let address = SocketAddr::from((pair.listen_ip, route.port));
     let connect = || {
         let stream = sender.connect(address).unwrap();
-        stream.set_read_timeout(Some(SETTLED)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         exchange(std::slice::from_ref(&stream));
         stream
     };
     let (clients, requests) = match load {
         Load::Requests(clients) => (clients, 640),
         // A TLS handshake takes over half a second under callgrind, and dwarfs the noise.
-        Load::Connections if pair.handshakes_for_each_client(route) => (0, 3),
+        Load::Connections if pair.handshakes_per_client(route) => (0, 3),
         Load::Connections => (0, 100),
     };
     let streams = Vec::from_iter((0..clients).map(|_| connect()));

@@ -48,7 +48,7 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    pub(super) fn handshakes_for_each_client(&self, route: Route) -> bool {
+    pub(super) fn handshakes_per_client(&self, route: Route) -> bool {
         self.is_haproxy_with_tls && route == TUNNEL_TCP
     }
 
@@ -90,7 +90,7 @@ pub(super) fn sidecars(lab: &Lab, program: &Path) -> Pair {
 /// In mode `tcp`, each client gets a new connection between the HAProxies. In mode `http` they pool HTTP/1.1 connections.
 pub(super) fn haproxies(lab: &Lab, has_tls: bool) -> Pair {
     let (listen_ip, receiver) = (Ipv4Addr::LOCALHOST, lab.host(RECEIVER).ip);
-    Identity::make(lab.dir(), &receiver.to_string());
+    Identity::generate(lab.dir(), &receiver.to_string());
     let (tls, routes): (_, &[Route]) = if has_tls {
         let read = |name: &str| fs::read_to_string(lab.dir().join(name)).unwrap();
         lab.write("server.pem", &(read("server.crt") + &read("server.key")));

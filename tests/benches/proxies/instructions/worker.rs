@@ -16,7 +16,7 @@ use std::{
     thread,
 };
 
-use blackbox::{GOSSIP_PORT, Host, Lab, SETTLED, eventually};
+use blackbox::{GOSSIP_PORT, Host, Lab, WAIT_TIMEOUT, eventually};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use super::callgrind::Callgrind;
@@ -37,7 +37,7 @@ pub(super) fn take_over(lab: &Lab, number: usize, program: &Path) -> Callgrind {
     );
     let control = OwnedFd::from(connect(host, "sidecar-proxy"));
     let successor = Callgrind::start(lab, number, program, &args, control.into());
-    eventually("the previous proxy exits", 5 * SETTLED, || {
+    eventually("the previous proxy exits", 5 * WAIT_TIMEOUT, || {
         let workers = host.processes("proxy-worker");
         let has_exited = !workers.contains(&previous.cast_signed());
         has_exited
@@ -65,7 +65,7 @@ pub(super) fn accept_tunnels(host: &Host) {
 
 fn connect(host: &Host, socket: &str) -> UnixStream {
     let address = SocketAddr::from_abstract_name(format!("{socket}-{GOSSIP_PORT}")).unwrap();
-    eventually(&format!("{socket} accepts"), SETTLED, || {
+    eventually(&format!("{socket} accepts"), WAIT_TIMEOUT, || {
         host.within(|| UnixStream::connect_addr(&address))
             .map_err(|error| error.to_string())
     })

@@ -27,7 +27,7 @@ pub(super) struct Checkouts<'run, 'lab> {
 
 impl<'run, 'lab> Checkouts<'run, 'lab> {
     pub(super) fn new(hosts: &'run Hosts<'lab>, layout: Layout) -> Self {
-        hosts.laptop().types("git init -q");
+        hosts.laptop().run("git init -q");
         Self {
             hosts,
             main: Code::FIRST,
@@ -83,7 +83,7 @@ impl<'run, 'lab> Checkouts<'run, 'lab> {
             .or_else(|| self.commits.keys().next());
         let commit = commit.expect("each sequence begins with a commit");
         let path = Checkout::Second.path();
-        self.hosts.laptop().types(&format!(
+        self.hosts.laptop().run(&format!(
             "rm -rf {path}; git clone -q --shared --no-checkout . {path}; git -C {path} checkout -q {commit}"
         ));
         self.second = self.commits[commit].0;
@@ -101,7 +101,7 @@ impl<'run, 'lab> Checkouts<'run, 'lab> {
         };
         self.hosts
             .laptop()
-            .types(&format!("git -C {} checkout -qf {prefix}", checkout.path()));
+            .run(&format!("git -C {} checkout -qf {prefix}", checkout.path()));
         *self.code_mut(checkout) = code;
         // The user would not undo the protection of a volume, or a move of files, along with the code.
         self.layout = Layout {
@@ -127,11 +127,11 @@ impl<'run, 'lab> Checkouts<'run, 'lab> {
             laptop.write(&format!("{}/{name}", checkout.path()), &text);
         }
         if checkout == Checkout::Main {
-            laptop.types(&format!(
+            laptop.run(&format!(
                 "git add -A; git diff --cached --quiet || {GIT} commit -qm change"
             ));
         }
-        let commit = laptop.types(&format!("git -C {} rev-parse HEAD", checkout.path()));
+        let commit = laptop.run(&format!("git -C {} rev-parse HEAD", checkout.path()));
         self.commits
             .entry(commit.clone())
             .or_insert((code, self.layout));

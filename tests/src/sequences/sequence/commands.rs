@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{SECRET, Sequence};
 use crate::{
-    SETTLED,
+    WAIT_TIMEOUT,
     sequences::{
         command::{Action, Command, Variables},
         ending::{EXIT_UNHEALTHY, Ending, Prospect, SIGNAL_MARK},
@@ -90,7 +90,7 @@ impl Sequence<'_, '_> {
     }
 
     fn execute(&self, command: &Command, line: &str) -> Ending {
-        let (output, code) = match self.hosts.laptop().attempts(&command.script(line)) {
+        let (output, code) = match self.hosts.laptop().try_run(&command.script(line)) {
             Ok(output) => {
                 let (output, code) = output
                     .rsplit_once('\n')
@@ -113,7 +113,7 @@ impl Sequence<'_, '_> {
     /// Waits for the hosts, whose rollback may outlast an interrupted command.
     fn await_end_of_rollback(&mut self) {
         let summary = "a host does not finish after an interruption";
-        let findings = settle(SETTLED, || {
+        let findings = settle(WAIT_TIMEOUT, || {
             Vec::from_iter(
                 self.hosts
                     .has_session()

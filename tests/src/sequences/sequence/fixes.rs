@@ -110,7 +110,7 @@ impl Sequence<'_, '_> {
                         || self
                             .hosts
                             .shell(place)
-                            .attempts(&format!("docker inspect {container}"))
+                            .try_run(&format!("docker inspect {container}"))
                             .is_ok()
                 });
                 if fixes.is_empty() {
@@ -223,7 +223,7 @@ impl Sequence<'_, '_> {
             }
             Fix::BackUpOldCopy => {
                 let line = advice.command("ssh ").unwrap_or_default();
-                let outcome = self.hosts.laptop().attempts(line);
+                let outcome = self.hosts.laptop().try_run(line);
                 self.note(&format!("laptop$ {line}"));
                 if let Err(output) = outcome {
                     self.find(

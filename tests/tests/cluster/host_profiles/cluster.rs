@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, net::Ipv4Addr, path::Path, sync::OnceLock, time::Duration};
 
 use blackbox::{
-    API_PORT, Block, Engine, Image, Lab, PROXY_IP, Page, Profile, Reader, Traffic, eventually,
-    stripped,
+    API_PORT, Block, DocRunner, DockerDaemon, Image, Lab, PROXY_IP, Page, Profile, Traffic,
+    eventually, stripped,
 };
 use rustix::process::Signal;
 
 use super::{HOSTS, addresses, expected_addresses};
-use crate::fixtures::check::{Check, SETTLED, ensure};
+use crate::fixtures::check::{Check, WAIT_TIMEOUT, ensure};
 
 /// Service port of the README's service.
 const HELLO: u16 = 9500;
@@ -60,7 +60,7 @@ pub(crate) fn run(profile: Profile) {
     if profile == Profile::Leased {
         // A laptop that resumes in another network.
         lab.change_address(1, NEW_ADDRESSES[1], 24);
-        lab.cable(1, true);
+        lab.set_link_up(1, true);
         eventually("the host returns with another address", MOVED, || {
             cluster.check_balance()
         });
@@ -69,25 +69,27 @@ pub(crate) fn run(profile: Profile) {
 
 struct Cluster<'lab> {
     lab: &'lab Lab,
-    reader: Reader<'lab>,
-    _engines: Vec<Engine>,
+    reader: DocRunner<'lab>,
+    _daemons: Vec<DockerDaemon>,
 }
 
 impl<'lab> Cluster<'lab> {
     /// Starts a daemon on each host, and the containers that are there before those of the README.
     fn start(lab: &'lab Lab, profile: Profile) -> Self {
-        let reader = Reader::new(lab);
+        let reader = DocRunner::new(lab);
         let hosts = lab.hosts().iter();
-        let engines: Vec<_> = hosts.map(|host| Engine::launch(lab, host, &[])).collect();
-        for (number, engine) in engines.iter().enumerate() {
-            engine.wait();
-            reader.has_engine(number, engine);
+        let daemons: Vec<_> = hosts
+            .map(|host| DockerDaemon::launch(lab, host, &[]))
+            .collect();
+        for (number, daemon) in daemons.iter().enumerate() {
+            daemon.wait();
+            reader.link_docker_socket(number, daemon);
             let command = format!(
                 r#"CMD ["/lab-backend", "0.0.0.0:80", "{}"]"#,
                 hello(HOSTS[number])
             );
-            engine.import(image(lab), NGINX, &["EXPOSE 80", &command]);
-            run_beside(engine, HOSTS[number], profile);
+            daemon.import(image(lab), NGINX, &["EXPOSE 80", &command]);
+            run_beside(daemon, HOSTS[number], profile);
             assert_eq!(
                 addresses(lab.host(number)),
                 expected_addresses(profile, number + 1)
@@ -96,47 +98,49 @@ impl<'lab> Cluster<'lab> {
         Self {
             lab,
             reader,
-            _engines: engines,
+            _daemons: daemons,
         }
     }
 
     /// Runs the commands of "A second host" as printed, and the last ones of "One host" on both hosts.
     fn follow_readme(&mut self) {
         let page = Page::read("README.md");
-        let parts = ["## One host", "## A second host"].map(|part| page.part(part));
+        let parts = ["## One host", "## A second host"].map(|part| page.section(part));
         let scripts: Vec<String> = parts.iter().flatten().filter_map(Block::script).collect();
         let [.., container, invite, join, name] = &scripts[..] else {
             panic!("expected the blocks container, invite, join and name, got {scripts:?}");
         };
         for host in 0..HOSTS.len() {
-            self.reader.starts(host, "sidecar");
-            eventually("the agent answers", SETTLED, || {
-                self.reader.types(host, "sidecar members", 0)
+            self.reader.spawn(host, "sidecar");
+            eventually("the agent answers", WAIT_TIMEOUT, || {
+                self.reader.try_run(host, "sidecar members", 0)
             });
         }
-        let output = self.types(0, &format!("exec 2>&1\n{invite}"));
+        let output = self.run(0, &format!("exec 2>&1\n{invite}"));
         // On a host with several networks, the command says how to select another one.
         if let Some(other) = output.split('`').find(|part| part.contains("--via")) {
-            self.types(0, other);
+            self.run(0, other);
         }
-        let joined = self.types(1, &format!("exec 2>&1\n{join}"));
+        let joined = self.run(1, &format!("exec 2>&1\n{join}"));
         assert!(!joined.contains("warning"), "{joined}");
         for host in 0..HOSTS.len() {
             for script in [container, name] {
-                let output = self.types(host, script);
+                let output = self.run(host, script);
                 assert!(
                     HOSTS.iter().any(|name| output.contains(&hello(name))),
                     "{output}"
                 );
             }
         }
-        eventually("all services are balanced on both hosts", SETTLED, || {
-            self.check_balance()
-        });
+        eventually(
+            "all services are balanced on both hosts",
+            WAIT_TIMEOUT,
+            || self.check_balance(),
+        );
     }
 
-    fn types(&self, host: usize, script: &str) -> String {
-        let output = self.reader.types(host, script, 0);
+    fn run(&self, host: usize, script: &str) -> String {
+        let output = self.reader.try_run(host, script, 0);
         output.unwrap_or_else(|error| panic!("{script:?} on {}: {error}", HOSTS[host]))
     }
 
@@ -148,7 +152,7 @@ impl<'lab> Cluster<'lab> {
     fn check_balance(&self) -> Check {
         for host in self.lab.hosts() {
             for (port, response) in SERVICES {
-                check_shares(&host.answers(port, REQUESTS)?, &HOSTS, response)
+                check_shares(&host.count_responses(port, REQUESTS)?, &HOSTS, response)
                     .map_err(|error| format!("on {}: {error}", host.name))?;
             }
         }
@@ -162,29 +166,29 @@ impl<'lab> Cluster<'lab> {
         let traffic: Vec<_> = hosts
             .map(|host| Traffic::start(host, (PROXY_IP, HELLO).into(), PER_SECOND))
             .collect();
-        eventually("clients reuse their connections", SETTLED, || {
+        eventually("clients reuse their connections", WAIT_TIMEOUT, || {
             let sent = traffic.iter().map(Traffic::sent).min();
             ensure(sent >= Some(BEFORE_RESTART), sent)
         });
-        self.reader.restarts(1, Signal::USR1);
-        eventually("the agent is ready again", SETTLED, || {
+        self.reader.restart(1, Signal::USR1);
+        eventually("the agent is ready again", WAIT_TIMEOUT, || {
             let api = (Ipv4Addr::LOCALHOST, API_PORT).into();
             let response = self.lab.host(1).get(api, "/ready");
             let response = response.map_err(|error| error.to_string())?;
             (response.status == 200).then_some(()).ok_or(response.body)
         });
-        eventually("it routes as before", SETTLED, || self.check_balance());
+        eventually("it routes as before", WAIT_TIMEOUT, || self.check_balance());
 
         // `--wait` returns after all hosts have applied the change, so no polling here.
-        self.types(1, "sidecar drain hello --wait");
+        self.run(1, "sidecar drain hello --wait");
         for host in self.lab.hosts() {
-            let answers = host.answers(HELLO, REQUESTS);
+            let answers = host.count_responses(HELLO, REQUESTS);
             let drained = answers.and_then(|counts| check_shares(&counts, &HOSTS[..1], hello));
             assert_eq!(drained, Ok(()), "drained, on {}", host.name);
         }
-        self.types(1, "sidecar undrain hello --wait");
+        self.run(1, "sidecar undrain hello --wait");
         // The proxy prefers the faster instance: on a busy machine, equal shares may take a moment.
-        eventually("undrained, all containers serve", SETTLED, || {
+        eventually("undrained, all containers serve", WAIT_TIMEOUT, || {
             self.check_balance()
         });
 
@@ -198,11 +202,11 @@ impl<'lab> Cluster<'lab> {
 
     /// Cuts the second host off. Each host then routes to its own containers only.
     fn cut_off_host(&self) {
-        self.lab.cable(1, false);
+        self.lab.set_link_up(1, false);
         eventually("each host routes to itself alone", SUSPICION, || {
             for (host, name) in self.lab.hosts().iter().zip(HOSTS) {
                 for (port, response) in SERVICES {
-                    check_shares(&host.answers(port, REQUESTS)?, &[name], response)
+                    check_shares(&host.count_responses(port, REQUESTS)?, &[name], response)
                         .map_err(|error| format!("on {name}: {error}"))?;
                 }
             }
@@ -248,7 +252,7 @@ fn image(lab: &Lab) -> &'static Image {
     static IMAGE: OnceLock<Image> = OnceLock::new();
     let program = Path::new(env!("CARGO_BIN_EXE_lab-backend"));
     IMAGE.get_or_init(|| {
-        Image::of_files(lab, &[(Path::new(&stripped(lab, program)), "lab-backend")])
+        Image::from_files(lab, &[(Path::new(&stripped(lab, program)), "lab-backend")])
     })
 }
 
@@ -257,10 +261,10 @@ fn image(lab: &Lab) -> &'static Image {
 /// On hosts with IPv6, the port of the second is published under different numbers for IPv4 and
 /// IPv6. Daemons before 27 do the same to the README's container: they have a port counter for each
 /// family, and a container with an IPv4 port only has shifted one of them.
-fn run_beside(engine: &Engine, host: &str, profile: Profile) {
+fn run_beside(daemon: &DockerDaemon, host: &str, profile: Profile) {
     let run = |options: &[&str], response: &str| {
         let command = ["/lab-backend", "0.0.0.0:80", response];
-        engine.docker(&[&["run", "-d"], options, &[NGINX], &command].concat());
+        daemon.docker(&[&["run", "-d"], options, &[NGINX], &command].concat());
     };
     let mut options = vec!["--name", "other"];
     let labels = [

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use blackbox::{Image, SETTLED, eventually, require};
+use blackbox::{Image, WAIT_TIMEOUT, eventually, require};
 
 use super::*;
 
@@ -26,7 +26,7 @@ const CALLERS: [(&str, &str); 5] = [
     ("caddy", ""),
 ];
 
-fn start_callers(lab: &Lab, engine: &Engine, host: &ProjectDirectory<'_>) {
+fn start_callers(lab: &Lab, daemon: &DockerDaemon, host: &ProjectDirectory<'_>) {
     let mut locations = String::new();
     for number in 0..CACHES {
         let _ = writeln!(
@@ -44,7 +44,7 @@ fn start_callers(lab: &Lab, engine: &Engine, host: &ProjectDirectory<'_>) {
         (&*group, "etc/group"),
         (&*passwd, "etc/passwd"),
     ];
-    engine.import(&Image::of_files(lab, &files), "proxies:1", &[]);
+    daemon.import(&Image::from_files(lab, &files), "proxies:1", &[]);
     for (name, http) in CALLERS {
         let http = if http.is_empty() { &with_caches } else { http };
         host.write(
@@ -58,7 +58,7 @@ fn start_callers(lab: &Lab, engine: &Engine, host: &ProjectDirectory<'_>) {
             "caddy" => "/caddy reverse-proxy --from :80 --to web:80",
             _ => "/nginx -e stderr -c /site.conf",
         };
-        host.types(&format!(
+        host.run(&format!(
             "docker run -d --name {name} --network edge --stop-signal KILL --ulimit nofile=8192 --tmpfs /var/lib/nginx \
              -v $PWD/{name}:/site.conf:ro proxies:1 {command}"
         ));
@@ -66,7 +66,7 @@ fn start_callers(lab: &Lab, engine: &Engine, host: &ProjectDirectory<'_>) {
 }
 
 fn address_of(host: &ProjectDirectory<'_>, container: &str) -> String {
-    host.types(&format!(
+    host.run(&format!(
         "docker inspect -f '{{{{.NetworkSettings.Networks.edge.IPAddress}}}}' {container}"
     ))
 }
@@ -74,10 +74,10 @@ fn address_of(host: &ProjectDirectory<'_>, container: &str) -> String {
 /// Runs `up`, while a visitor uses each caller, and a further cache every time.
 fn up_with_visitor(checkout: &ProjectDirectory<'_>, host: &ProjectDirectory<'_>) -> String {
     let urls = CALLERS.map(|(name, _)| format!("http://{}/$cache", address_of(host, name)));
-    host.types("rm -f over");
+    host.run("rm -f over");
     thread::scope(|scope| {
         scope.spawn(|| {
-            host.types(&format!(
+            host.run(&format!(
                 "until [ -e over ]; do
                    cache=$(($(cat caches) + 1)); echo $cache > caches
                    curl -sZ --parallel-immediate -m 0.5 {} > /dev/null 2>&1 & sleep 0.4
@@ -85,7 +85,7 @@ fn up_with_visitor(checkout: &ProjectDirectory<'_>, host: &ProjectDirectory<'_>)
                 urls.join(" ")
             ))
         });
-        let output = checkout.types("sidecar up --watch 1s || echo code $?");
+        let output = checkout.run("sidecar up --watch 1s || echo code $?");
         host.write("over", "");
         output
     })
@@ -93,7 +93,7 @@ fn up_with_visitor(checkout: &ProjectDirectory<'_>, host: &ProjectDirectory<'_>)
 
 /// Returns the callers that do not serve this version.
 fn broken_callers(host: &ProjectDirectory<'_>, version: &str) -> Vec<&'static str> {
-    let last_cache: usize = host.types("cat caches").parse().unwrap();
+    let last_cache: usize = host.run("cat caches").parse().unwrap();
     let serves = |name: &str| {
         // nginx takes turns among the addresses that it has cached.
         let (path, count) = match name {
@@ -102,13 +102,13 @@ fn broken_callers(host: &ProjectDirectory<'_>, version: &str) -> Vec<&'static st
         };
         let url = format!("http://{}/{path}", address_of(host, name));
         let script = format!("curl -sf --fail-early -m 2.5 '{url}' '{url}' | grep -cx {version}");
-        host.attempts(&script) == Ok(count.to_string())
+        host.try_run(&script) == Ok(count.to_string())
     };
     // A cache of ten seconds may hold that a name was unknown.
     let recovers = |name: &str| {
         let began = std::time::Instant::now();
-        eventually(name, SETTLED * 2, || match serves(name) {
-            false if began.elapsed() < SETTLED => Err("it does not serve".to_owned()),
+        eventually(name, WAIT_TIMEOUT * 2, || match serves(name) {
+            false if began.elapsed() < WAIT_TIMEOUT => Err("it does not serve".to_owned()),
             verdict => Ok(verdict),
         })
     };
@@ -118,7 +118,7 @@ fn broken_callers(host: &ProjectDirectory<'_>, version: &str) -> Vec<&'static st
 
 #[test]
 fn proxies_of_another_project_recover_from_good_failed_and_repeated_deploys_and_from_a_crash() {
-    on_hosts(|lab, checkout, [host], [engine]| {
+    on_hosts(|lab, checkout, [host], [daemon]| {
         let write = |version: &str| {
             let script = match version {
                 "broken" => "/bin/busybox sleep 1; exit 1".to_owned(),
@@ -135,16 +135,16 @@ services:
                 ),
             );
         };
-        host.types("docker network create edge; echo 0 > caches");
-        engine.run("early", "--network edge");
+        host.run("docker network create edge; echo 0 > caches");
+        daemon.run("early", "--network edge");
         write("first");
-        checkout.types(UP);
-        start_callers(lab, engine, host);
+        checkout.run(UP);
+        start_callers(lab, daemon, host);
         // Docker would prefer this lower address.
-        host.types("docker rm -f early");
+        host.run("docker rm -f early");
         assert_eq!(broken_callers(host, "first"), [""; 0]);
 
-        let members = || host.types("docker ps -aq -f network=edge").lines().count();
+        let members = || host.run("docker ps -aq -f network=edge").lines().count();
         let mut table = Vec::new();
         let mut counts = Vec::new();
         for (situation, versions, serving) in [
@@ -154,12 +154,12 @@ services:
             ("a deploy after a crash", &["fifth"], "fifth"),
         ] {
             if situation.ends_with("crash") {
-                host.types("docker kill $(docker ps -qf label=com.docker.compose.service=web)");
+                host.run("docker kill $(docker ps -qf label=com.docker.compose.service=web)");
             }
             for version in versions {
                 write(version);
                 let output = match situation.ends_with("crash") {
-                    true => checkout.types(UP),
+                    true => checkout.run(UP),
                     false => up_with_visitor(checkout, host),
                 };
                 let end = if *version == "broken" {
@@ -182,7 +182,7 @@ services:
             counts, [counts[0]; 4],
             "repeated deploys take more addresses"
         );
-        checkout.types("sidecar down");
+        checkout.run("sidecar down");
         assert_eq!(members(), CALLERS.len());
     });
 }
@@ -206,15 +206,15 @@ services:
         let hosts = "hosts: {one: [web, proxy]}";
         checkout.write("sidecar.yaml", hosts);
         let warning = "web trusts proxy by name in TRUSTED_PROXIES";
-        assert_says(&checkout.types(UP), &[warning, "`direct: true` for each"]);
-        assert!(!checkout.types(UP).contains(warning));
+        assert_says(&checkout.run(UP), &[warning, "`direct: true` for each"]);
+        assert!(!checkout.run(UP).contains(warning));
 
         let direct = "services: {web: {direct: true}, proxy: {direct: true}}";
         checkout.write("sidecar.yaml", &format!("{hosts}\n{direct}"));
-        assert!(!checkout.types(UP).contains(warning));
+        assert!(!checkout.run(UP).contains(warning));
         let lookup = "/bin/busybox nslookup -type=a proxy. | /bin/busybox grep \"^Address: \"";
         let trusted = in_web(checkout, lookup).replace("Address: ", "");
-        let connections = host.types(
+        let connections = host.run(
             "docker exec $(docker ps -qf label=com.docker.compose.service=proxy) /bin/busybox nc web 80",
         );
         assert_says(&connections, &[&format!("{trusted}:")]);

@@ -9,7 +9,7 @@ use crate::compose::database::{SHOP, sql};
 
 /// Kills the command when it prints a text.
 fn kill_at(shop: &ProjectDirectory<'_>, text: &str) {
-    shop.types(&format!(
+    shop.run(&format!(
         "rm -f ../lines; mkfifo ../lines; sidecar up --move-data --watch 0s >../lines &
         sed '/{text}/q' ../lines | tee ../seen; kill -KILL $! || true; grep -q '{text}' ../seen"
     ));
@@ -18,20 +18,20 @@ fn kill_at(shop: &ProjectDirectory<'_>, text: &str) {
 #[test]
 fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
     let lab = Lab::new(&["one", "web-02", "three", "laptop"]);
-    let engines = [0, 1, 2].map(|host| Engine::launch(&lab, lab.host(host), &[]));
-    let postgres = Image::of_postgres(&lab);
-    for engine in &engines {
-        engine.wait();
-        engine.import(&postgres, "postgres", &["ENV PGHOST=127.0.0.1"]);
+    let daemons = [0, 1, 2].map(|host| DockerDaemon::launch(&lab, lab.host(host), &[]));
+    let postgres = Image::postgres(&lab);
+    for daemon in &daemons {
+        daemon.wait();
+        daemon.import(&postgres, "postgres", &["ENV PGHOST=127.0.0.1"]);
     }
-    let agents = lone_agents(&lab, &engines);
-    let (laptop, [one, two, three]) = with_logins(&lab, &engines);
+    let agents = lone_agents(&lab, &daemons);
+    let (laptop, [one, two, three]) = with_logins(&lab, &daemons);
     let shop = &laptop.project;
     for (project, stage) in [(&one, "production"), (shop, "laptop")] {
         project.write("compose.yaml", SHOP);
         project.write(".env", &format!("STAGE={stage}"));
     }
-    one.types("docker compose up -d");
+    one.run("docker compose up -d");
     wait("the table exists", || {
         sql(
             &one,
@@ -44,7 +44,7 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
     let moved = "hosts: {one: [], web-02: [db], three: [web]}";
     shop.write("sidecar.yaml", moved);
     assert_says(
-        &shop.attempts("sidecar up").unwrap_err(),
+        &shop.try_run("sidecar up").unwrap_err(),
         &[
             ".env would be replaced",
             "db has its data on one",
@@ -52,7 +52,7 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         ],
     );
     assert_eq!(
-        one.types("ls -A | xargs; cat .env"),
+        one.run("ls -A | xargs; cat .env"),
         ".env compose.yaml\nSTAGE=production"
     );
     shop.write(".env", "STAGE=production");
@@ -60,7 +60,7 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         "sidecar.yaml",
         "hosts: {one: [db], web-02: [], three: [web]}",
     );
-    shop.types("sidecar up --watch 0s");
+    shop.run("sidecar up --watch 0s");
 
     let (mut number, mut acknowledged) = (0, Vec::new());
     let insert = |number: u32| {
@@ -87,7 +87,7 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         ] {
             kill_at(shop, text);
         }
-        shop.types("sidecar up --move-data --watch 0s");
+        shop.run("sidecar up --move-data --watch 0s");
         insert(0).unwrap();
     });
     let stored = sql(&two, "db", "127.0.0.1", "select number from orders").unwrap();
@@ -100,16 +100,16 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         "hosts: {one: [db], web-02: [], three: [web]}",
     );
     assert_says(
-        &shop.attempts("sidecar up --move-data").unwrap_err(),
+        &shop.try_run("sidecar up --move-data").unwrap_err(),
         &["shop_orders already contains data"],
     );
 
     let manual = Page::read("docs/guides/databases.md");
     // The laptop has the real home directory.
-    let commands = |heading| manual.part(heading)[0].text.replace("~/", "../");
+    let commands = |heading| manual.section(heading)[0].text.replace("~/", "../");
     let backup = commands("## Backing up a database");
-    shop.types(&format!("exec </dev/null; {backup}"));
-    lab.cable(1, false);
+    shop.run(&format!("exec </dev/null; {backup}"));
+    lab.set_link_up(1, false);
     for agent in [&agents[0], &agents[2]] {
         wait("the home is dead", || {
             agent.expect_members(&["one", "three"])
@@ -119,7 +119,7 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         "sidecar.yaml",
         "hosts: {one: [], web-02: [], three: [web, db]}",
     );
-    shop.types(&commands("## Restoring a database"));
+    shop.run(&commands("## Restoring a database"));
     assert_eq!(
         sql(&three, "web", "db", "select number from orders").unwrap(),
         stored
@@ -128,7 +128,7 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
 
 #[test]
 fn redis_is_restored_as_the_manual_says() {
-    on_hosts(|lab, checkout, [one], [engine]| {
+    on_hosts(|lab, checkout, [one], [daemon]| {
         let [shell, server, client] = ["busybox", "redis-server", "redis-cli"].map(require);
         let files = [
             (&*shell, "bin/sh"),
@@ -136,13 +136,13 @@ fn redis_is_restored_as_the_manual_says() {
             (&server, "bin/redis-check-rdb"),
             (&client, "bin/redis-cli"),
         ];
-        engine.import(&Image::of_files(lab, &files), "redis", &[]);
+        daemon.import(&Image::from_files(lab, &files), "redis", &[]);
         checkout.write("sidecar.yaml", "hosts: {one: [redis]}");
         let manual = Page::read("docs/guides/databases.md");
-        let blocks = manual.part("## Backing up and restoring Redis");
+        let blocks = manual.section("## Backing up and restoring Redis");
         let [backup, restore] = [0, 1].map(|block| blocks[block].text.replace("~/", "../"));
         let redis = |command: &str| {
-            one.attempts(&format!("docker exec shop-redis-1 redis-cli -e {command}"))
+            one.try_run(&format!("docker exec shop-redis-1 redis-cli -e {command}"))
         };
         for append_only in ["no", "yes"] {
             checkout.write(
@@ -158,13 +158,13 @@ services:
     volumes: ['keys:/data']"
                 ),
             );
-            checkout.types(UP);
+            checkout.run(UP);
             redis("set orders 7").unwrap();
-            checkout.types(&format!("exec </dev/null; {backup}"));
+            checkout.run(&format!("exec </dev/null; {backup}"));
             redis("set orders 0").unwrap();
-            checkout.types(&restore);
+            checkout.run(&restore);
             redis("incr orders").unwrap();
-            one.types("docker restart shop-redis-1");
+            one.run("docker restart shop-redis-1");
             assert_eq!(wait("Redis responds", || redis("get orders")), "8");
         }
     });

@@ -21,13 +21,13 @@ pub(super) fn up_while(
     text: &str,
     act: impl FnOnce(),
 ) -> String {
-    shop.types(&format!(": > ../output; (sidecar up {flags} & echo $! > ../pid; wait $! || echo code $?; echo over) >> ../output 2>&1 &"));
+    shop.run(&format!(": > ../output; (sidecar up {flags} & echo $! > ../pid; wait $! || echo code $?; echo over) >> ../output 2>&1 &"));
     let output_with = |text| {
-        shop.types(&format!("timeout 120 sh -c 'until grep -q \"{text}\" ../output; do sleep 0.1; done' || true; cat ../output"))
+        shop.run(&format!("timeout 120 sh -c 'until grep -q \"{text}\" ../output; do sleep 0.1; done' || true; cat ../output"))
     };
     let output = output_with(text);
     assert!(
-        shop.attempts(&format!("grep -q \"{text}\" ../output"))
+        shop.try_run(&format!("grep -q \"{text}\" ../output"))
             .is_ok(),
         "no {text:?} in:\n{output}"
     );
@@ -38,9 +38,9 @@ pub(super) fn up_while(
 #[test]
 fn late_crash_and_ctrl_c_roll_back_and_status_shows_what_is_left() {
     let lab = Lab::new(&["one", "two", "laptop"]);
-    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), "page"));
-    let _agents = lone_agents(&lab, &engines);
-    let (laptop, hosts) = with_logins(&lab, &engines);
+    let daemons = [0, 1].map(|host| DockerDaemon::start(&lab, lab.host(host), "page"));
+    let _agents = lone_agents(&lab, &daemons);
+    let (laptop, hosts) = with_logins(&lab, &daemons);
     let shop = &laptop.project;
     let shows = |parts: &[&str]| {
         for host in 0..2 {
@@ -55,12 +55,12 @@ fn late_crash_and_ctrl_c_roll_back_and_status_shows_what_is_left() {
     };
     shop.write("sidecar.yaml", "hosts: {one: [worker], two: [worker]}");
     write("1");
-    shop.types("sidecar up --watch 0s");
+    shop.run("sidecar up --watch 0s");
     shows(&["no problems found"]);
 
     write("2");
     let output = up_while(shop, "--watch 8s", "two .* worker: stop", || {
-        hosts[0].types("docker kill shop-worker-1");
+        hosts[0].run("docker kill shop-worker-1");
     });
     assert_says(
         &output,
@@ -80,13 +80,13 @@ fn late_crash_and_ctrl_c_roll_back_and_status_shows_what_is_left() {
     ]);
 
     write("1");
-    shop.types("sidecar up --watch 0s");
+    shop.run("sidecar up --watch 0s");
     shows(&["no problems found"]);
 
     write("3");
     let output = up_while(shop, "--watch 1m", "worker: wait until healthy", || {
         shows(&["no problems found", "is in progress"]);
-        shop.types("kill -INT $(cat ../pid)");
+        shop.run("kill -INT $(cat ../pid)");
     });
     assert_says(
         &output,
@@ -94,16 +94,16 @@ fn late_crash_and_ctrl_c_roll_back_and_status_shows_what_is_left() {
     );
     shows(&["did not finish", "(old) on one, two"]);
 
-    shop.types("sidecar down");
+    shop.run("sidecar down");
     shows(&["no problems found"]);
 }
 
 #[test]
 fn broken_move_keeps_the_old_container_and_a_failed_migrator_is_named() {
     let lab = Lab::new(&["one", "two", "laptop"]);
-    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), "page"));
-    let _agents = lone_agents(&lab, &engines);
-    let (laptop, hosts) = with_logins(&lab, &engines);
+    let daemons = [0, 1].map(|host| DockerDaemon::start(&lab, lab.host(host), "page"));
+    let _agents = lone_agents(&lab, &daemons);
+    let (laptop, hosts) = with_logins(&lab, &daemons);
     let shop = &laptop.project;
     let deploy = |placement: &str, api: &str, migrator: &str, flags: &str| {
         shop.write("sidecar.yaml", &format!("hosts: {{{placement}}}"));
@@ -115,7 +115,7 @@ fn broken_move_keeps_the_old_container_and_a_failed_migrator_is_named() {
                 ["migrator", migrator, "restart: on-failure"],
             ]),
         );
-        shop.types(&format!("sidecar up --watch 1s {flags} || echo code $?"))
+        shop.run(&format!("sidecar up --watch 1s {flags} || echo code $?"))
     };
     let (before, after) = (
         "one: [api, migrator], two: [web]",
@@ -141,15 +141,15 @@ fn broken_move_keeps_the_old_container_and_a_failed_migrator_is_named() {
     );
 
     assert_says(&deploy(after, SERVER, "true", ""), &["Deployed"]);
-    hosts[0].types("docker container prune --force");
+    hosts[0].run("docker container prune --force");
     run_until(lab.host(0), "status", 0, &["no problems found"]);
-    hosts[1].types("docker stop shop-web-1");
+    hosts[1].run("docker stop shop-web-1");
     run_until(
         lab.host(0),
         "status",
         0,
         &["shop/web should be running on two"],
     );
-    hosts[1].types("cd ../sidecar-projects/shop && docker compose down");
+    hosts[1].run("cd ../sidecar-projects/shop && docker compose down");
     run_until(lab.host(0), "status", 0, &["no problems found"]);
 }

@@ -184,9 +184,9 @@ fn write_all(inputs: &[Input], version: &str, project: Option<&str>) -> String {
 /// Runs all steps. Returns the output of `up`, or the first differences that it has not named.
 fn compare(inputs: &[Input], program: &Path) -> Result<String, String> {
     let lab = Lab::new(&["one", "two", "three", "plain", "laptop"]);
-    let engines = [0, 1, 2, 3].map(|host| Engine::start(&lab, lab.host(host), "page"));
-    let _agents = lone_agents(&lab, &engines[..HOSTS.len()]);
-    let (laptop, hosts) = with_logins(&lab, &engines);
+    let daemons = [0, 1, 2, 3].map(|host| DockerDaemon::start(&lab, lab.host(host), "page"));
+    let _agents = lone_agents(&lab, &daemons[..HOSTS.len()]);
+    let (laptop, hosts) = with_logins(&lab, &daemons);
     let (checkout, [first, .., reference]) = (&laptop.project, &hosts);
     hosts
         .iter()
@@ -195,12 +195,12 @@ fn compare(inputs: &[Input], program: &Path) -> Result<String, String> {
     let ignored = inputs.iter().filter(|input| input.1 != Origin::Git);
     let ignored: String = ignored.map(|input| input.name() + "\n").collect();
     for directory in [checkout, first, reference] {
-        directory.types("mkdir image");
+        directory.run("mkdir image");
         directory.write("image/Dockerfile", &format!("FROM {IMAGE}\nCOPY . /in\n"));
         directory.write("compose.yaml", &compose_file(inputs).to_string());
         directory.write(".gitignore", &ignored);
     }
-    first.types(&format!(
+    first.run(&format!(
         "{}; docker compose up -d",
         write_all(inputs, "v1", Some("shop"))
     ));
@@ -212,7 +212,7 @@ fn compare(inputs: &[Input], program: &Path) -> Result<String, String> {
     let mut all_output = String::new();
     for (step, version, placed) in STEPS {
         let plain = write_all(inputs, version, Some("shop"));
-        let expected = reference.types(&format!("{plain}; docker compose build >/dev/null 2>&1; docker compose run --rm -T web {probe} 2>/dev/null"));
+        let expected = reference.run(&format!("{plain}; docker compose build >/dev/null 2>&1; docker compose run --rm -T web {probe} 2>/dev/null"));
         assert_eq!(expected.matches("=v").count(), inputs.len(), "{expected}");
 
         checkout.write("sidecar.yaml", &settings(inputs, placed).to_string());
@@ -221,17 +221,17 @@ fn compare(inputs: &[Input], program: &Path) -> Result<String, String> {
             write_all(inputs, version, None)
         );
         // What a refusal has named does not excuse the run that follows its advice.
-        let output = checkout.attempts(&up).unwrap_or_else(|refusal| {
+        let output = checkout.try_run(&up).unwrap_or_else(|refusal| {
             all_output += &refusal;
             assert_says(&refusal, &["--move-data", "nothing was changed"]);
-            checkout.types(&format!("{up} --move-data"))
+            checkout.run(&format!("{up} --move-data"))
         });
         let warnings: String = output
             .lines()
             .filter(|line| line.starts_with('!'))
             .collect();
         for host in placed {
-            let found = checkout.types(&format!("sidecar exec --host {host} web {probe}"));
+            let found = checkout.run(&format!("sidecar exec --host {host} web {probe}"));
             assert_eq!(found.lines().count(), inputs.len(), "{found}");
             let values = inputs.iter().zip(expected.lines().zip(found.lines()));
             let unnamed = Vec::from_iter(values.filter(|(input, (expected, found))| {

@@ -5,9 +5,9 @@ use super::*;
 #[test]
 fn pipeline_and_laptop_deploy_the_same_values_and_a_written_file_moves() {
     let lab = Lab::new(&["one", "two", "laptop"]);
-    let engines = [0, 1].map(|host| Engine::start(&lab, lab.host(host), "page"));
-    let _agents = lone_agents(&lab, &engines);
-    let (laptop, [one, _]) = with_logins(&lab, &engines);
+    let daemons = [0, 1].map(|host| DockerDaemon::start(&lab, lab.host(host), "page"));
+    let _agents = lone_agents(&lab, &daemons);
+    let (laptop, [one, _]) = with_logins(&lab, &daemons);
     let checkout = &laptop.project;
     let place = |hosts| {
         checkout.write(
@@ -28,13 +28,13 @@ fn pipeline_and_laptop_deploy_the_same_values_and_a_written_file_moves() {
         ),
     );
     place("one: [web]");
-    checkout.types("echo dist >.gitignore; echo [] >db.json; git init -q; git add -A");
+    checkout.run("echo dist >.gitignore; echo [] >db.json; git init -q; git add -A");
     assert_says(
-        &checkout.attempts(UP).unwrap_err(),
+        &checkout.try_run(UP).unwrap_err(),
         &["includes dist, which is missing"],
     );
 
-    let output = checkout.types(&format!(
+    let output = checkout.run(&format!(
         "mkdir dist; touch dist/a dist/b; API_KEY='s3cret $x' {UP} 2>&1"
     ));
     assert_says(
@@ -47,14 +47,14 @@ fn pipeline_and_laptop_deploy_the_same_values_and_a_written_file_moves() {
     );
     assert!(!output.contains("s3cret"), "{output}");
     assert_eq!(
-        one.types("grep -rl s3cret ../sidecar-projects | xargs stat -c %a"),
+        one.run("grep -rl s3cret ../sidecar-projects | xargs stat -c %a"),
         "600"
     );
     assert_says(
-        &checkout.types("rm dist/b; sidecar up --dry-run"),
+        &checkout.run("rm dist/b; sidecar up --dry-run"),
         &["files to delete: dist/b"],
     );
-    checkout.types(UP);
+    checkout.run(UP);
     assert_eq!(
         in_web(checkout, "echo $API_KEY /dist/*"),
         "s3cret $x /dist/a"
@@ -63,27 +63,27 @@ fn pipeline_and_laptop_deploy_the_same_values_and_a_written_file_moves() {
     in_web(checkout, "echo orders >/db.json");
     place("one: [], two: [web]");
     assert_says(
-        &checkout.attempts(UP).unwrap_err(),
+        &checkout.try_run(UP).unwrap_err(),
         &[
             "two lacks the value stored on one",
             "without the content of db.json",
         ],
     );
-    checkout.types(&format!("API_KEY=new {UP} --move-data"));
-    assert_says(&checkout.types(UP), &["up to date"]);
+    checkout.run(&format!("API_KEY=new {UP} --move-data"));
+    assert_says(&checkout.run(UP), &["up to date"]);
     assert_eq!(in_web(checkout, "/bin/busybox cat /db.json"), "orders");
 
-    checkout.types("sed -i '1a printf Welcome' ../ssh");
+    checkout.run("sed -i '1a printf Welcome' ../ssh");
     let exec = "B=2 sidecar exec -it -e A=1 -e B -w /dist web /bin/busybox sh -c 'echo $A$B$PWD; exit 9' </dev/null || echo $?";
-    assert_eq!(checkout.types(exec), "12/dist\n9");
+    assert_eq!(checkout.run(exec), "12/dist\n9");
 }
 
 #[test]
 fn builds_keep_one_old_image_and_may_not_redirect_the_data() {
     let lab = Lab::new(&["one", "laptop"]);
-    let engines = [Engine::start(&lab, lab.host(0), "page")];
-    let _agents = lone_agents(&lab, &engines);
-    let (laptop, [one]) = with_logins(&lab, &engines);
+    let daemons = [DockerDaemon::start(&lab, lab.host(0), "page")];
+    let _agents = lone_agents(&lab, &daemons);
+    let (laptop, [one]) = with_logins(&lab, &daemons);
     let checkout = &laptop.project;
     checkout.write("sidecar.yaml", "hosts: {one: [web]}");
     checkout.write("compose.yaml", "{volumes: {rows: {}}, services: {web: {build: ., stop_signal: SIGKILL, volumes: ['rows:/pg']}}}");
@@ -92,16 +92,16 @@ fn builds_keep_one_old_image_and_may_not_redirect_the_data() {
             "Dockerfile",
             &format!("FROM {IMAGE}\nENV PGDATA=/pg/17\n{line}"),
         );
-        checkout.attempts(&format!("git init -q; git add -A; {UP}"))
+        checkout.try_run(&format!("git init -q; git add -A; {UP}"))
     };
     let images = [1, 2, 3, 4].map(|version| {
         deploy(&format!("ENV VERSION={version}")).unwrap();
         if version == 1 {
-            one.types("docker tag shop-web keepsake");
+            one.run("docker tag shop-web keepsake");
         }
-        one.types("docker images -q shop-web")
+        one.run("docker images -q shop-web")
     });
-    let exists = |id| one.attempts(&format!("docker image inspect {id}")).is_ok();
+    let exists = |id| one.try_run(&format!("docker image inspect {id}")).is_ok();
     assert_eq!(images.map(exists), [true, false, true, true]);
 
     in_web(
@@ -116,7 +116,7 @@ fn builds_keep_one_old_image_and_may_not_redirect_the_data() {
             "no container was changed",
         ],
     );
-    checkout.types("echo dist | tee .gitignore >dist");
+    checkout.run("echo dist | tee .gitignore >dist");
     let failed = deploy("COPY dist /").unwrap_err();
     let error = failed
         .lines()
@@ -129,7 +129,7 @@ fn builds_keep_one_old_image_and_may_not_redirect_the_data() {
 fn old_read_only_copies_on_the_new_host_are_compared() {
     on_hosts(|_, checkout, [one, two], _| {
         let fill = |host: &ProjectDirectory<'_>, files: u32| {
-            host.types(&format!(
+            host.run(&format!(
                 "docker run --rm -v shop_maps:/maps -v $PWD/../sidecar-projects/shop/media:/media {IMAGE} \
                  /bin/busybox sh -c 'echo {files} >/maps/index; cd /media; touch $(seq {files})'"
             ));
@@ -139,11 +139,11 @@ fn old_read_only_copies_on_the_new_host_are_compared() {
             "volumes: ['maps:/maps:ro', './media:/media:ro']",
             "maps: {}",
         );
-        checkout.types(UP);
+        checkout.run(UP);
         fill(one, 300);
         fill(two, 150);
         checkout.write("sidecar.yaml", "hosts: {one: [], two: [web]}");
-        let preview = || checkout.types(&format!("{MOVE} --dry-run"));
+        let preview = || checkout.run(&format!("{MOVE} --dry-run"));
         assert_says(
             &preview(),
             &[
@@ -165,19 +165,19 @@ db = sqlite3.connect(\"app.db\", isolation_level=None)
 print(db.execute(sys.argv[1]).fetchall(), flush=True)
 os._exit(0)'";
     on_hosts(|_, checkout, [one], _| {
-        let on_host = |script: &str| one.types(&format!("cd ../sidecar-projects/shop; {script}"));
+        let on_host = |script: &str| one.run(&format!("cd ../sidecar-projects/shop; {script}"));
         write_web(checkout, "volumes: ['.:/app']", "");
-        checkout.types(&format!(
+        checkout.run(&format!(
             "{SQL} 'pragma journal_mode=wal'; touch old.py; git init -q; git add -A; {UP}"
         ));
         on_host(&format!("{SQL} 'create table orders as select 7'"));
-        let output = checkout.types(&format!("git rm -qf app.db old.py; {UP}"));
+        let output = checkout.run(&format!("git rm -qf app.db old.py; {UP}"));
         assert_says(
             &output,
             &["app.db is no longer uploaded, but stays", "`exclude`"],
         );
         checkout.write("sidecar.yaml", "{hosts: {one: [web]}, exclude: [app.db]}");
-        checkout.types(UP);
+        checkout.run(UP);
         assert_eq!(
             on_host(&format!("test ! -e old.py; {SQL} 'select * from orders'")),
             "[(7,)]"
@@ -189,28 +189,28 @@ os._exit(0)'";
 fn redirected_output_of_exec_keeps_its_bytes_at_a_terminal() {
     on_hosts(|_, checkout, [_], _| {
         write_web(checkout, "", "");
-        checkout.types(UP);
-        checkout.types(
+        checkout.run(UP);
+        checkout.run(
             "script -qec 'sidecar exec -it web /bin/busybox seq 2 >../dump' /dev/null </dev/null",
         );
-        assert_eq!(checkout.types("od -An -tx1 ../dump | xargs"), "31 0a 32 0a");
+        assert_eq!(checkout.run("od -An -tx1 ../dump | xargs"), "31 0a 32 0a");
     });
 }
 
 #[test]
 fn label_file_counts_as_it_is_sent() {
-    on_hosts(|_, checkout, [_], [engine]| {
+    on_hosts(|_, checkout, [_], [daemon]| {
         write_web(checkout, "label_file: ./labels, container_name: web", "");
-        let public = || engine.inspect("web")["Config"]["Labels"]["public"].clone();
+        let public = || daemon.inspect("web")["Config"]["Labels"]["public"].clone();
         checkout.write("labels", "team=shop\npublic=true\n");
-        checkout.types(UP);
+        checkout.run(UP);
         assert_eq!(public(), "true");
         checkout.write("labels", "team=shop\n");
-        checkout.types(UP);
+        checkout.run(UP);
         assert!(public().is_null());
-        let id = engine.inspect("web")["Id"].clone();
+        let id = daemon.inspect("web")["Id"].clone();
         checkout.write("labels", "# A comment.\nteam=shop\n");
-        checkout.types(UP);
-        assert_eq!(engine.inspect("web")["Id"], id);
+        checkout.run(UP);
+        assert_eq!(daemon.inspect("web")["Id"], id);
     });
 }

@@ -30,42 +30,48 @@ const UP: &str = "sidecar up --watch 0s";
 const MOVE: &str = "sidecar up --move-data --watch 0s";
 
 /// Agents as the package starts them: each is alone, and has no key.
-pub(super) fn lone_agents(lab: &Lab, engines: &[Engine]) -> Vec<Agent> {
-    let start =
-        |(host, engine): (usize, &Engine)| engine.agent(lab, host).without("SIDECAR_SEEDS").start();
-    let agents: Vec<_> = engines.iter().enumerate().map(start).collect();
+pub(super) fn lone_agents(lab: &Lab, daemons: &[DockerDaemon]) -> Vec<Agent> {
+    let start = |(host, daemon): (usize, &DockerDaemon)| {
+        daemon.agent(lab, host).env_remove("SIDECAR_SEEDS").start()
+    };
+    let agents: Vec<_> = daemons.iter().enumerate().map(start).collect();
     agents.iter().for_each(wait_ready);
     agents
 }
 
 fn with_logins<'lab, const HOSTS: usize>(
     lab: &'lab Lab,
-    engines: &[Engine; HOSTS],
+    daemons: &[DockerDaemon; HOSTS],
 ) -> (Laptop<'lab>, [ProjectDirectory<'lab>; HOSTS]) {
     let mut laptop = Laptop::new(lab, "shop");
     let hosts =
-        std::array::from_fn(|host| ProjectDirectory::new(lab, host, &engines[host], "shop"));
-    hosts.iter().for_each(|host| laptop.gets_login(host));
+        std::array::from_fn(|host| ProjectDirectory::new(lab, host, &daemons[host], "shop"));
+    hosts.iter().for_each(|host| laptop.start_ssh_server(host));
     (laptop, hosts)
 }
 
 /// Requests the page of a service from the container of `web`.
 fn page_of(checkout: &ProjectDirectory<'_>, service: &str) -> String {
-    checkout.types(&format!(
+    checkout.run(&format!(
         "sidecar exec web /bin/busybox wget -qO- http://{service}/ </dev/null"
     ))
 }
 
 /// Runs a test with a checkout, and with a shell and a daemon on each of the hosts `one` and `two`.
 fn on_hosts<const HOSTS: usize>(
-    test: impl FnOnce(&Lab, &ProjectDirectory<'_>, &[ProjectDirectory<'_>; HOSTS], &[Engine; HOSTS]),
+    test: impl FnOnce(
+        &Lab,
+        &ProjectDirectory<'_>,
+        &[ProjectDirectory<'_>; HOSTS],
+        &[DockerDaemon; HOSTS],
+    ),
 ) {
     let lab = Lab::new(&[&["one", "two"][..HOSTS], &["laptop"]].concat());
-    let engines = std::array::from_fn(|host| Engine::start(&lab, lab.host(host), "page"));
-    let _agents = lone_agents(&lab, &engines);
-    let (laptop, hosts) = with_logins(&lab, &engines);
+    let daemons = std::array::from_fn(|host| DockerDaemon::start(&lab, lab.host(host), "page"));
+    let _agents = lone_agents(&lab, &daemons);
+    let (laptop, hosts) = with_logins(&lab, &daemons);
     laptop.project.write("sidecar.yaml", "hosts: {one: [web]}");
-    test(&lab, &laptop.project, &hosts, &engines);
+    test(&lab, &laptop.project, &hosts, &daemons);
 }
 
 /// Writes a Compose file with these `volumes`, and with the service `web` with these settings.
@@ -78,7 +84,7 @@ fn write_web(checkout: &ProjectDirectory<'_>, settings: &str, volumes: &str) {
 }
 
 fn in_web(checkout: &ProjectDirectory<'_>, script: &str) -> String {
-    checkout.types(&format!(
+    checkout.run(&format!(
         "sidecar exec web /bin/busybox sh -c '{script}' </dev/null"
     ))
 }

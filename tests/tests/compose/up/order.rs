@@ -32,19 +32,19 @@ fn compose_file() -> String {
 #[test]
 fn members_start_together_and_a_broken_file_reaches_one_host() {
     let lab = Lab::new(&["one", "two", "three", "laptop"]);
-    let engines = [0, 1, 2].map(|host| Engine::start(&lab, lab.host(host), "page"));
-    let etcd = Image::of_files(
+    let daemons = [0, 1, 2].map(|host| DockerDaemon::start(&lab, lab.host(host), "page"));
+    let etcd = Image::from_files(
         &lab,
         &[
             (&require("etcd"), "bin/etcd"),
             (&require("busybox"), "bin/wget"),
         ],
     );
-    engines
+    daemons
         .iter()
-        .for_each(|engine| engine.import(&etcd, "etcd", &[]));
-    let _agents = lone_agents(&lab, &engines);
-    let (laptop, hosts) = with_logins(&lab, &engines);
+        .for_each(|daemon| daemon.import(&etcd, "etcd", &[]));
+    let _agents = lone_agents(&lab, &daemons);
+    let (laptop, hosts) = with_logins(&lab, &daemons);
     let (shop, start) = (&laptop.project, "exec /bin/busybox httpd -f -h /www");
     shop.write("compose.yaml", &compose_file());
     shop.write("start", start);
@@ -53,7 +53,7 @@ fn members_start_together_and_a_broken_file_reaches_one_host() {
         "hosts: {one: [a, web], two: [b, web], three: [c]}",
     );
 
-    let output = shop.types("sidecar up --watch 0s & sidecar up --watch 0s; wait $!");
+    let output = shop.run("sidecar up --watch 0s & sidecar up --watch 0s; wait $!");
     assert_says(
         &output,
         &[
@@ -71,11 +71,11 @@ fn members_start_together_and_a_broken_file_reaches_one_host() {
         "{output}"
     );
 
-    let second = || engines[1].inspect("shop-web-1")["State"]["StartedAt"].clone();
+    let second = || daemons[1].inspect("shop-web-1")["State"]["StartedAt"].clone();
     let before = second();
     shop.write("start", "exit 3");
     assert_says(
-        &shop.types("sidecar up web --no-jobs || echo code $?"),
+        &shop.run("sidecar up web --no-jobs || echo code $?"),
         &[
             "one: shop-web-1 failed",
             "the old web is running again",
@@ -84,11 +84,11 @@ fn members_start_together_and_a_broken_file_reaches_one_host() {
     );
     assert_eq!(second(), before);
     for host in &hosts {
-        assert_eq!(host.types("cat ../sidecar-projects/shop/start"), start);
+        assert_eq!(host.run("cat ../sidecar-projects/shop/start"), start);
     }
     shop.write("sidecar.yaml", "hosts: {one: [a, web], two: [b, c, web]}");
     assert_says(
-        &shop.types("sidecar up --dry-run"),
+        &shop.run("sidecar up --dry-run"),
         &["shop also runs on three", "start c", "Nothing was changed."],
     );
 }

@@ -60,14 +60,14 @@ fn takeover_of_nine_services_has_at_most_two_warnings_and_the_next_deploy_none()
             project.write("compose.yaml", &nine_services());
             project.write(".env", "V=1");
         }
-        one.types("docker compose up -d");
+        one.run("docker compose up -d");
         checkout.write(
             "sidecar.yaml",
             "hosts: {one: [api, admin, cache, db, mail, queue, search, store], two: [web]}",
         );
-        let takeover = checkout.types("sidecar up --watch 1s --parallel 9");
+        let takeover = checkout.run("sidecar up --watch 1s --parallel 9");
         checkout.write(".env", "V=2");
-        let next = checkout.types("sidecar up --watch 1s --parallel 9");
+        let next = checkout.run("sidecar up --watch 1s --parallel 9");
         let stops = "one  · each of api, cache, db, mail, queue, search, store stops before its new container starts, because it is stateful";
         assert_eq!(
             remarks(&takeover),
@@ -85,7 +85,7 @@ fn takeover_of_nine_services_has_at_most_two_warnings_and_the_next_deploy_none()
                 "one, two  · admin, api, cache, db, mail, queue, search, store, web: no requests seen"
             ]
         );
-        assert_eq!(remarks(&checkout.types("sidecar up")), [""; 0]);
+        assert_eq!(remarks(&checkout.run("sidecar up")), [""; 0]);
     });
 }
 
@@ -99,12 +99,12 @@ fn mount_that_another_service_fills_and_a_renamed_service_get_no_surplus_message
         checkout.write("compose.yaml", &compose_file(&services));
         for name in ["wbe", "frontend"] {
             checkout.write("sidecar.yaml", &format!("hosts: {{one: [app, {name}]}}"));
-            let refusal = checkout.attempts(UP).unwrap_err();
+            let refusal = checkout.try_run(UP).unwrap_err();
             assert_eq!(refusal.matches('✗').count(), 1, "{refusal}");
             assert_says(&refusal, &[name, "web"]);
         }
         checkout.write("sidecar.yaml", "hosts: {one: [app, web]}");
-        let output = checkout.types(UP);
+        let output = checkout.run(UP);
         assert!(!output.contains("! "), "{output}");
     });
 }
@@ -114,7 +114,7 @@ fn mistake_in_the_compose_file_gets_one_error_for_all_hosts() {
     on_hosts(|_, checkout, [_, _], _| {
         checkout.write("sidecar.yaml", "hosts: {one: [web], two: [web]}");
         write_web(checkout, "imag: typo", "");
-        let refusal = checkout.attempts(UP).unwrap_err();
+        let refusal = checkout.try_run(UP).unwrap_err();
         assert_eq!(refusal.matches('✗').count(), 1, "{refusal}");
         assert_says(&refusal, &["one, two", "./compose.yaml", "imag"]);
     });
@@ -132,7 +132,7 @@ fn cached_build_prints_one_line_and_a_failed_one_its_log() {
                 "Dockerfile",
                 &format!("FROM {IMAGE}\nRUN [\"/bin/busybox\", \"sh\", \"-c\", \"{script}\"]"),
             );
-            checkout.attempts(UP)
+            checkout.try_run(UP)
         };
         let compile = "echo compiled $((6 * 7)) files";
         assert_says(&deploy(compile).unwrap(), &["compiled 42 files"]);
@@ -155,19 +155,19 @@ fn cached_build_prints_one_line_and_a_failed_one_its_log() {
 fn large_upload_is_announced() {
     on_hosts(|_, checkout, [one], _| {
         write_web(checkout, "", "");
-        let sum = checkout.types("head -c 3000000 /dev/urandom | tee video | cksum");
-        assert_says(&checkout.types(UP), &["files: uploading 2 files (3.0 MB)"]);
-        assert_eq!(one.types("cksum <../sidecar-projects/shop/video"), sum);
-        assert!(!checkout.types(UP).contains("upload"));
+        let sum = checkout.run("head -c 3000000 /dev/urandom | tee video | cksum");
+        assert_says(&checkout.run(UP), &["files: uploading 2 files (3.0 MB)"]);
+        assert_eq!(one.run("cksum <../sidecar-projects/shop/video"), sum);
+        assert!(!checkout.run(UP).contains("upload"));
     });
 }
 
 #[test]
 fn wait_for_a_long_interval_is_explained_and_the_advice_ends_it() {
     let lab = Lab::new(&["one", "laptop"]);
-    let engines = [Engine::start_newest(&lab, lab.host(0), "page")];
-    let _agents = lone_agents(&lab, &engines);
-    let (laptop, _) = with_logins(&lab, &engines);
+    let daemons = [DockerDaemon::start_newest(&lab, lab.host(0), "page")];
+    let _agents = lone_agents(&lab, &daemons);
+    let (laptop, _) = with_logins(&lab, &daemons);
     let checkout = &laptop.project;
     checkout.write("sidecar.yaml", "hosts: {one: [web]}");
     let deploy = |keys: &str| {
@@ -176,7 +176,7 @@ fn wait_for_a_long_interval_is_explained_and_the_advice_ends_it() {
             &format!("healthcheck: {{test: [CMD, /bin/busybox, 'true'], {keys}}}"),
             "",
         );
-        checkout.types(UP)
+        checkout.run(UP)
     };
     assert_says(
         &deploy("interval: 15s"),
@@ -200,23 +200,23 @@ fn logs_follow_a_service_through_a_deploy_and_a_move() {
                 &compose_file(&[["web", &script, "expose: [80]"]]),
             );
             checkout.write("sidecar.yaml", &format!("hosts: {{{hosts}}}"));
-            checkout.types(UP);
+            checkout.run(UP);
         };
         let shows = |text: &str| {
             wait("the line is shown", || {
-                contains(checkout.attempts("cat ../log")?, text)
+                contains(checkout.try_run("cat ../log")?, text)
             });
         };
         deploy(1, "one: [web], two: []");
-        checkout.types("(sidecar logs -f web; echo code $?) >../log 2>&1 </dev/null &");
+        checkout.run("(sidecar logs -f web; echo code $?) >../log 2>&1 </dev/null &");
         shows("version 1");
         deploy(2, "one: [web], two: []");
         shows("version 2");
         deploy(3, "one: [], two: [web]");
         shows("version 3");
-        checkout.types("sidecar down");
+        checkout.run("sidecar down");
         shows("code 0");
-        let log = checkout.types("cat ../log");
+        let log = checkout.run("cat ../log");
         let lines = log.lines().map(|line| line.rsplit("| ").next().unwrap());
         assert_eq!(
             Vec::from_iter(lines),

@@ -6,7 +6,7 @@ use super::*;
 
 const REPOSITORY: &str = "127.0.0.1:5000/shop";
 
-fn start_registry(lab: &Lab, engine: &Engine, host: &ProjectDirectory<'_>) {
+fn start_registry(lab: &Lab, daemon: &DockerDaemon, host: &ProjectDirectory<'_>) {
     let settings = lab.write(
         "registry.yaml",
         "{version: 0.1, storage: {inmemory: {}}, http: {addr: '127.0.0.1:5000'}}",
@@ -15,12 +15,12 @@ fn start_registry(lab: &Lab, engine: &Engine, host: &ProjectDirectory<'_>) {
         (&*require("docker-registry"), "registry"),
         (&settings, "settings.yaml"),
     ];
-    engine.import(&Image::of_files(lab, &files), "registry", &[]);
-    host.types(
+    daemon.import(&Image::from_files(lab, &files), "registry", &[]);
+    host.run(
         "docker run -d --name registry --network host registry /registry serve /settings.yaml",
     );
     wait("the registry responds", || {
-        host.attempts("curl -fs http://127.0.0.1:5000/v2/")
+        host.try_run("curl -fs http://127.0.0.1:5000/v2/")
     });
 }
 
@@ -31,10 +31,10 @@ fn suggested(output: &str) -> &str {
 
 #[test]
 fn pipeline_of_the_manual_is_rolled_back_from_a_second_checkout() {
-    on_hosts(|lab, checkout, [one], [engine]| {
-        start_registry(lab, engine, one);
+    on_hosts(|lab, checkout, [one], [daemon]| {
+        start_registry(lab, daemon, one);
         let manual = Page::read("docs/guides/releases.md");
-        let blocks = manual.part("## From a pipeline");
+        let blocks = manual.section("## From a pipeline");
         let (_, deploy) = blocks[1].text.rsplit_once("run: ").unwrap();
         checkout.write(
             "sidecar.yaml",
@@ -49,29 +49,29 @@ fn pipeline_of_the_manual_is_rolled_back_from_a_second_checkout() {
   web: {{build: ., image: '{REPOSITORY}:$TAG', environment: [API_KEY], stop_signal: SIGKILL}}"
             ),
         );
-        checkout.types("echo dist >.gitignore; mkdir dist; touch dist/app");
+        checkout.run("echo dist >.gitignore; mkdir dist; touch dist/app");
         let pipeline = |line: &str| {
             checkout.write(
                 "Dockerfile",
                 &format!("FROM {IMAGE}\nCOPY . /app\n{line}\n"),
             );
-            let tag = checkout.types(&format!("{COMMIT}; git rev-parse HEAD"));
+            let tag = checkout.run(&format!("{COMMIT}; git rev-parse HEAD"));
             let image = format!("{REPOSITORY}:{tag}");
-            one.types(&format!(
+            one.run(&format!(
                 "docker build -t {image} {}; docker push {image}; docker rmi {image}",
                 checkout.path().display()
             ));
-            checkout.attempts(&format!(
+            checkout.try_run(&format!(
                 "TAG={tag} API_KEY=hunter22 {} --watch 0s",
                 deploy.trim()
             ))
         };
-        let laptop = |script: &str| checkout.attempts(&format!("cd ../second; {script}"));
+        let laptop = |script: &str| checkout.try_run(&format!("cd ../second; {script}"));
         let running = || in_web(checkout, "echo $VERSION $API_KEY");
         pipeline("ENV VERSION=1").unwrap();
         pipeline("ENV VERSION=2").unwrap();
         let failure = pipeline(r#"CMD ["/bin/busybox", "false"]"#).unwrap_err();
-        let second = checkout.types("git clone -q . ../second; git rev-parse HEAD~");
+        let second = checkout.run("git clone -q . ../second; git rev-parse HEAD~");
         assert_says(&failure, &[&format!("deployed commit {second:.8}")]);
         assert_eq!(
             suggested(&failure),
@@ -95,7 +95,7 @@ fn pipeline_of_the_manual_is_rolled_back_from_a_second_checkout() {
         laptop(&format!("{} --watch 0s", suggested(&output))).unwrap();
         assert_eq!(running(), "1 hunter22");
         laptop(
-            &manual.part("## Rolling back")[0]
+            &manual.section("## Rolling back")[0]
                 .text
                 .replace("1a2b3c4d", &second),
         )
@@ -135,9 +135,9 @@ fn hosts_agree_on_a_variable_after_the_deploy_of_one_service() {
             "sidecar.yaml",
             "{hosts: {one: [web], two: [api]}, environment: [TAG]}",
         );
-        checkout.types(&format!("echo TAG=dev >.env; TAG=v1 {UP}; TAG=v2 {UP} web"));
+        checkout.run(&format!("echo TAG=dev >.env; TAG=v1 {UP}; TAG=v2 {UP} web"));
         assert_says(
-            &checkout.types(UP),
+            &checkout.run(UP),
             &["reused: TAG (overrides .env)", "up to date"],
         );
         assert_eq!(in_web(checkout, "echo $TAG"), "v2");
@@ -149,7 +149,7 @@ fn clone_without_a_nested_submodule_deletes_nothing() {
     on_hosts(|_, checkout, [_], _| {
         write_web(checkout, "volumes: ['./theme:/theme:ro']", "");
         let git =
-            |script: &str| checkout.attempts(&format!("export GIT_ALLOW_PROTOCOL=file; {script}"));
+            |script: &str| checkout.try_run(&format!("export GIT_ALLOW_PROTOCOL=file; {script}"));
         git(&format!(
             "mkdir ../fonts ../theme; cd ../fonts; touch serif; {COMMIT}
             cd ../theme; git init -q; git submodule -q add ../fonts; {COMMIT}
@@ -157,7 +157,7 @@ fn clone_without_a_nested_submodule_deletes_nothing() {
         ))
         .unwrap();
         // So far, the project runs without it.
-        assert_says(&checkout.types(UP), &["theme/fonts cannot be uploaded"]);
+        assert_says(&checkout.run(UP), &["theme/fonts cannot be uploaded"]);
         let update = "git submodule update --init --recursive";
         git(&format!("{update}; GIT_DIR=$PWD/../fonts/.git {UP}")).unwrap();
         let refusal = git(&format!("git -C theme submodule deinit fonts; {UP}")).unwrap_err();
@@ -184,9 +184,9 @@ fn clone_without_a_nested_submodule_deletes_nothing() {
         let preview = format!(
             "git -C theme rm -qf logo.png; git clone -q ../fonts embedded; git add embedded; {UP} --dry-run"
         );
-        assert_says(&checkout.types(&preview), &["embedded cannot be uploaded"]);
+        assert_says(&checkout.run(&preview), &["embedded cannot be uploaded"]);
         checkout.write("sidecar.yaml", "{hosts: {one: [web]}, include: [embedded]}");
-        let output = checkout.types("sidecar up --dry-run");
+        let output = checkout.run("sidecar up --dry-run");
         assert!(
             output.contains("embedded/serif") && !output.contains("cannot"),
             "{output}"
@@ -198,7 +198,7 @@ fn clone_without_a_nested_submodule_deletes_nothing() {
 fn hook_deploys_the_repository_that_it_names_for_its_work_tree() {
     on_hosts(|_, checkout, [_], _| {
         write_web(checkout, "volumes: ['.:/app:ro']", "");
-        checkout.types(&format!(
+        checkout.run(&format!(
             "{COMMIT}; git clone -q . ../live; touch added; {COMMIT}
             cd ../live; export GIT_DIR=../shop/.git GIT_WORK_TREE=.; git checkout -qf; {UP}
             sidecar exec web /bin/busybox test -e /app/added </dev/null"

@@ -30,21 +30,21 @@ configs: {{motd: {{content: welcome}}}}"
         checkout.write("key", "hidden-line-1\nhidden-line-2\n");
         checkout.write(".env", "SALT=hidden-salt");
         release("OLD", "httpd -f");
-        checkout.types(&format!("OLD=hidden-old {UP}"));
+        checkout.run(&format!("OLD=hidden-old {UP}"));
         release(
             "NEW",
             "echo old=$$OLD new=$$NEW; cat /run/secrets/* /motd; exit 1",
         );
         let failure = checkout
-            .attempts(&format!("NEW=hidden-new {UP}"))
+            .try_run(&format!("NEW=hidden-new {UP}"))
             .unwrap_err();
         assert_says(&failure, &["old= new=***", "***welcome"]);
         assert!(!failure.contains("hidden"), "{failure}");
 
         release("OLD", "httpd -f");
-        checkout.types(UP);
+        checkout.run(UP);
         assert_eq!(in_web(checkout, "echo $OLD $NEW"), "hidden-old");
-        one.attempts("grep -r hidden-new ../sidecar-projects")
+        one.try_run("grep -r hidden-new ../sidecar-projects")
             .unwrap_err();
     });
 }
@@ -63,8 +63,8 @@ fn build_gets_no_stored_variable_and_prints_no_part_of_a_password() {
         checkout.write("Dockerfile", &format!("FROM {IMAGE}\nCOPY . /app\n"));
         checkout.write(".dockerignore", ".env");
         checkout.write(".env", "PASSWORD=abc$XYZ");
-        let output = checkout.types(&format!("API_KEY=hunter22 {UP}"))
-            + &one.types("cd ../sidecar-projects/shop; touch hotfix; sidecar deploy --watch 0s");
+        let output = checkout.run(&format!("API_KEY=hunter22 {UP}"))
+            + &one.run("cd ../sidecar-projects/shop; touch hotfix; sidecar deploy --watch 0s");
         assert_says(
             &output,
             &["an env file refers to a variable that is not set"],

@@ -5,7 +5,7 @@ use std::{
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
 };
 
-use blackbox::{ServiceManager, project, require};
+use blackbox::{ServiceManager, project_root, require};
 
 use super::*;
 use crate::{compose::example, packaging::package::pack};
@@ -30,11 +30,11 @@ fn one_command_leads_to_an_order() {
     require("sudo");
     require("sshd");
     let lab = Lab::new(&["web-01", "web-02", "web-03", "laptop"]);
-    let engines: [Engine; 3] = example::engines(&lab);
+    let daemons: [DockerDaemon; 3] = example::start_daemons(&lab);
     let laptop = Laptop::new(&lab, "checkout");
     pack(&lab);
     std::fs::copy(
-        blackbox::plugins().join("docker-compose"),
+        blackbox::plugin_directory().join("docker-compose"),
         lab.dir().join("docker-compose"),
     )
     .unwrap();
@@ -43,7 +43,7 @@ fn one_command_leads_to_an_order() {
             ServiceManager::copy_of_this_machine(&lab, host),
             lab.dir().join(host.to_string()),
         );
-        let arguments = [&own, engines[host].socket(), &laptop.server_settings]
+        let arguments = [&own, daemons[host].socket(), &laptop.server_settings]
             .map(|path| path.to_str().unwrap());
         system
             .run(&[&["sh", "-ec", INSTALL, "sh"], &arguments[..]].concat())
@@ -51,52 +51,52 @@ fn one_command_leads_to_an_order() {
         system
     });
     let shop = &laptop.project;
-    shop.types(&format!(
+    shop.run(&format!(
         "cp -r {}/examples/shop/. .; mv sidecar.yaml ..",
-        project().display()
+        project_root().display()
     ));
     assert_says(
-        &shop.attempts("sidecar up").unwrap_err(),
+        &shop.try_run("sidecar up").unwrap_err(),
         &["name: shop", "[web, api, worker, db, redis]"],
     );
-    shop.types(r"sed 's/web-0/deploy@&/; s/, db, redis]/, redis]\n  deploy@web-03: [db]/' ../sidecar.yaml >sidecar.yaml");
+    shop.run(r"sed 's/web-0/deploy@&/; s/, db, redis]/, redis]\n  deploy@web-03: [db]/' ../sidecar.yaml >sidecar.yaml");
     shop.write(".env", "PASSWORD=hunter2\n");
     shop.write("api/-it's \"$(odd)\"", "odd content");
 
-    let output = shop.types("sidecar up --watch 0s");
+    let output = shop.run("sidecar up --watch 0s");
     assert_says(&output, &["Deployed shop on 3 hosts", "8080->80/tcp"]);
     assert!(!output.contains("hunter2"), "{output}");
     assert_says(&example::order(lab.host(0), 8080).unwrap(), &["release 1"]);
     wait("the order is stored", || {
         equals(
-            shop.attempts(
+            shop.try_run(
                 "echo 'select count(*) from orders' | sidecar exec db psql -U postgres -At",
             )?,
             "1",
         )
     });
 
-    assert_eq!(shop.types(r#"sidecar exec api sh -c 'grep -h . "/www/$0"; exit 9' "$(ls api | grep odd)" || echo $?"#), "odd content\n9");
+    assert_eq!(shop.run(r#"sidecar exec api sh -c 'grep -h . "/www/$0"; exit 9' "$(ls api | grep odd)" || echo $?"#), "odd content\n9");
     assert_says(
-        &shop.types("sidecar logs db"),
+        &shop.run("sidecar logs db"),
         &["deploy@web-03  db-1", "ready to accept connections"],
     );
-    assert_eq!(shop.types("sidecar ps | grep -c ' Up '"), "6");
+    assert_eq!(shop.run("sidecar ps | grep -c ' Up '"), "6");
     assert_eq!(
-        shop.types("ssh deploy@web-01 'find . ! -user deploy; ls -A | grep sidecar'"),
+        shop.run("ssh deploy@web-01 'find . ! -user deploy; ls -A | grep sidecar'"),
         "sidecar-projects"
     );
     assert_says(
-        &shop.types("ssh deploy@web-02 'cd sidecar-projects/shop && sudo sidecar deploy'"),
+        &shop.run("ssh deploy@web-02 'cd sidecar-projects/shop && sudo sidecar deploy'"),
         &["shop is up to date on web-02"],
     );
 
-    std::fs::set_permissions(engines[0].socket(), Permissions::from_mode(0o666)).unwrap();
+    std::fs::set_permissions(daemons[0].socket(), Permissions::from_mode(0o666)).unwrap();
     user_with_docker_writes_where_only_root_may(shop, &lab.dir().join("0/de ploy's"));
 }
 
 fn user_with_docker_writes_where_only_root_may(laptop: &ProjectDirectory<'_>, home: &Path) {
-    let run = |script: &str| laptop.types(&format!("mkdir -p ../site; cd ../site; {script}"));
+    let run = |script: &str| laptop.run(&format!("mkdir -p ../site; cd ../site; {script}"));
     run("echo 'hosts: {deploy@web-01: [site]}' >sidecar.yaml; echo 1 >key");
     laptop.write(
         "../site/compose.yaml",

@@ -7,7 +7,7 @@ use super::{
 
 /// Has each run of Compose on a host add a line to `../runs`.
 fn count_compose_runs(host: &ProjectDirectory<'_>) {
-    host.types(r#"cd ..; real=$(readlink -f cli-plugins/docker-compose); rm cli-plugins; mkdir cli-plugins
+    host.run(r#"cd ..; real=$(readlink -f cli-plugins/docker-compose); rm cli-plugins; mkdir cli-plugins
         printf '#!/bin/sh\n[ "$1" = docker-cli-plugin-metadata ] || echo "$*" >>%s/runs\nexec %s "$@"\n' "$PWD" "$real" >cli-plugins/docker-compose
         chmod +x cli-plugins/docker-compose"#);
 }
@@ -25,8 +25,8 @@ fn compose_answers_each_question_once_and_a_skipped_stage_misses_nothing() {
         let deploy = |variables: &str| {
             checkout.write(".env", variables);
 
-            checkout.types(UP);
-            [one, two].map(|host| host.types("cat ../runs; rm ../runs"))
+            checkout.run(UP);
+            [one, two].map(|host| host.run("cat ../runs; rm ../runs"))
         };
         let counts = |runs: &[String; 2]| runs.each_ref().map(|runs| runs.lines().count());
         checkout.write("sidecar.yaml", "hosts: {one: [api], two: [web]}");
@@ -58,12 +58,12 @@ fn new_host_starts_its_stand_ins_before_the_database_stops() {
             &(compose_file(&services) + "volumes: {rows: {}}"),
         );
         checkout.write("sidecar.yaml", "hosts: {one: [db, api, web, worker]}");
-        checkout.types(UP);
+        checkout.run(UP);
         checkout.write(
             "sidecar.yaml",
             "hosts: {one: [api, web, worker], two: [db]}",
         );
-        let output = checkout.types(MOVE);
+        let output = checkout.run(MOVE);
         let (before, after) = output.split_once("stop for the move").unwrap();
         assert_says(before, &["stand-ins: start"]);
         assert_eq!(output.matches(" home").count(), 1, "{output}");
@@ -75,7 +75,7 @@ fn new_host_starts_its_stand_ins_before_the_database_stops() {
             "{output}"
         );
         assert_eq!(
-            two.types("docker exec shop-db-1 /bin/busybox cat /data/rows"),
+            two.run("docker exec shop-db-1 /bin/busybox cat /data/rows"),
             "row"
         );
         assert_eq!(page_of(checkout, "db"), "page");

@@ -1,6 +1,6 @@
 //! A deploy judges each service by how it ran before.
 
-use blackbox::{SETTLED, eventually};
+use blackbox::{WAIT_TIMEOUT, eventually};
 
 use super::{
     desired_state::{IDLE, SERVER, compose_file, up_while},
@@ -13,12 +13,12 @@ const RESTARTS: &str = "restart: unless-stopped";
 const UNTIL_END: &str = "until [ -s /end ]; do /bin/busybox sleep 0.1; done; read code < /end; /bin/busybox rm /end; exit $$code";
 
 fn up(checkout: &ProjectDirectory<'_>, flags: &str) -> String {
-    checkout.types(&format!("sidecar up {flags} || echo code $?"))
+    checkout.run(&format!("sidecar up {flags} || echo code $?"))
 }
 
 fn await_state(host: &ProjectDirectory<'_>, container: &str, field: &str, value: &str) {
-    eventually(field, SETTLED * 2, || {
-        let state = host.types(&format!("docker inspect -f '{{{{{field}}}}}' {container}"));
+    eventually(field, WAIT_TIMEOUT * 2, || {
+        let state = host.run(&format!("docker inspect -f '{{{{{field}}}}}' {container}"));
         ensure(state == value, state)
     });
 }
@@ -34,20 +34,20 @@ fn recycled_worker_with_a_port_and_a_busy_one_do_not_fail_a_deploy() {
         ];
         checkout.write("compose.yaml", &compose_file(&services));
         checkout.write("sidecar.yaml", "hosts: {one: [consumer, worker]}");
-        checkout.types(UP);
+        checkout.run(UP);
 
-        host.types("docker exec shop-consumer-1 /bin/sh -c 'echo 0 > /end'");
+        host.run("docker exec shop-consumer-1 /bin/sh -c 'echo 0 > /end'");
         await_state(host, "shop-consumer-1", ".RestartCount", "1");
         // As frequent health checks do, this pushes the exit out of Docker's events.
-        host.types(
+        host.run(
             "for n in $(seq 130); do docker volume create noise; docker volume rm noise; done",
         );
-        host.types("docker exec shop-worker-1 /bin/busybox touch /busy");
+        host.run("docker exec shop-worker-1 /bin/busybox touch /busy");
         await_state(host, "shop-worker-1", ".State.Health.Status", "unhealthy");
         let output = up_while(checkout, "--watch 1s", "its health check failed", || {
-            host.types("docker exec shop-consumer-1 /bin/sh -c 'echo 0 > /end'");
+            host.run("docker exec shop-consumer-1 /bin/sh -c 'echo 0 > /end'");
             await_state(host, "shop-consumer-1", ".RestartCount", "2");
-            host.types("docker exec shop-worker-1 /bin/busybox rm /busy");
+            host.run("docker exec shop-worker-1 /bin/busybox rm /busy");
         });
         assert_says(&output, &["shop is up to date"]);
         assert!(!output.contains("keeps restarting"), "{output}");
@@ -106,10 +106,10 @@ fn unchanged_worker_between_two_batches_is_up_to_date() {
             &compose_file(&[["worker", batch, RESTARTS]]),
         );
         checkout.write("sidecar.yaml", "hosts: {one: [worker]}");
-        checkout.types(UP);
+        checkout.run(UP);
         // Docker doubles the pause after each short run. The next one is 12.8 s.
         await_state(host, "shop-worker-1", "gt .RestartCount 7", "true");
-        assert_says(&checkout.types(UP), &["shop is up to date"]);
+        assert_says(&checkout.run(UP), &["shop is up to date"]);
     });
 }
 
@@ -124,7 +124,7 @@ fn task_that_ends_at_once_deploys_with_each_advised_fix() {
         let (once, sleep) = ("`restart: on-failure`", "end its command with a `sleep`");
         let sleeping = "true; /bin/busybox sleep 600";
         for (script, keys) in [("true", "restart: on-failure"), (sleeping, RESTARTS)] {
-            checkout.types("[ ! -e compose.yaml ] || sidecar down");
+            checkout.run("[ ! -e compose.yaml ] || sidecar down");
             // The second attempt meets the container of the first.
             for _ in 0..2 {
                 let output = deploy("true", RESTARTS);
@@ -160,10 +160,10 @@ fn hot_fix_reaches_all_hosts_beside_a_worker_that_was_crashing() {
             checkout.write("compose.yaml", &compose_file(&services));
         };
         write("first", "first");
-        checkout.types(UP);
+        checkout.run(UP);
         hosts[0].write("poison", "");
         for host in hosts {
-            host.types("docker restart shop-worker-1");
+            host.run("docker restart shop-worker-1");
             await_state(host, "shop-worker-1", "gt .RestartCount 0", "true");
         }
         for (web, worker) in [("second", "first"), ("third", "second")] {
@@ -179,7 +179,7 @@ fn hot_fix_reaches_all_hosts_beside_a_worker_that_was_crashing() {
             assert!(!output.contains("check out"), "{output}");
             for host in hosts {
                 let page = "docker exec $(docker ps -qf label=com.docker.compose.service=web) /bin/busybox cat /www/index.html";
-                assert_eq!(host.types(page), web, "{output}");
+                assert_eq!(host.run(page), web, "{output}");
             }
         }
     });
@@ -206,12 +206,12 @@ fn failed_first_deploy_on_a_new_host_spares_its_workers_and_clears_when_reverted
         let output = deploy("one: [web], two: [api, worker, worker-beat]", &others, "");
         assert_says(&output, &["shop-api-1 failed", "code 6"]);
         status_shows(&["shop/api is down"]);
-        eventually("the workers count as healthy", SETTLED, || {
-            let status = two.types("sidecar status");
+        eventually("the workers count as healthy", WAIT_TIMEOUT, || {
+            let status = two.run("sidecar status");
             ensure(!status.contains("shop/worker"), status)
         });
 
-        two.types("docker rm -f shop-api-1");
+        two.run("docker rm -f shop-api-1");
         assert_says(&deploy("one: [web]", "", ""), &["shop"]);
         status_shows(&["did not finish", "shop no longer uses two", "`HOST: []`"]);
         let output = deploy("one: [web], two: []", "", "--remove-orphans");
@@ -229,7 +229,7 @@ fn failed_first_deploy_on_a_new_host_spares_its_workers_and_clears_when_reverted
         for host in 0..2 {
             run_until(lab.host(host), "status", 0, &["no problems found"]);
         }
-        let metrics = two.types("curl -s 127.0.0.1:7777/metrics");
+        let metrics = two.run("curl -s 127.0.0.1:7777/metrics");
         assert!(!metrics.contains("sidecar_deploy_difference{"), "{metrics}");
     });
 }

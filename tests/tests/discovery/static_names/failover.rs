@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use blackbox::{AgentBuilder, Answer, Lab, Timing, Traffic, eventually, sidecar};
+use blackbox::{AgentBuilder, Lab, MockResponse, Timing, Traffic, eventually, sidecar};
 use serde_json::{Value, json};
 
 use super::{
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     fixtures::{
-        agent::succeeds,
+        agent::cli_ok,
         check::{ensure, equals, serves, wait},
         cluster::go_sidecar,
         plane::*,
@@ -57,7 +57,7 @@ fn failover_and_failback_close_pooled_connections_on_all_hosts() {
     }
     let [old, new] = [2, 3].map(|host| format!("{}:{PORT}", lab.host(host).ip));
     contains(
-        succeeds(lab.host(1), "history db"),
+        cli_ok(lab.host(1), "history db"),
         &format!("address {old} → {new}"),
     )
     .unwrap();
@@ -65,7 +65,7 @@ fn failover_and_failback_close_pooled_connections_on_all_hosts() {
 
     // A drain keeps the connections to the primary, but not those to a former one.
     let pool = clients.map(|host| pooled_connection(host));
-    succeeds(lab.host(0), "drain db --wait");
+    cli_ok(lab.host(0), "drain db --wait");
     for connection in &pool {
         ping(connection).unwrap();
     }
@@ -73,7 +73,7 @@ fn failover_and_failback_close_pooled_connections_on_all_hosts() {
     pool.iter().for_each(wait_disconnected);
     let drained = record(&agent, "db");
     assert_eq!((&drained["ID"], &drained["Status"]), (&id, &json!(4)));
-    succeeds(lab.host(0), &format!("undrain {}", id.as_str().unwrap()));
+    cli_ok(lab.host(0), &format!("undrain {}", id.as_str().unwrap()));
     wait_served(lab.host(1), SERVICE_PORT, "primary");
 }
 
@@ -157,7 +157,10 @@ fn another_listed_address_serves_when_the_one_in_use_dies_or_fails_its_check() {
     dns.point_to(&[1, 2, 3]);
     servers[0] = None;
     wait_served(lab.host(0), SERVICE_PORT, "second");
-    servers[1].as_ref().unwrap().set("/", Answer::status(503));
+    servers[1]
+        .as_ref()
+        .unwrap()
+        .set("/", MockResponse::status(503));
     wait_served(lab.host(0), SERVICE_PORT, "third");
     assert_eq!(agent.instances("db").unwrap().len(), 1);
 }

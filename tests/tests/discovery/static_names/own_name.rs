@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use blackbox::{API_PORT, AgentBuilder, Answer, Haproxy, Lab, Responder, Status, sidecar};
+use blackbox::{API_PORT, AgentBuilder, Haproxy, Lab, MockResponse, Responder, Status, sidecar};
 use serde_json::{Value, json};
 
 use super::{
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     fixtures::{
-        agent::{document, v2_document},
+        agent::{get_json, get_v2_json},
         check::{equals, wait},
         plane::*,
         source::record,
@@ -50,7 +50,7 @@ fn port_is_announced_where_other_hosts_reach_it() {
     // The servers start after the agent, as they may at a boot.
     for (number, (service, _, listens_on, announced)) in numbered() {
         let server = Responder::start(own, (listens_on, 8000 + number).into());
-        server.set("/", Answer::ok(service));
+        server.set("/", MockResponse::ok(service));
         wait("the address is announced", || {
             equals(
                 &record(&agent, service)["Ports"][0]["IP"],
@@ -77,7 +77,7 @@ fn upgrade_keeps_the_connections_of_local_clients() {
     wait_served(lab.host(1), SERVICE_PORT, "announcer");
     ping(&connection).unwrap();
     // Servers such as Redis in protected mode admit only clients from a loopback address.
-    let routes = v2_document(&agent, "routes").unwrap();
+    let routes = get_v2_json(&agent, "routes").unwrap();
     contains(routes, &LOOPBACK.to_string()).unwrap();
 }
 
@@ -105,7 +105,7 @@ fn cache_on_each_host_keeps_its_own_clients_through_a_rolling_upgrade() {
 
     replace(&mut agents[1], &upgraded);
     wait("the new record has arrived", || {
-        let records = document(&agents[0], "/api/services.json")?;
+        let records = get_json(&agents[0], "/api/services.json")?;
         contains(records, r#""Locality":"host""#)
     });
     assert_local();
@@ -128,7 +128,7 @@ fn companion_keeps_its_clients_at_the_loopback_address_of_their_host() {
     ]
     .map(|(host, ip, answer)| {
         let server = Responder::start(lab.host(host), (ip, 8000).into());
-        server.set("/", Answer::ok(answer));
+        server.set("/", MockResponse::ok(answer));
         server
     });
     let program = with_name_server(&lab, "current", &sidecar());

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use blackbox::{Engine, Lab, project};
+use blackbox::{DockerDaemon, Lab, project_root};
 
 use super::{
     Clients::{Interrupted, Served},
@@ -12,7 +12,7 @@ use super::{
 use crate::fixtures::{
     check::{ensure, serves, wait},
     source::{assert_parts, has_parts},
-    status::await_named,
+    status::await_reported_outage,
 };
 use crate::packaging::site::localhost;
 
@@ -39,14 +39,14 @@ impl Cluster<'_> {
             Restart("kill the proxy", Interrupted, &kill),
         ];
         restarts.extend(further);
-        self.live(&self.site.engine, &restarts, || self.compose(files, "down"));
+        self.live(&self.site.daemon, &restarts, || self.compose(files, "down"));
     }
 
     /// Both output streams of a container.
     fn logs(&self, container: &str) -> String {
         let line = format!(
             "docker --host {} logs {container} 2>&1",
-            self.site.engine.url()
+            self.site.daemon.url()
         );
         self.site.host.output(&["sh", "-c", &line])
     }
@@ -65,7 +65,7 @@ impl Cluster<'_> {
 #[test]
 fn every_compose_file_has_a_life_cycle() {
     let tested = [&PLAIN[..], &KERNEL, &FILTER, &LIVE_RESTORE, &COMPANION].concat();
-    for file in fs::read_dir(project().join("docker")).unwrap() {
+    for file in fs::read_dir(project_root().join("docker")).unwrap() {
         let name = file.unwrap().file_name().into_string().unwrap();
         let is_tested = tested.contains(&&*name) || name == "compose.playground.yaml";
         assert!(is_tested || !name.ends_with(".yaml"), "{name}");
@@ -84,7 +84,7 @@ fn agent_in_a_container() {
 
 fn with_bpf_file_system(lab: &Lab) -> Cluster<'_> {
     let cluster = Cluster::with_docker(lab, "tcp");
-    cluster.site.engine.shell("mount -t bpf bpf /sys/fs/bpf");
+    cluster.site.daemon.shell("mount -t bpf bpf /sys/fs/bpf");
     cluster.site.build(lab);
     cluster
 }
@@ -93,13 +93,13 @@ fn with_bpf_file_system(lab: &Lab) -> Cluster<'_> {
 fn kernel_as_data_plane() {
     let lab = Lab::new(&HOSTS);
     let cluster = with_bpf_file_system(&lab);
-    let engine = &cluster.site.engine;
+    let daemon = &cluster.site.daemon;
     cluster.start_kernel();
     // For hosts with AppArmor, and for Linux 5.10.
-    assert_parts(engine.inspect("sidecar"), "apparmor=unconfined … memlock");
+    assert_parts(daemon.inspect("sidecar"), "apparmor=unconfined … memlock");
     let restart = || {
         for command in ["kill --signal SIGUSR1", "wait", "start"] {
-            engine.cli(&format!("{command} sidecar"));
+            daemon.cli(&format!("{command} sidecar"));
         }
     };
     cluster.live_with(&KERNEL, Some(Restart("SIGUSR1", Served, &restart)));
@@ -109,18 +109,18 @@ fn kernel_as_data_plane() {
 fn successor_of_a_killed_kernel_agent_names_its_programs_and_their_removal() {
     let lab = Lab::new(&HOSTS);
     let cluster = with_bpf_file_system(&lab);
-    let (site, engine) = (&cluster.site, &cluster.site.engine);
+    let (site, daemon) = (&cluster.site, &cluster.site.daemon);
     cluster.start_kernel();
     wait("the peer is reached", || {
         serves(site.host, WEB_PORT, "peer")
     });
-    engine.cli("rm --force sidecar");
+    daemon.cli("rm --force sidecar");
 
     cluster.compose(&["compose.yaml"], "up --detach");
     let doctor = || {
         let line = format!(
             "docker --host {} exec sidecar sidecar doctor || true",
-            engine.url()
+            daemon.url()
         );
         site.host.output(&["sh", "-c", &line])
     };
@@ -130,14 +130,14 @@ fn successor_of_a_killed_kernel_agent_names_its_programs_and_their_removal() {
         let rest = &report[report.find("sudo rm").unwrap_or_default()..];
         Ok(rest.lines().next().unwrap_or_default().replace("sudo ", ""))
     });
-    Instances::start(engine, "local", cluster.web);
+    Instances::start(daemon, "local", cluster.web);
     wait("the peer has the instance", || {
         serves(&cluster.peer.host, WEB_PORT, "local")
     });
-    let outdated = site.host.answers(WEB_PORT, 6).unwrap();
+    let outdated = site.host.count_responses(WEB_PORT, 6).unwrap();
     assert_eq!(Vec::from_iter(outdated.keys()), ["peer"]);
 
-    engine.shell(&command);
+    daemon.shell(&command);
     cluster.await_web(&["peer", "local"]);
     wait("the problem ends", || {
         let report = doctor();
@@ -149,11 +149,11 @@ fn successor_of_a_killed_kernel_agent_names_its_programs_and_their_removal() {
 fn filtered_docker_socket() {
     let lab = Lab::new(&HOSTS);
     let cluster = Cluster::with_docker(&lab, "http");
-    let (site, engine) = (&cluster.site, &cluster.site.engine);
+    let (site, daemon) = (&cluster.site, &cluster.site.daemon);
     site.build_with_haproxy(&lab);
     cluster.compose(&FILTER, "up --detach");
 
-    let volume = engine.cli("volume inspect --format {{.Mountpoint}} docker_engine");
+    let volume = daemon.cli("volume inspect --format {{.Mountpoint}} docker_engine");
     let docker = |command: &str| {
         let line = format!("docker --host unix://{volume}/docker.sock {command}");
         site.host.try_output(&["sh", "-c", &line])
@@ -174,16 +174,16 @@ fn docker_with_live_restore() {
     let lab = Lab::new(&HOSTS);
     let options = ["--live-restore", "--host", "unix:///run/docker.sock"];
     let cluster = Cluster::start(&lab, "http", |host| {
-        Engine::start_with(&lab, host, "", &options)
+        DockerDaemon::start_with(&lab, host, "", &options)
     });
-    let engine = &cluster.site.engine;
+    let daemon = &cluster.site.daemon;
     // As under systemd.
-    engine.shell("mount --make-shared /run");
+    daemon.shell("mount --make-shared /run");
     cluster.site.build(&lab);
     cluster.compose(&LIVE_RESTORE, "up --detach");
     let restart = || {
-        engine.stop();
-        engine.start_again();
+        daemon.stop();
+        daemon.start_again();
     };
     cluster.live_with(
         &LIVE_RESTORE,
@@ -195,9 +195,9 @@ fn docker_with_live_restore() {
 fn agent_and_haproxy_in_one_container() {
     let lab = Lab::new(&HOSTS);
     let cluster = Cluster::with_docker(&lab, "http");
-    let engine = &cluster.site.engine;
+    let daemon = &cluster.site.daemon;
     cluster.site.build_with_haproxy(&lab);
-    engine.cli(&format!(
+    daemon.cli(&format!(
         "run -d --name sidecar --restart unless-stopped --network host --cap-add NET_ADMIN -v sidecar:/var/lib/sidecar \
          -v /var/run/docker.sock:/var/run/docker.sock -v /proc:/host/proc:ro -e SIDECAR_JOIN={} sidecar:haproxy",
         cluster.join
@@ -205,12 +205,12 @@ fn agent_and_haproxy_in_one_container() {
     let restarts = [
         Restart("kill HAProxy", Interrupted, &|| cluster.kill("haproxy")),
         Restart("restart the container", Interrupted, &|| {
-            engine.cli("restart sidecar");
+            daemon.cli("restart sidecar");
         }),
     ];
-    cluster.live(engine, &restarts, || {
-        engine.cli("stop sidecar");
-        assert_eq!(engine.inspect("sidecar")["State"]["ExitCode"], 0);
+    cluster.live(daemon, &restarts, || {
+        daemon.cli("stop sidecar");
+        assert_eq!(daemon.inspect("sidecar")["State"]["ExitCode"], 0);
     });
 }
 
@@ -218,7 +218,7 @@ fn agent_and_haproxy_in_one_container() {
 fn agent_and_haproxy_in_two_containers() {
     let lab = Lab::new(&HOSTS);
     let cluster = Cluster::with_docker(&lab, "http");
-    let engine = &cluster.site.engine;
+    let daemon = &cluster.site.daemon;
     cluster.site.build_with_haproxy(&lab);
     cluster.compose(&COMPANION, "up --detach");
     let restarts = [
@@ -227,19 +227,19 @@ fn agent_and_haproxy_in_two_containers() {
         }),
         Restart("kill HAProxy", Interrupted, &|| cluster.kill("haproxy")),
         Restart("restart the companion", Interrupted, &|| {
-            engine.cli("stop sidecar-haproxy");
-            assert_eq!(engine.inspect("sidecar-haproxy")["State"]["ExitCode"], 0);
-            await_named(cluster.site.host, "web", WEB_PORT);
+            daemon.cli("stop sidecar-haproxy");
+            assert_eq!(daemon.inspect("sidecar-haproxy")["State"]["ExitCode"], 0);
+            await_reported_outage(cluster.site.host, "web", WEB_PORT);
             cluster.compose(&COMPANION, RECREATE_AGENT);
-            await_named(cluster.site.host, "web", WEB_PORT);
-            engine.cli("start sidecar-haproxy");
+            await_reported_outage(cluster.site.host, "web", WEB_PORT);
+            daemon.cli("start sidecar-haproxy");
         }),
     ];
-    cluster.live(engine, &restarts, || {
+    cluster.live(daemon, &restarts, || {
         let log = cluster.logs("sidecar-haproxy");
         assert!(!log.contains("KILL"), "{log}");
-        engine.cli("kill --signal SIGTERM sidecar");
-        engine.cli("wait sidecar");
+        daemon.cli("kill --signal SIGTERM sidecar");
+        daemon.cli("wait sidecar");
         cluster.compose(&COMPANION, "down");
     });
 }
@@ -252,14 +252,14 @@ fn two_containers_from_the_file_of_0_7_0() {
     cluster.site.build_with_haproxy(&lab);
     let file = ["../tests/vectors/released/8ac9542e/compose.haproxy.yaml"];
     cluster.compose(&file, "up --detach");
-    cluster.live(&cluster.site.engine, &[], || {
+    cluster.live(&cluster.site.daemon, &[], || {
         let log = cluster.logs("sidecar-haproxy");
         assert_parts(&log, "KILL … cap_add");
         assert!(!log.contains("runs with other settings"), "{log}");
         let users = wait("only the master and one worker run", || {
             let top = cluster
                 .site
-                .engine
+                .daemon
                 .cli("top sidecar-haproxy -o uid,pid,comm");
             let haproxy = top.lines().filter(|line| line.ends_with("haproxy"));
             let users = haproxy.filter_map(|line| line.split_whitespace().next());
@@ -275,26 +275,26 @@ fn two_containers_from_the_file_of_0_7_0() {
 fn companion_and_explain_name_the_port_to_publish() {
     let lab = Lab::new(&HOSTS);
     let cluster = Cluster::with_docker(&lab, "http");
-    let (site, engine) = (&cluster.site, &cluster.site.engine);
+    let (site, daemon) = (&cluster.site, &cluster.site.daemon);
     site.build_with_haproxy(&lab);
     cluster.compose(&COMPANION, "up --detach");
     let labels = "-l ServiceName=hidden -l ServicePort_80=9700 -l HealthCheck=Tcp";
-    engine.run("hidden", labels);
+    daemon.run("hidden", labels);
     wait("the companion names the port", || {
         has_parts(cluster.logs("sidecar-haproxy"), "hidden … 9700 … -p 80")
     });
-    engine.cli("exec sidecar sidecar wait hidden");
+    daemon.cli("exec sidecar sidecar wait hidden");
     for subject in ["hidden", "9700"] {
         // It exits with 0, since other hosts reach the instance.
-        let explanation = engine.cli(&format!("exec sidecar sidecar explain {subject}"));
+        let explanation = daemon.cli(&format!("exec sidecar sidecar explain {subject}"));
         assert_parts(explanation, "haproxy-api … publish … -p 80");
     }
     let health = site.host.get(localhost(7778), "/health");
     assert_eq!(health.unwrap().status, 200);
 
-    engine.cli("rm --force hidden");
-    engine.run("hidden", &format!("{labels} -p 80"));
+    daemon.cli("rm --force hidden");
+    daemon.run("hidden", &format!("{labels} -p 80"));
     wait("it is served", || serves(site.host, 9700, ""));
-    let explanation = engine.cli("exec sidecar sidecar explain 9700");
+    let explanation = daemon.cli("exec sidecar sidecar explain 9700");
     assert!(!explanation.contains("-p 80"), "{explanation}");
 }

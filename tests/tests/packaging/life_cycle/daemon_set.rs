@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeMap, fs, path::Path};
 
-use blackbox::{Engine, Host, KubeApi, KubePod, Lab, manifest, project, sidecar};
+use blackbox::{DockerDaemon, Host, KubeApi, KubePod, Lab, manifest, project_root, sidecar};
 use serde_json::Value;
 
 use super::{
@@ -18,7 +18,7 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 struct Pods<'a> {
     api: &'a KubeApi,
     node: &'a Host,
-    engine: &'a Engine,
+    daemon: &'a DockerDaemon,
     pods: RefCell<BTreeMap<String, KubePod>>,
 }
 
@@ -33,8 +33,8 @@ impl Pods<'_> {
 
 impl Instances for Pods<'_> {
     fn start(&self, name: &str, service: Service) {
-        Instances::start(self.engine, name, service);
-        let node_port = self.engine.published_port(name);
+        Instances::start(self.daemon, name, service);
+        let node_port = self.daemon.published_port(name);
         wait("the pod is ready", || {
             let response = self.node.get((self.node.ip, node_port).into(), "/health");
             response.map_err(|error| error.to_string())
@@ -56,7 +56,7 @@ impl Instances for Pods<'_> {
 
     fn remove(&self, name: &str) {
         self.api.delete(&self.pods.borrow()[name]);
-        self.engine.remove(name);
+        self.daemon.remove(name);
     }
 }
 
@@ -70,7 +70,7 @@ fn text(value: &Value) -> &str {
 
 /// The options of `docker run` for the DaemonSet's pod. Its host paths are below `root`.
 fn pod_options(cluster: &Cluster<'_>, root: &Path) -> Vec<String> {
-    let daemon_set = manifest(&project().join("docs/kubernetes/daemonset.yaml")).remove(0);
+    let daemon_set = manifest(&project_root().join("docs/kubernetes/daemonset.yaml")).remove(0);
     let pod = &daemon_set["spec"]["template"]["spec"];
     let container = &pod["containers"][0];
     assert_eq!(pod["hostNetwork"], true);
@@ -103,8 +103,10 @@ fn pod_options(cluster: &Cluster<'_>, root: &Path) -> Vec<String> {
 fn agent_on_every_node() {
     let lab = Lab::new(&HOSTS);
     // Docker 20.10 does not know the capability `BPF`.
-    let cluster = Cluster::start(&lab, "http", |host| Engine::start_newest(&lab, host, ""));
-    let (host, engine) = (cluster.site.host, &cluster.site.engine);
+    let cluster = Cluster::start(&lab, "http", |host| {
+        DockerDaemon::start_newest(&lab, host, "")
+    });
+    let (host, daemon) = (cluster.site.host, &cluster.site.daemon);
     cluster.site.build(&lab);
 
     let account = lab.dir().join("serviceaccount");
@@ -112,7 +114,7 @@ fn agent_on_every_node() {
     fs::write(account.join("token"), "lab-token").unwrap();
     let api = KubeApi::start_with_tls(lab.host(1), 7445, &account);
     api.expect_token("lab-token");
-    api.grant(&[&project().join("docs/kubernetes/rbac.yaml")]);
+    api.grant(&[&project_root().join("docs/kubernetes/rbac.yaml")]);
     api.node(&host.name, &host.ip.to_string());
 
     let start = format!(
@@ -124,14 +126,14 @@ fn agent_on_every_node() {
         api.at.port(),
     );
     let delete = || {
-        engine.cli("stop sidecar");
-        engine.cli("rm sidecar");
+        daemon.cli("stop sidecar");
+        daemon.cli("rm sidecar");
     };
-    engine.cli(&start);
+    daemon.cli(&start);
     let restarts = [
         Restart("replace the pod", Interrupted, &|| {
             delete();
-            engine.cli(&start);
+            daemon.cli(&start);
         }),
         Restart("kill the proxy", Interrupted, &|| {
             cluster.kill("proxy-worker");
@@ -140,7 +142,7 @@ fn agent_on_every_node() {
     let pods = Pods {
         api: &api,
         node: host,
-        engine,
+        daemon,
         pods: RefCell::default(),
     };
     cluster.live(&pods, &restarts, || {

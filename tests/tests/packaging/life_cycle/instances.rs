@@ -1,6 +1,6 @@
 //! The instances on the subject's host. Each is a container that responds with its name.
 
-use blackbox::Engine;
+use blackbox::DockerDaemon;
 
 #[derive(Clone, Copy)]
 pub(super) struct Service {
@@ -26,7 +26,7 @@ pub(super) trait Instances {
 }
 
 /// Containers with labels and a published port.
-impl Instances for Engine {
+impl Instances for DockerDaemon {
     fn start(&self, name: &str, service: Service) {
         let Service { port, mode, .. } = service;
         let options = format!(

@@ -12,17 +12,18 @@ mod package;
 use std::{collections::BTreeSet, net::Ipv4Addr, path::Path};
 
 use blackbox::{
-    Agent, Answer, Engine, Host, Lab, PROXY_IP, Responder, Route, haproxy_target, under_load,
+    Agent, DockerDaemon, Host, Lab, MockResponse, PROXY_IP, Responder, Route, haproxy_target,
+    under_load,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
 use self::instances::{Instances, Service};
-use super::site::Site;
+use super::site::DockerHost;
 use crate::{
     fixtures::{
-        agent::v2_document,
+        agent::get_v2_json,
         check::{ensure, equals, serves, wait},
-        status::{await_named, status},
+        status::{await_reported_outage, status},
     },
     keys::join_token::{join_token, private},
 };
@@ -57,7 +58,7 @@ struct Restart<'a>(&'static str, Clients, &'a dyn Fn());
 
 /// Both hosts, before the set-up has started.
 struct Cluster<'lab> {
-    site: Site<'lab>,
+    site: DockerHost<'lab>,
     peer: Agent,
     /// The value of `SIDECAR_JOIN`.
     join: String,
@@ -67,20 +68,24 @@ struct Cluster<'lab> {
 
 impl<'lab> Cluster<'lab> {
     /// `mode` is the `ProxyMode` of `web`.
-    fn start(lab: &'lab Lab, mode: &'static str, engine: impl FnOnce(&Host) -> Engine) -> Self {
+    fn start(
+        lab: &'lab Lab,
+        mode: &'static str,
+        daemon: impl FnOnce(&Host) -> DockerDaemon,
+    ) -> Self {
         let (host, peer_host) = (lab.host(0), lab.host(1));
         // The kernel balances only the clients in this group, so it has to exist before the first one.
         host.control_group();
-        let engine = engine(host);
+        let daemon = daemon(host);
         let instance = Responder::start(peer_host, (Ipv4Addr::UNSPECIFIED, PEER_PORT).into());
-        instance.set("/", Answer::ok("peer"));
+        instance.set("/", MockResponse::ok("peer"));
         let join = join_token(lab, peer_host, "").token();
         let targets = [
             haproxy_target("web", mode, PEER_PORT, WEB_PORT),
             haproxy_target("remote", "tcp", PEER_PORT, REMOTE_PORT),
         ];
         Self {
-            site: Site { host, engine },
+            site: DockerHost { host, daemon },
             peer: private(lab, 1, &join).services(&targets).start(),
             join,
             web: Service::new("web", WEB_PORT, mode),
@@ -89,7 +94,7 @@ impl<'lab> Cluster<'lab> {
     }
 
     fn with_docker(lab: &'lab Lab, mode: &'static str) -> Self {
-        Self::start(lab, mode, |host| Engine::start(lab, host, ""))
+        Self::start(lab, mode, |host| DockerDaemon::start(lab, host, ""))
     }
 
     /// Takes a started set-up through its life. `remove` follows the manual.
@@ -163,7 +168,7 @@ impl<'lab> Cluster<'lab> {
                 let mut routes = (0..SAMPLE_REQUESTS).map(|_| host.route(sole.port));
                 equals(routes.find(|route| matches!(route, Route::Answer(_))), None)
             });
-            await_named(host, sole.name, sole.port);
+            await_reported_outage(host, sole.name, sole.port);
         }
         for name in [web, sole.name] {
             instances.set_healthy(name, true);
@@ -175,11 +180,11 @@ impl<'lab> Cluster<'lab> {
         wait("no ✗ about reachability remains", || {
             for host in self.hosts() {
                 for service in ADDED.iter().chain([&self.web]) {
-                    host.answers(service.port, 1)?;
+                    host.count_responses(service.port, 1)?;
                 }
             }
             let mut hosts = self.hosts().into_iter();
-            hosts.try_for_each(|host| status(host)?.judge_served())
+            hosts.try_for_each(|host| status(host)?.check_served())
         });
     }
 
@@ -196,7 +201,7 @@ impl<'lab> Cluster<'lab> {
         let expected = BTreeSet::from_iter(names.iter().copied());
         for host in self.hosts() {
             wait(&format!("{step}: {} reaches {names:?}", host.name), || {
-                let answers = host.answers(port, SAMPLE_REQUESTS)?;
+                let answers = host.count_responses(port, SAMPLE_REQUESTS)?;
                 let actual = BTreeSet::from_iter(answers.keys().map(String::as_str));
                 equals(&actual, &expected)
             });
@@ -220,7 +225,7 @@ impl<'lab> Cluster<'lab> {
     /// A host that only stops responding becomes `dead` instead, and stays a problem of the cluster.
     fn await_departure(&self) {
         wait("the subject has left", || {
-            let hosts = v2_document(&self.peer, "hosts")?;
+            let hosts = get_v2_json(&self.peer, "hosts")?;
             let mut listed = hosts["hosts"].as_array().into_iter().flatten();
             let subject = listed.find(|host| host["name"] == "subject");
             ensure(subject.is_none_or(|host| host["state"] == "left"), subject)

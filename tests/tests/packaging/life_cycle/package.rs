@@ -18,7 +18,7 @@ impl System {
     fn install(lab: &Lab, cluster: &Cluster<'_>, settings: &str, prepare: &str) -> Self {
         pack(lab);
         let system = Self(ServiceManager::copy_of_this_machine(lab, 0));
-        let (socket, join) = (cluster.site.engine.socket().display(), &cluster.join);
+        let (socket, join) = (cluster.site.daemon.socket().display(), &cluster.join);
         system.run(&format!(
             "rm -f /usr/sbin/policy-rc.d; ln -s {socket} /run/docker.sock
             dpkg --no-triggers --install /mnt/current.deb
@@ -44,7 +44,7 @@ impl System {
             Restart("restart the agent", Served, &restart),
             restart_proxy,
         ];
-        cluster.live(&cluster.site.engine, &restarts, || {
+        cluster.live(&cluster.site.daemon, &restarts, || {
             self.run("dpkg --no-triggers --purge sidecar");
             stop_proxy();
         });
@@ -124,7 +124,7 @@ fn haproxy_in_classic_mode() {
 fn envoy() {
     let lab = Lab::new(&HOSTS);
     let cluster = Cluster::with_docker(&lab, "http");
-    let start = || Envoy::start(&lab, 0, &Bootstrap::ours());
+    let start = || Envoy::start(&lab, 0, &Bootstrap::delta());
     let envoy = RefCell::new(Some(start()));
     let system = System::install(&lab, &cluster, "SIDECAR_PROXY=envoy", "");
     let stop = || drop(envoy.take());

@@ -1,12 +1,12 @@
 //! Order of the package's units and a substitute for Docker's. `tests/scripts/machine` has real boots.
 
-use blackbox::{AgentBuilder, Lab, Responder, SETTLED, Status, eventually, haproxy_target};
+use blackbox::{AgentBuilder, Lab, Responder, Status, WAIT_TIMEOUT, eventually, haproxy_target};
 
 use super::{PACKAGE, PORT, SERVICE_PORT, System, web};
 use crate::fixtures::check::serves;
 
 /// It records whether a service port is open at its start, and its stop lasts while `/run/grace` exists.
-const ENGINE: &str = "[Service]
+const DOCKER_UNIT: &str = "[Service]
 Type=oneshot
 RemainAfterExit=yes
 ExecStart=-/bin/bash -c ': </dev/tcp/192.168.168.168/9500 && touch /run/reached'
@@ -21,9 +21,9 @@ const BOOT: &str =
 const STOP: &str = "systemctl stop boot.target docker sidecar 'sidecar-*'";
 const DROP_IN: &str = "/etc/systemd/system/sidecar.service.d/own.conf";
 
-fn with_engine(lab: &Lab) -> System<'_> {
+fn with_daemon(lab: &Lab) -> System<'_> {
     let system = System::start(lab);
-    system.write("/etc/systemd/system/docker.service", ENGINE);
+    system.write("/etc/systemd/system/docker.service", DOCKER_UNIT);
     system.write("/etc/systemd/system/end.target", SHUTDOWN);
     system.write(
         "/etc/systemd/system/boot.target",
@@ -38,10 +38,10 @@ fn with_engine(lab: &Lab) -> System<'_> {
 fn agent_routes_while_the_engine_runs_and_withdraws_before_it_stops() {
     let lab = Lab::new(&["packaged", "other"]);
     let _services = Responder::on_each(&lab, PORT);
-    let system = with_engine(&lab);
+    let system = with_daemon(&lab);
     let sole = haproxy_target("sole", "http", PORT, SERVICE_PORT + 1);
     system.configure("", &[web(), sole]);
-    let other = AgentBuilder::new(&lab, 1).without("SIDECAR_CLUSTER_NAME");
+    let other = AgentBuilder::new(&lab, 1).env_remove("SIDECAR_CLUSTER_NAME");
     let other = other.services(&[web()]).start();
     let has_status =
         |status| other.expect_instances("web", &[("other", Status::Alive), ("packaged", status)]);
@@ -52,12 +52,12 @@ fn agent_routes_while_the_engine_runs_and_withdraws_before_it_stops() {
     // As after an upgrade from 0.6.0, which lacked this unit: the restart has to start it.
     system.run("systemctl stop sidecar-linger; systemctl restart sidecar");
     system.run("systemctl restart sidecar-shutdown; test ! -e /run/sidecar/withdrawn");
-    eventually("both instances serve", SETTLED, || {
+    eventually("both instances serve", WAIT_TIMEOUT, || {
         has_status(Status::Alive)
     });
 
     system.run("touch /run/grace; systemctl start --no-block end.target");
-    eventually("the engine stops", SETTLED, || {
+    eventually("the engine stops", WAIT_TIMEOUT, || {
         system.manager.run(&["ls", "/run/stopping"])
     });
     system.run("test -e /run/sidecar/withdrawn");
@@ -68,7 +68,7 @@ fn agent_routes_while_the_engine_runs_and_withdraws_before_it_stops() {
     }
     assert_eq!(system.property("ActiveState"), "active");
     system.run("rm /run/grace");
-    eventually("the host has left", SETTLED, || {
+    eventually("the host has left", WAIT_TIMEOUT, || {
         has_status(Status::Tombstone)
     });
 }
@@ -76,7 +76,7 @@ fn agent_routes_while_the_engine_runs_and_withdraws_before_it_stops() {
 #[test]
 fn engine_starts_although_the_agent_fails_or_hangs() {
     let lab = Lab::new(&["packaged"]);
-    let system = with_engine(&lab);
+    let system = with_daemon(&lab);
     assert_eq!(system.property("JobRunningTimeoutUSec"), "30s");
     for program in ["/bin/false", "/bin/sleep infinity"] {
         let settings =
@@ -91,7 +91,7 @@ fn engine_starts_although_the_agent_fails_or_hangs() {
 #[test]
 fn agent_that_is_ordered_after_the_engine_boots_and_shuts_down() {
     let lab = Lab::new(&["packaged"]);
-    let system = with_engine(&lab);
+    let system = with_daemon(&lab);
     system.write(
         "/etc/systemd/system/vpn.target",
         "[Unit]\nAfter=docker.service\n",
@@ -115,7 +115,7 @@ fn agent_that_is_ordered_after_the_engine_boots_and_shuts_down() {
     }
 
     system.run("rm /run/stopping; systemctl start --no-block end.target");
-    eventually("the engine stops", SETTLED, || {
+    eventually("the engine stops", WAIT_TIMEOUT, || {
         system.manager.run(&["ls", "/run/stopping"])
     });
     assert_eq!(system.property("ActiveState"), "inactive");

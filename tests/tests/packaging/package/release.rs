@@ -3,7 +3,7 @@
 
 use std::{path::Path, process::Command};
 
-use blackbox::{Page, project, require};
+use blackbox::{Page, project_root, require};
 
 use crate::fixtures::source::assert_parts;
 
@@ -63,7 +63,7 @@ fn shell(directory: &Path, script: &str) -> Result<String, String> {
     let path = std::env::var("PATH").expect("there is a search path");
     let output = Command::new("sh")
         .args(["-e", "-c", script, "sh"])
-        .arg(project())
+        .arg(project_root())
         .current_dir(directory)
         .env("STAND_INS", format!("{}/bin:{path}", directory.display()))
         .env("CARGO_TARGET_DIR", "first")

@@ -1,18 +1,18 @@
 //! Upgrades and downgrades of the package. The earlier one has the program of a release, in its own packaging or in the first.
 
 use blackbox::{
-    AgentBuilder, Lab, PROXY_IP, Release, Responder, eventually, project, stripped, under_load,
+    AgentBuilder, Lab, PROXY_IP, Release, Responder, eventually, project_root, stripped, under_load,
 };
 
-use super::{EARLIER_PACKAGE, PACKAGE, PORT, SERVICE_PORT, SETTINGS, SETTLED, System, web};
+use super::{EARLIER_PACKAGE, PACKAGE, PORT, SERVICE_PORT, SETTINGS, System, WAIT_TIMEOUT, web};
 use crate::fixtures::{
-    agent::succeeds,
+    agent::cli_ok,
     cluster::{assert_contains, contains},
 };
 
 /// Makes [`EARLIER_PACKAGE`] with the packaging of this commit, around the program of a release.
 fn pack_earlier(lab: &Lab, commit: &str, release: Release) {
-    let script = project()
+    let script = project_root()
         .join("tests/scripts/earlier-package")
         .display()
         .to_string();
@@ -74,7 +74,7 @@ fn downgrade_of_a_host_with_tunnels_asks_nothing_and_keeps_it_in_the_cluster() {
     let system = System::start(&lab);
     pack_earlier(&lab, "first", Release::selected());
     system.apt(&format!("install {PACKAGE}"));
-    let key = succeeds(lab.host(0), "keygen");
+    let key = cli_ok(lab.host(0), "keygen");
     let variables = format!(
         "SIDECAR_CLUSTER_NAME=lab\nSIDECAR_SEEDS={}\nSIDECAR_PRIVATE=true\nSIDECAR_GOSSIP_KEY={key}",
         lab.host(1).ip
@@ -103,7 +103,7 @@ fn two_commands_join_two_packages_and_a_downgrade_keeps_the_cluster() {
     }
     first.configure("", &[web()]);
     let await_status = |text| {
-        eventually("systemd has the status", SETTLED, || {
+        eventually("systemd has the status", WAIT_TIMEOUT, || {
             contains(&second.property("StatusText"), &[text])
         });
     };
@@ -128,7 +128,7 @@ fn two_commands_join_two_packages_and_a_downgrade_keeps_the_cluster() {
         pack_earlier(&lab, release.commit, release);
         let output = second.run(&format!("dpkg --install {EARLIER_PACKAGE} 2>&1"));
         assert_contains(&output, &["the join line is now in /etc/default/sidecar"]);
-        eventually("the earlier agent is a member", SETTLED, || {
+        eventually("the earlier agent is a member", WAIT_TIMEOUT, || {
             contains(
                 &second.run("sidecar services web || true"),
                 &["packaged", "Alive"],

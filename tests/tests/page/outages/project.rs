@@ -63,18 +63,18 @@ impl Desk {
         let names = CHOICES.map(|(host, _)| host);
         let lab = Lab::new(&[&names[..], &["laptop"]].concat());
         let token = join_token(&lab, lab.host(0), "").token();
-        let start = |host| Engine::start(&lab, lab.host(host), PAGE);
-        let engines = Vec::from_iter((0..names.len()).map(start));
-        let agents = Vec::from_iter(engines.iter().enumerate().map(|(host, engine)| {
+        let start = |host| DockerDaemon::start(&lab, lab.host(host), PAGE);
+        let daemons = Vec::from_iter((0..names.len()).map(start));
+        let agents = Vec::from_iter(daemons.iter().enumerate().map(|(host, daemon)| {
             let agent = private(&lab, host, &token).env("SIDECAR_DISCOVERY", "docker");
-            agent.env("DOCKER_URL", &engine.url()).start()
+            agent.env("DOCKER_URL", &daemon.url()).start()
         }));
         on_all("the cluster has formed", &agents, |agent| {
             agent.expect_members(&names)?;
             agent.expect_ready()
         });
         for (host, (name, services)) in CHOICES.into_iter().enumerate().rev() {
-            let project = ProjectDirectory::new(&lab, host, &engines[host], "shop");
+            let project = ProjectDirectory::new(&lab, host, &daemons[host], "shop");
             project.write("compose.yaml", &compose_file());
             // Only `web` calls others, so only its host needs the stand-ins.
             let options = if name == DESK {
@@ -82,7 +82,7 @@ impl Desk {
             } else {
                 format!("--no-deps {services}")
             };
-            project.types(&format!(
+            project.run(&format!(
                 "sidecar compose {services} && docker compose up -d {options}"
             ));
         }
@@ -92,11 +92,11 @@ impl Desk {
                 let explanation = run(lab.host(0), &format!("explain shop/{service}"));
                 ensure(explanation.code == Some(0), explanation)
             });
-            engines[0].cli(&format!(
+            daemons[0].cli(&format!(
                 "exec -d shop-web-1 /bin/sh -c 'while busybox sleep 1; do busybox timeout 5 busybox wget -qO- {url} & done'"
             ));
         }
-        Self::watch(lab, agents, Vec::new(), engines)
+        Self::watch(lab, agents, Vec::new(), daemons)
     }
 
     fn stage_in_project(&mut self, outage: Outage, service: &str) {
@@ -107,7 +107,7 @@ impl Desk {
             Outage::Crash => "echo 3 > /exit",
             _ => return self.lose_host(outage, host),
         };
-        self.engines[host].cli(&format!("exec -d shop-{service}-1 /bin/sh -c '{script}'"));
+        self.daemons[host].cli(&format!("exec -d shop-{service}-1 /bin/sh -c '{script}'"));
     }
 }
 
@@ -126,67 +126,67 @@ fn every_view_shows_each_of_six_outages_of_a_project() {
         desk.stage_in_project(outage, service.trim_start_matches("shop/"));
     });
 
-    let site = &desk.site;
-    site.until_eq("text('.verdict')", "4 services down");
-    site.open("#map?window=10s");
+    let fixture = &desk.site;
+    fixture.until_eq("text('.verdict')", "4 services down");
+    fixture.open("#map?window=10s");
     // Refused clients are counted without their names, so the line of `web` stays an earlier one.
-    site.until("all('.call[data-to=\"service:shop/payments\"] text').some(label => label.textContent === 'earlier')");
-    site.until_eq(
+    fixture.until("all('.call[data-to=\"service:shop/payments\"] text').some(label => label.textContent === 'earlier')");
+    fixture.until_eq(
         "all('.node.failing').map(node => node.querySelector('.name').textContent + ' ' + node.querySelector('.facts').textContent).join()",
         "basket calls fail,mailer down,orders calls fail,payments down,search down,stock down",
     );
-    site.open("#services?open=shop/mailer");
-    site.until("text('[data-key=\"shop/mailer\"] .cause').includes('exited with code 3')");
+    fixture.open("#services?open=shop/mailer");
+    fixture.until("text('[data-key=\"shop/mailer\"] .cause').includes('exited with code 3')");
     let is_clipped =
         "all('#services .head .errors').some(cell => cell.scrollWidth > cell.clientWidth)";
-    site.until("text('[data-key=\"shop/basket\"] .errors') !== '–'");
-    assert_eq!(site.eval(is_clipped), false);
+    fixture.until("text('[data-key=\"shop/basket\"] .errors') !== '–'");
+    assert_eq!(fixture.eval(is_clipped), false);
 
-    site.open("#hosts");
-    operate(&site.lab, 0, "expel h-dark");
-    site.until("visibleText('.admissions').includes('h-dark')");
-    site.until_eq("text('#tabs a[href^=\"#hosts\"] b')", "4");
+    fixture.open("#hosts");
+    operate(&fixture.lab, 0, "expel h-dark");
+    fixture.until("visibleText('.admissions').includes('h-dark')");
+    fixture.until_eq("text('#tabs a[href^=\"#hosts\"] b')", "4");
 
     // A service that was stopped is down while its project runs.
-    site.open("#overview");
-    desk.engines[host_with("basket")].cli("rm -f shop-basket-1");
+    fixture.open("#overview");
+    desk.daemons[host_with("basket")].cli("rm -f shop-basket-1");
     let sign = ("page", vec!["shop/basket", "is down", "stopped or removed"]);
     eventually("the stopped service is visible", RENDERED, || {
         desk.expect(&sign, "", true)
     });
-    site.open("#changes");
-    site.until("visibleText('#changes .timeline').includes('Gone')");
-    assert_eq!(site.eval("/tombstone/i.test(text('main'))"), false);
-    site.assert_no_errors();
+    fixture.open("#changes");
+    fixture.until("visibleText('#changes .timeline').includes('Gone')");
+    assert_eq!(fixture.eval("/tombstone/i.test(text('main'))"), false);
+    fixture.assert_no_errors();
 }
 
-fn page_shows_the_project(site: &Site) {
-    site.open("#services?open=shop/payments&open=shop/orders");
+fn page_shows_the_project(fixture: &WebUiFixture) {
+    fixture.open("#services?open=shop/payments&open=shop/orders");
     let payments = |part: &str| format!("text('#services [data-key=\"shop/payments\"] {part}')");
-    site.until_eq(&payments(".home"), "home: h-dark");
-    site.until_eq(&payments(".hosts-of"), "h-dark");
-    site.until_eq(&payments(".errors"), "none seen");
-    site.until_eq(
+    fixture.until_eq(&payments(".home"), "home: h-dark");
+    fixture.until_eq(&payments(".hosts-of"), "h-dark");
+    fixture.until_eq(&payments(".errors"), "none seen");
+    fixture.until_eq(
         "all('#services .notes code').map(command => command.textContent)",
         ["--http payments"],
     );
-    assert_readable(site, || {});
+    assert_readable(fixture, || {});
 
-    site.open("#routes");
+    fixture.open("#routes");
     let route = |part: &str| format!("text('#routes [data-key=\"80 shop/payments\"] {part}')");
-    site.until_eq(&route(".of-port"), "payments:80");
-    site.until(&format!("parseFloat({}) > 0", route(".of-rate")));
-    assert_eq!(site.eval("text('#routes').includes('192.168.')"), false);
+    fixture.until_eq(&route(".of-port"), "payments:80");
+    fixture.until(&format!("parseFloat({}) > 0", route(".of-rate")));
+    assert_eq!(fixture.eval("text('#routes').includes('192.168.')"), false);
 }
 
-fn page_tells_guests_from_invitations(site: &Site) {
-    let lab = &site.lab;
+fn page_tells_guests_from_invitations(fixture: &WebUiFixture) {
+    let lab = &fixture.lab;
     invite(lab, 0, "--guest --name unused");
     let line = invite(lab, 0, "--guest --name ana --only shop");
     let _guest = connect(lab, &line, "8080:shop/search:80");
-    site.open("#hosts");
+    fixture.open("#hosts");
     let states = "all('.admissions tbody tr').map(row => row.cells[0].textContent + ' ' + row.cells[1].textContent)";
-    site.until(&format!(
+    fixture.until(&format!(
         "/guest-ana connected to .*guest-unused invited/.test({states}.sort().join())"
     ));
     eventually("the guest calls a service", RENDERED, || {
@@ -195,11 +195,11 @@ fn page_tells_guests_from_invitations(site: &Site) {
         response.map_err(|error| error.to_string())
     });
 
-    site.open("#map?window=10m");
-    site.until_eq("text('.node[data-kind=guest] .facts')", "guest");
+    fixture.open("#map?window=10m");
+    fixture.until_eq("text('.node[data-kind=guest] .facts')", "guest");
     let boxed = "all('.node').filter(node => {
         const [box, own] = [one('[data-project=shop] rect'), node].map(it => it.getBoundingClientRect());
         return own.left > box.left && own.right < box.right && own.top > box.top && own.bottom < box.bottom;
     }).map(node => node.querySelector('.name').textContent).join()";
-    site.until_eq(boxed, "basket,mailer,orders,payments,search,stock,web");
+    fixture.until_eq(boxed, "basket,mailer,orders,payments,search,stock,web");
 }

@@ -1,6 +1,6 @@
 //! Clients in containers of Docker, and behind pasta.
 
-use blackbox::{Engine, IMAGE};
+use blackbox::{DockerDaemon, IMAGE};
 
 use super::*;
 
@@ -10,10 +10,10 @@ fn containers_are_reached(options: &[&str], by_kernel: u64, direct: f64) {
     let lab = Lab::new(&["dock"]);
     let host = lab.host(0);
     // Containers are in the group of their daemon, not in that of their host.
-    let group = Engine::control_group(&lab).display().to_string();
-    let engine = Engine::start_with(&lab, host, "container\n", options);
-    let docker = |command: String| engine.docker(&Vec::from_iter(command.split_whitespace()));
-    engine.docker(&["network", "create", "other"]);
+    let group = DockerDaemon::control_group(&lab).display().to_string();
+    let daemon = DockerDaemon::start_with(&lab, host, "container\n", options);
+    let docker = |command: String| daemon.docker(&Vec::from_iter(command.split_whitespace()));
+    daemon.docker(&["network", "create", "other"]);
     // These two are also the clients that start before the agent.
     for (name, port, label) in [("web", WEB, ""), ("own", OTHER, "-l SidecarNetwork=bridge")] {
         docker(format!(
@@ -24,7 +24,7 @@ fn containers_are_reached(options: &[&str], by_kernel: u64, direct: f64) {
     let agent = kernel(&lab, 0, &[])
         .env("SIDECAR_CGROUP", &group)
         .env("SIDECAR_DISCOVERY", "docker")
-        .env("DOCKER_URL", &engine.url())
+        .env("DOCKER_URL", &daemon.url())
         .start();
     for network in ["bridge", "other", "host"] {
         docker(format!(
@@ -67,7 +67,7 @@ fn container_connection_survives_drain_of_the_last_endpoint() {
     let far = announcer(&lab, &[web(8300)]);
     wait_redirected(&near, 1);
     let connection = Connection::to(&behind, WEB, "far");
-    succeeds(&far.host, "drain web --wait");
+    cli_ok(&far.host, "drain web --wait");
     throughout("the connection is open", TWO_CHECKS, || {
         connection.is_open()
     });

@@ -30,7 +30,10 @@ fn is_reported(wrapper: &str, messages: [&str; 2]) {
     let agent = kernel(&lab, 0, &[web(8300)]).program(&wrapped).start();
     wait_ready(&agent);
     throughout("the proxy serves", TWO_CHECKS, || serves(host, WEB, "web"));
-    assert_eq!(messages.map(|message| agent.mentions(message)), [1, 1]);
+    assert_eq!(
+        messages.map(|message| agent.count_log_lines(message)),
+        [1, 1]
+    );
     assert!(reports(format!("{program} explain {WEB}")));
     assert!(reports(format!("{program} explain web")));
     assert!(!reports(format!("{env} {program} doctor")));

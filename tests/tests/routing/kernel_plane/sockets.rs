@@ -16,7 +16,7 @@ fn local_clients_connect_directly_and_others_by_the_proxy() {
     let page = target("page", "http", 8301, PAGE);
     let near = kernel(&lab, 0, &[with(web(8300), "Weight", 10), page]).start();
     let _far = announcer(&lab, &[with(web(8300), "Weight", 30)]);
-    let clients = [host, &lab.behind(0)];
+    let clients = [host, &lab.add_network_behind(0)];
     wait_redirected(&near, 1);
     for client in clients {
         wait_balanced(client, WEB, &["far", "near"]);
@@ -30,7 +30,10 @@ fn local_clients_connect_directly_and_others_by_the_proxy() {
     let by_proxy = || count("sidecar_proxy_connections_total", "service_port=\"9800\"");
     let before = by_proxy();
     for client in clients {
-        assert_eq!(client.answers(WEB, REQUESTS).unwrap()["near"], REQUESTS / 4);
+        assert_eq!(
+            client.count_responses(WEB, REQUESTS).unwrap()["near"],
+            REQUESTS / 4
+        );
         assert_eq!(client.route(OTHER), Route::Closed);
     }
     assert_eq!(by_proxy(), before);
@@ -40,7 +43,7 @@ fn local_clients_connect_directly_and_others_by_the_proxy() {
 
     // The programs on this host are in no group of an agent.
     execute(guest, &format!("ip route add {PROXY_IP} via {}", host.ip)).unwrap();
-    assert_eq!(guest.answers(WEB, 16).unwrap().len(), 2);
+    assert_eq!(guest.count_responses(WEB, 16).unwrap().len(), 2);
     wait("the proxy counts them", || equals(by_proxy() - before, 16));
 
     // A socket that is bound to 127.0.0.1, as in Redis with `bind 127.0.0.1`, cannot reach another host by itself.
@@ -79,7 +82,7 @@ fn programs_outlive_an_agent_that_does_not_leave() {
     // An agent with other settings replaces the proxy, and takes over the same programs.
     let inode = || fs::metadata(&directory).unwrap().ino();
     let before = inode();
-    agent.set("SIDECAR_LOGGING_LEVEL", "debug");
+    agent.set_env("SIDECAR_LOGGING_LEVEL", "debug");
     start_again(&mut agent);
     wait_redirected(&agent, 1);
     assert_eq!(inode(), before);
@@ -91,13 +94,13 @@ fn programs_outlive_an_agent_that_does_not_leave() {
     wait_redirected(&agent, 1);
 
     // Another data plane detaches them, and so does a graceful leave.
-    agent.set("SIDECAR_PROXY", "builtin");
+    agent.set_env("SIDECAR_PROXY", "builtin");
     agent.restart();
     under_load(host, &[WEB], || {
         wait_detached(host);
         balances(host, WEB, &["web"]).unwrap();
     });
-    agent.set("SIDECAR_PROXY", "kernel");
+    agent.set_env("SIDECAR_PROXY", "kernel");
     agent.restart();
     wait_redirected(&agent, 1);
     stop(&mut agent, Signal::TERM);
@@ -118,15 +121,15 @@ fn running_proxy_detaches_programs_for_a_restricted_agent() {
         sidecar().display()
     );
     agent.replace_program(&lab.script("protected", &program));
-    agent.set("SIDECAR_PROXY", "builtin");
+    agent.set_env("SIDECAR_PROXY", "builtin");
     under_load(host, &[WEB], || {
         start_again(&mut agent);
         wait_detached(host);
     });
-    agent.set("SIDECAR_PROXY", "kernel");
+    agent.set_env("SIDECAR_PROXY", "kernel");
     agent.restart();
     wait("the log has the remedy", || {
-        equals(agent.mentions("packaging/kernel.conf"), 1)
+        equals(agent.count_log_lines("packaging/kernel.conf"), 1)
     });
 }
 
@@ -153,7 +156,7 @@ fn masquerades_only_connections_from_local_networks() {
     let lab = Lab::new(&["near", "far", "guest"]);
     let [host, far, guest] = [0, 1, 2].map(|number| lab.host(number));
     let agent = kernel(&lab, 0, &[]);
-    let behind = lab.behind(0);
+    let behind = lab.add_network_behind(0);
     let agent = agent.start();
     let _far = announcer(&lab, &[web(8300)]);
     let instance = far.listen(any(8300));
@@ -213,7 +216,7 @@ fn udp_replies_come_from_the_address_of_the_service() {
         client.send_to(b"?", at).map_err(describe)?;
         receive(client)
     };
-    let clients = [(); 4].map(|()| udp_socket(host, 0, SETTLED));
+    let clients = [(); 4].map(|()| udp_socket(host, 0, WAIT_TIMEOUT));
     let mut replies = clients.each_ref().map(query);
     // An unconnected socket keeps its endpoint.
     assert_eq!(clients.each_ref().map(query), replies);
@@ -225,7 +228,7 @@ fn udp_replies_come_from_the_address_of_the_service() {
         receive(client).map(|(reply, _)| reply)
     };
     let connected = wait("a socket is connected to the second instance", || {
-        let client = udp_socket(host, 0, SETTLED);
+        let client = udp_socket(host, 0, WAIT_TIMEOUT);
         host.within(|| client.connect(at)).unwrap();
         equals(query_connected(&client).unwrap(), "8354").map(|()| client)
     });
@@ -247,7 +250,7 @@ fn udp_replies_come_from_the_address_of_the_service() {
 fn real_udp_clients_reach_their_services() {
     let lab = Lab::new(&["solo"]);
     let host = lab.host(0);
-    let syslog = udp_socket(host, 8314, SETTLED);
+    let syslog = udp_socket(host, 8314, WAIT_TIMEOUT);
     let dnsmasq = "dnsmasq --no-daemon --no-resolv --no-hosts --port=8353 --user=root \
                    --address=/orders.example/10.1.2.3";
     let _dnsmasq = spawn(&lab, 0, "dnsmasq", dnsmasq);

@@ -21,26 +21,26 @@ const OLD_RULES: &str = "table inet sidecar_7946 {
 ";
 
 /// Hosts whose first agent is of the earlier build, and uses two services of the second.
-struct Site {
+struct UpgradeFixture {
     near: Agent,
     far: Agent,
     _servers: [Responder; 2],
 }
 
-impl Site {
+impl UpgradeFixture {
     fn start(lab: &Lab, near: AgentBuilder<'_>) -> Self {
         // Without an instance of its own, a restarted agent waits some seconds for its peers.
         let near = near.services(&[target("own", "http", 8301, PAGE)]);
-        let site = Self {
+        let fixture = Self {
             _servers: [(8300, "web"), (8302, "other")]
                 .map(|(port, name)| respond(lab.host(1), port, name)),
             near: near.program(&before()).start(),
             far: announcer(lab, &[web(8300), target("other", "tcp", 8302, OTHER)]),
         };
-        wait_ready(&site.near);
+        wait_ready(&fixture.near);
         wait_served(lab.host(0), WEB, "web");
         wait_served(lab.host(0), OTHER, "other");
-        site
+        fixture
     }
 }
 
@@ -49,28 +49,29 @@ impl Site {
 fn old_rules_are_removed(plane: &str, has_bpf: bool, restarts: usize) {
     let lab = Lab::new(&["near", "far"]);
     let host = lab.host(0);
-    let mut site = Site::start(&lab, kernel(&lab, 0, &[]).without("SIDECAR_CGROUP"));
+    let mut fixture =
+        UpgradeFixture::start(&lab, kernel(&lab, 0, &[]).env_remove("SIDECAR_CGROUP"));
     if table(host, TABLE).is_err() {
         // This release makes no table, so the test adds that of the first ones.
         host.output(&["nft", OLD_RULES]);
     }
     let to_web = Connection::to(host, WEB, "web");
     let to_other = Connection::to(host, OTHER, "other");
-    site.near.set("SIDECAR_PROXY", plane);
+    fixture.near.set_env("SIDECAR_PROXY", plane);
     if has_bpf {
         let group = host.control_group().display().to_string();
-        site.near.set("SIDECAR_CGROUP", &group);
+        fixture.near.set_env("SIDECAR_CGROUP", &group);
     }
     under_load(host, &[WEB; 2], || {
         for _ in 0..restarts {
-            replace(&mut site.near, &sidecar());
+            replace(&mut fixture.near, &sidecar());
             throughout("the connections are open", TWO_CHECKS, || {
                 all_open([&to_web, &to_other])
             });
             table(host, TABLE).unwrap();
         }
         let new = Connection::to(host, WEB, "web");
-        announce(&lab, &mut site.far, &[web(8300)]);
+        announce(&lab, &mut fixture.far, &[web(8300)]);
         to_other.wait_reset();
         to_web.is_open().unwrap();
         drop(to_web);
@@ -101,18 +102,18 @@ fn another_data_plane_replaces_old_rules_without_a_reset() {
 fn host_and_container_connections_survive_an_upgrade() {
     let lab = Lab::new(&["near", "far"]);
     let (host, behind) = (lab.host(0), container_network(&lab));
-    let mut site = Site::start(&lab, kernel(&lab, 0, &[]));
-    wait_count(&site.near, "services", 2);
+    let mut fixture = UpgradeFixture::start(&lab, kernel(&lab, 0, &[]));
+    wait_count(&fixture.near, "services", 2);
     let had_bpf = programs(host).exists();
     let to_web = [host, &behind].map(|client| Connection::to(client, WEB, "web"));
     let to_other = [host, &behind].map(|client| Connection::to(client, OTHER, "other"));
     under_load(host, &[WEB], || {
         under_load(&behind, &[OTHER], || {
             for _ in 0..2 {
-                replace(&mut site.near, &sidecar());
+                replace(&mut fixture.near, &sidecar());
                 throughout("the connections are open", TWO_CHECKS, || {
                     all_open(to_web.iter().chain(&to_other))?;
-                    redirects(&site.near, 2)
+                    redirects(&fixture.near, 2)
                 });
             }
         });
@@ -120,12 +121,12 @@ fn host_and_container_connections_survive_an_upgrade() {
     for connection in &to_web {
         assert_eq!(connection.stream.peer_addr().unwrap(), proxied(WEB));
     }
-    announce(&lab, &mut site.far, &[web(8300)]);
+    announce(&lab, &mut fixture.far, &[web(8300)]);
     to_other.iter().for_each(match had_bpf {
         true => Connection::wait_aborted,
         false => Connection::wait_reset,
     });
-    stop(&mut site.near, Signal::TERM);
+    stop(&mut fixture.near, Signal::TERM);
     assert!(!programs(host).exists());
     assert_eq!(execute(host, "nft list tables").unwrap(), "");
 }

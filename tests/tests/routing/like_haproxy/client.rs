@@ -5,12 +5,12 @@ use std::io::{self, BufRead, BufReader, Write as _};
 use blackbox::Host;
 
 use super::message::Head;
-use crate::fixtures::{check::SETTLED, plane::proxied};
+use crate::fixtures::{check::WAIT_TIMEOUT, plane::proxied};
 
 /// The responses to a request, and whether the connection stays open.
 pub(super) fn send(host: &Host, port: u16, request: &str) -> String {
     let mut stream = host.connect(proxied(port)).unwrap();
-    stream.set_read_timeout(Some(SETTLED)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     // A proxy may reject the request before its end.
     let _ = stream.write_all(request.as_bytes());
     let (mut reader, mut summary) = (BufReader::new(stream), String::new());

@@ -55,7 +55,7 @@ impl Path<'_> {
         fs::write(&file, "").unwrap();
         let (url, limit) = (
             format!("http://{}{target}", self.address),
-            SETTLED.as_secs().to_string(),
+            WAIT_TIMEOUT.as_secs().to_string(),
         );
         let command = [
             "curl",
@@ -87,7 +87,7 @@ impl Path<'_> {
 
     /// Waits for the end of an upload at the origin, and returns its length if it is whole.
     fn upload(&self) -> Option<usize> {
-        self.uploads_rx.recv_timeout(SETTLED).unwrap()
+        self.uploads_rx.recv_timeout(WAIT_TIMEOUT).unwrap()
     }
 }
 

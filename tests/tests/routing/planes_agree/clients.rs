@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, TcpStream},
 };
 
-use blackbox::PATIENCE;
+use blackbox::CONNECT_TIMEOUT;
 
 use super::*;
 
@@ -70,8 +70,8 @@ impl Outcome {
 
 /// Sends a request and returns the complete response. After an upgrade it sends more bytes first.
 fn exchange(port: u16, request: &str) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&proxied(port), PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&proxied(port), CONNECT_TIMEOUT)?;
+    stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
     stream.write_all(request.as_bytes())?;
     let mut response = String::new();
     if request == UPGRADE {

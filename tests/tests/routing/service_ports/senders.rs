@@ -57,7 +57,7 @@ fn steady_sender_is_served_after_every_restart() {
 
     send_signal(workers(client)[0], Signal::KILL);
     wait("the exit is logged", || {
-        equals(agent.mentions("the proxy process has exited"), 1)
+        equals(agent.count_log_lines("the proxy process has exited"), 1)
     });
     wait_reply(&sender, "the proxy was killed");
     assert_eq!(socket_address(client), address);
@@ -96,7 +96,7 @@ fn port_opens_again_beside_a_proxy_that_stays_for_a_connection() {
     write_services(&lab, server, &without);
     wait("the port is closed", || {
         equals(
-            &document(&agent, "/api/v2/proxy")?["udp_ports"],
+            &get_json(&agent, "/api/v2/proxy")?["udp_ports"],
             &serde_json::json!([]),
         )
     });

@@ -25,7 +25,7 @@ fn change_of_the_data_plane_fails_no_request_and_keeps_connections(way: Way) {
             wait_ready(agent);
             wait("the built-in proxy has closed its ports", || {
                 equals(
-                    &document(agent, "/api/v2/proxy")?["ports"],
+                    &get_json(agent, "/api/v2/proxy")?["ports"],
                     &serde_json::json!([]),
                 )
             });
@@ -61,7 +61,7 @@ fn port_whose_number_a_program_has_is_served_after_a_change_of_the_data_plane() 
         // The built-in proxy keeps the port, unless Linux lets Envoy bind beside the program, as some versions do after a
         // steered connection.
         wait("the other port has passed", || {
-            let ports = &document(&agent, "/api/v2/proxy")?["ports"];
+            let ports = &get_json(&agent, "/api/v2/proxy")?["ports"];
             let is_kept = ports[0]["service_port"] == WEB && ports[1].is_null();
             let has_envoy_both = plane == Plane::Envoy && ports[0].is_null();
             ensure(is_kept || has_envoy_both, ports)
@@ -79,7 +79,7 @@ fn replaced_proxy_keeps_idle_clients_only_while_its_routes_are_right() {
     let (host, mut agent) = (lab.host(0), AgentBuilder::new(&lab, 0).start());
     let connection = wait_connected(host);
     let request = |mut client: &TcpStream| {
-        client.set_read_timeout(Some(SETTLED)).unwrap();
+        client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         client
             .write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n")
             .unwrap();
@@ -94,7 +94,7 @@ fn replaced_proxy_keeps_idle_clients_only_while_its_routes_are_right() {
     request(&early);
     request(&late);
     stop(&mut agent, Signal::USR1);
-    agent.set("SIDECAR_PROXY_THREADS", "3");
+    agent.set_env("SIDECAR_PROXY_THREADS", "3");
     start_again(&mut agent);
     assert_eq!(workers(host).len(), 2);
     request(&early);
@@ -164,5 +164,5 @@ fn proxy_that_is_frozen_during_a_handover_loses_nothing() {
     under_load(client, &[WEB], || wait_ready(&agent));
     assert_eq!(ping(&waiting), Ok(()));
     assert_eq!(ping(&connection), Ok(()));
-    assert_eq!(agent.mentions("stopping the built-in proxy"), 0);
+    assert_eq!(agent.count_log_lines("stopping the built-in proxy"), 0);
 }

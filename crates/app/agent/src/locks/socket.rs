@@ -13,7 +13,7 @@ use cluster_state::locks::{self, LockOutcome};
 use discovery::docker::stand_in_callers::StandInCallerTracker;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use net::linux::job_lock::{
-    self, AgentReply, JOB_LOCK_SOCKET_NAME, JobLockRequest, JobOrStandInRequest,
+    self, AgentReply, ContainerRequest, JOB_LOCK_SOCKET_NAME, JobLockRequest,
 };
 use problem::{Problem, ProblemReporter};
 use tokio::{
@@ -23,8 +23,8 @@ use tokio::{
 };
 
 /// Maximum number of open connections. Further containers wait in the listen backlog.
-const CONTAINER_CONNECTIONS_MAX: usize = 256;
-const CONTAINER_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECTIONS_MAX: usize = 256;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which the socket is reopened after a failure, or after another process has removed
 /// it.
 const SOCKET_REOPEN_INTERVAL: Duration = Duration::from_secs(10);
@@ -67,7 +67,7 @@ async fn accept_connections(
     let (mut connections, mut checks) = (FuturesUnordered::new(), interval(SOCKET_REOPEN_INTERVAL));
     loop {
         tokio::select! {
-            accepted = listener.accept(), if connections.len() < CONTAINER_CONNECTIONS_MAX => {
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
                 connections.push(handle_job_lock_request(accepted?.0, requests_tx, callers));
             }
             Some(_) = connections.next() => {}
@@ -84,14 +84,10 @@ async fn handle_job_lock_request(
     requests_tx: &mpsc::Sender<locks::HolderRequest>,
     callers: &StandInCallerTracker,
 ) -> Option<()> {
-    let query = timeout(
-        CONTAINER_REQUEST_TIMEOUT,
-        JobOrStandInRequest::receive(&mut container),
-    )
-    .await;
+    let query = timeout(REQUEST_TIMEOUT, ContainerRequest::receive(&mut container)).await;
     let reply = match query.ok()?.ok()? {
-        JobOrStandInRequest::Lock(request) => request_job_lock(request, requests_tx).await?,
-        JobOrStandInRequest::MayExit { service, .. } => {
+        ContainerRequest::Lock(request) => request_job_lock(request, requests_tx).await?,
+        ContainerRequest::MayExit { service, .. } => {
             if callers.must_serve_after_stop_signal(&service).await {
                 AgentReply::Held(format!("a caller of {service} may be stopping"))
             } else {

@@ -47,7 +47,7 @@ pub(super) fn add_deploy_warnings<'a>(
                 .iter()
                 .filter(|status| is_deploy_unfinished(status));
             let remedy = if unfinished.all(|status| is_dropped(status)) {
-                dropped_host_cleanup_advice(status)
+                cleanup_advice(status)
             } else {
                 "deploy again, either with a fix or from the last working revision".to_owned()
             };
@@ -67,7 +67,7 @@ pub(super) fn add_deploy_warnings<'a>(
         for status in others {
             if let Some(mut problem) = not_running_warning(status, is_reported) {
                 if is_dropped(status) {
-                    problem = problem.with_remedy(dropped_host_cleanup_advice(status));
+                    problem = problem.with_remedy(cleanup_advice(status));
                 }
                 document.problems.push(problem.into());
             }
@@ -76,7 +76,7 @@ pub(super) fn add_deploy_warnings<'a>(
     in_transition
 }
 
-fn dropped_host_cleanup_advice(ServiceStatus { host, project, .. }: &ServiceStatus) -> String {
+fn cleanup_advice(ServiceStatus { host, project, .. }: &ServiceStatus) -> String {
     format!(
         "{project} no longer uses {host}; to clear that host, list it as `HOST: []` in \
          sidecar.yaml for one `sidecar up` or `down`"
@@ -96,12 +96,9 @@ fn describe_deploy(
 }
 
 fn is_deploy_unfinished(status: &ServiceStatus) -> bool {
-    status
-        .difference_unless_deploy_pending()
-        .is_some_and(|difference| {
-            status.progress == DeployProgress::Pending
-                || difference.kind == DifferenceKind::Outdated
-        })
+    status.settled_difference().is_some_and(|difference| {
+        status.progress == DeployProgress::Pending || difference.kind == DifferenceKind::Outdated
+    })
 }
 
 /// Describes which revision each service runs on which hosts. Services whose deploy is unfinished
@@ -134,7 +131,7 @@ fn not_running_warning(
     status: &ServiceStatus,
     is_reported: &dyn Fn(&str) -> bool,
 ) -> Option<Problem> {
-    let difference = status.difference_or_warning_to_show()?;
+    let difference = status.problem_to_show()?;
     if difference.container.as_deref().is_some_and(is_reported) {
         return None;
     }

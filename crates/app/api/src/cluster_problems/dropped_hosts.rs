@@ -11,16 +11,13 @@
 
 use deploy_state::ServiceStatus;
 
-use super::host_report::HostProblemsAndDeploysReport;
+use super::host_report::HostProblemReport;
 
 /// The reports of some hosts, each with the name of its host.
-pub(super) type HostReports<'a> = [(&'a str, &'a HostProblemsAndDeploysReport)];
+pub(super) type HostReports<'a> = [(&'a str, &'a HostProblemReport)];
 
 /// Returns whether the host that reported `status` has been removed from the status's project.
-pub(super) fn is_host_removed_from_project(
-    status: &ServiceStatus,
-    reports: &HostReports<'_>,
-) -> bool {
+pub(super) fn is_removed_from_project(status: &ServiceStatus, reports: &HostReports<'_>) -> bool {
     let known_to = |host: &str| {
         let of_host = reports.iter().filter(|(name, _)| *name == host);
         let mut projects = of_host.flat_map(|(_, report)| &report.projects);
@@ -35,10 +32,7 @@ pub(super) fn is_host_removed_from_project(
 
 /// Returns whether a host runs no container of the project to which `status` belongs. `statuses`
 /// are all service statuses of that host.
-pub(super) fn host_runs_no_project_container(
-    status: &ServiceStatus,
-    statuses: &[ServiceStatus],
-) -> bool {
+pub(super) fn runs_no_container(status: &ServiceStatus, statuses: &[ServiceStatus]) -> bool {
     let mut of_project = statuses
         .iter()
         .filter(|other| other.project == status.project);
@@ -47,14 +41,13 @@ pub(super) fn host_runs_no_project_container(
 
 /// Returns the service statuses in a host's report. Statuses that are left over from projects which
 /// no longer use the host are omitted.
-pub(super) fn statuses_of_current_projects<'a>(
-    report: &'a HostProblemsAndDeploysReport,
+pub(super) fn current_statuses<'a>(
+    report: &'a HostProblemReport,
     reports: &HostReports<'_>,
 ) -> Vec<&'a ServiceStatus> {
     let all = report.statuses.iter();
     all.filter(|status| {
-        !(is_host_removed_from_project(status, reports)
-            && host_runs_no_project_container(status, &report.statuses))
+        !(is_removed_from_project(status, reports) && runs_no_container(status, &report.statuses))
     })
     .collect()
 }
@@ -104,10 +97,10 @@ mod tests {
             ..DeployedContainer::default()
         }));
         let answers = records.map(|(host, record)| {
-            let report = HostProblemsAndDeploysReport {
+            let report = HostProblemReport {
                 statuses: record.compare_with_containers(host, &web, false),
                 projects: vec![record.project_hosts()],
-                ..HostProblemsAndDeploysReport::default()
+                ..HostProblemReport::default()
             };
             (host.to_owned(), HostReportResponse::Report(report))
         });

@@ -4,16 +4,16 @@ use deploy_state::{ProjectHosts, ServiceStatus};
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
-use super::releases::ServiceRelease;
+use super::versions::ServiceVersion;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HostProblemsAndDeploysReport {
+pub struct HostProblemReport {
     pub(super) problems: Vec<Problem>,
     /// The image and revision of each service that the host runs; `None` if its Docker daemon did
     /// not respond.
     #[serde(rename = "releases")]
-    pub(super) releases: Option<Vec<ServiceRelease>>,
+    pub(super) versions: Option<Vec<ServiceVersion>>,
     pub(super) statuses: Vec<ServiceStatus>,
     pub(super) projects: Vec<ProjectHosts>,
 }

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use catalog::Service;
+use catalog::InstanceRecord;
 use problem::Problem;
 use routes::RoutingView;
 use sys::text::format_list_up_to;
@@ -16,7 +16,7 @@ use crate::schema::{ServiceConditionInputs, TrafficSummary};
 /// stopped on purpose.
 const STOPPED_WITH_HOST_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of departed hosts that get a problem, and of services named in each problem.
-const DEPARTED_HOSTS_REPORTED_MAX: usize = 16;
+const REPORTED_HOSTS_MAX: usize = 16;
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
 /// A host that left the cluster while it ran the last instances of some services.
@@ -37,20 +37,18 @@ impl LeftHost {
         let departed = catalog.departed.values();
         let left = departed.filter(|host| !host.is_dead() && !host.is_forgotten());
         let hosts = left.filter_map(|host| {
-            let records = catalog.hosts.get(&*host.name)?.services();
+            let records = catalog.hosts.get(&*host.name)?.instances();
             let lost = Vec::from_iter(records.filter(|record| {
                 record.updated >= host.since.minus(STOPPED_WITH_HOST_WINDOW)
                     && has_project_or_service_port(record)
                     && by_name
-                        .get_or_insert_with(|| catalog.instances_by_service_name())
+                        .get_or_insert_with(|| catalog.instances_by_service())
                         .get(&*record.name)
                         .is_none_or(|all| all.iter().all(|other| other.is_tombstone()))
             }));
             let called = lost.iter().filter(|record| {
                 let new = || ServiceConditionInputs::new(catalog, &view.routes, &view.host.homes);
-                inputs
-                    .get_or_insert_with(new)
-                    .has_potential_callers_in_project(record)
+                inputs.get_or_insert_with(new).has_potential_callers(record)
             });
             let called_in_project = called.map(|record| record.name.clone()).collect();
             (!lost.is_empty()).then(|| Self {
@@ -59,7 +57,7 @@ impl LeftHost {
                 called_in_project,
             })
         });
-        hosts.take(DEPARTED_HOSTS_REPORTED_MAX).collect()
+        hosts.take(REPORTED_HOSTS_MAX).collect()
     }
 
     /// Returns a failure if one of the services has callers, and otherwise a warning.
@@ -100,7 +98,7 @@ pub(super) fn called_services<'a>(
     called.map(|calls| &*calls.name).collect()
 }
 
-fn has_project_or_service_port(record: &Service) -> bool {
+fn has_project_or_service_port(record: &InstanceRecord) -> bool {
     record.tags.is_in_compose_project()
         || record.port_list().iter().any(|port| port.service_port > 0)
 }

@@ -5,7 +5,7 @@ use deploy_state::ServiceStatus;
 use problem::{Problem, Severity};
 use sys::text::format_list_up_to;
 
-use super::{deploy_warnings, dropped_hosts, host_report::HostProblemsAndDeploysReport, releases};
+use super::{deploy_warnings, dropped_hosts, host_report::HostProblemReport, versions};
 use crate::schema::{ClusterProblem, ClusterProblems};
 
 /// Maximum number of problems listed for one host, and for the whole cluster. If there are more,
@@ -17,7 +17,7 @@ const HOSTS_IN_MESSAGE_MAX: usize = 4;
 
 #[derive(Debug)]
 pub(super) enum HostReportResponse {
-    Report(HostProblemsAndDeploysReport),
+    Report(HostProblemReport),
     Silent,
     /// The host's version does not support the query.
     Unsupported,
@@ -44,10 +44,10 @@ pub(super) fn merge_reports(
             reports.push((host.as_str(), report));
             running.extend(
                 report
-                    .releases
+                    .versions
                     .iter()
                     .flatten()
-                    .map(|release| (host.as_str(), release)),
+                    .map(|version| (host.as_str(), version)),
             );
         }
     }
@@ -64,10 +64,10 @@ pub(super) fn merge_reports(
     let statuses = Vec::from_iter(
         reports
             .iter()
-            .flat_map(|(_, report)| dropped_hosts::statuses_of_current_projects(report, &reports)),
+            .flat_map(|(_, report)| dropped_hosts::current_statuses(report, &reports)),
     );
     let is_dropped =
-        |status: &ServiceStatus| dropped_hosts::is_host_removed_from_project(status, &reports);
+        |status: &ServiceStatus| dropped_hosts::is_removed_from_project(status, &reports);
     let is_reported = |id: &str| {
         reports
             .iter()
@@ -76,12 +76,12 @@ pub(super) fn merge_reports(
     };
     let in_transition =
         deploy_warnings::add_deploy_warnings(&statuses, &is_reported, &is_dropped, &mut document);
-    running.retain(|(_, release)| !in_transition.contains(&&*release.image.project));
-    releases::add_release_mismatch_warnings(&running, now, &mut document);
+    running.retain(|(_, version)| !in_transition.contains(&&*version.image.project));
+    versions::add_mismatch_warnings(&running, now, &mut document);
     if let Some(hosts) = hosts_with(|response| {
         matches!(
             response,
-            HostReportResponse::Report(HostProblemsAndDeploysReport { releases: None, .. })
+            HostReportResponse::Report(HostProblemReport { versions: None, .. })
         )
     }) {
         document.notes.push(format!(
@@ -100,7 +100,7 @@ pub(super) fn merge_reports(
 /// Returns the problems of all hosts other than `own_host`. A problem that several hosts report is
 /// listed once, with all their names. A problem that `own_host` also has is left out.
 fn problems_of_other_hosts(
-    reports: &[(&str, &HostProblemsAndDeploysReport)],
+    reports: &[(&str, &HostProblemReport)],
     own_host: &str,
 ) -> Vec<ClusterProblem> {
     let own = reports.iter().find(|(host, _)| *host == own_host);
@@ -133,10 +133,10 @@ mod tests {
     #[test]
     fn each_problem_is_listed_once_and_an_older_agent_is_not_silent() {
         let report = |problems: &[&Problem]| {
-            HostReportResponse::Report(HostProblemsAndDeploysReport {
+            HostReportResponse::Report(HostProblemReport {
                 problems: problems.iter().copied().cloned().collect(),
-                releases: Some(Vec::new()),
-                ..HostProblemsAndDeploysReport::default()
+                versions: Some(Vec::new()),
+                ..HostProblemReport::default()
             })
         };
         let [everywhere, twice] =

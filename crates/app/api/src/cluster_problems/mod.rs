@@ -16,7 +16,7 @@ mod dropped_hosts;
 mod host_report;
 mod left_hosts;
 mod merge;
-mod releases;
+mod versions;
 
 use std::{
     collections::BTreeSet,
@@ -28,9 +28,7 @@ use cluster_state::{
     member_meta,
     peer_query::{self, QueryTopic},
 };
-use deploy_state::{
-    DOCKER_STATUS_QUERY_TIMEOUT, DOCKER_TIMEOUT_DURING_DEPLOY, DeployStore, ServiceStatus,
-};
+use deploy_state::{DEPLOY_QUERY_TIMEOUT, DeployStore, STATUS_QUERY_TIMEOUT, ServiceStatus};
 use docker::DockerClient;
 use futures_util::future::join_all;
 use memberlist::{Handle, PeerRequestErrorKind};
@@ -45,8 +43,8 @@ use tokio::{
 use traffic::{ClusterTrafficCollector, TrafficQuery};
 
 use self::{
-    host_report::HostProblemsAndDeploysReport, left_hosts::LeftHost, merge::HostReportResponse,
-    releases::ServiceRelease,
+    host_report::HostProblemReport, left_hosts::LeftHost, merge::HostReportResponse,
+    versions::ServiceVersion,
 };
 use crate::{
     explain::DockerSettings,
@@ -58,14 +56,14 @@ use crate::{
 const MEMBER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of services whose deploy status a host includes in its report. Services that
 /// differ from their last deploy take priority.
-const DEPLOY_STATUSES_PER_REPORT_MAX: usize = 256;
+const REPORTED_STATUSES_MAX: usize = 256;
 /// How long the merged list of problems is cached, per host in the cluster.
 ///
 /// Each refresh queries every member. Scaling the cache time with the cluster's size therefore
 /// keeps the rate of queries constant, however many clients or hosts there are.
-const PROBLEMS_CACHE_TTL_PER_HOST: Duration = Duration::from_millis(40);
+const CACHE_TTL_PER_HOST: Duration = Duration::from_millis(40);
 
-/// Query for another agent's [`HostProblemsAndDeploysReport`].
+/// Query for another agent's [`HostProblemReport`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct HostReportQuery {
     /// Maximum number of problems in the response.
@@ -78,7 +76,7 @@ pub struct HostReportQuery {
 impl peer_query::PeerQuery for HostReportQuery {
     const TOPIC: QueryTopic = QueryTopic::Problems;
     const TIMEOUT: Duration = MEMBER_RESPONSE_TIMEOUT;
-    type Response = HostProblemsAndDeploysReport;
+    type Response = HostProblemReport;
 }
 
 /// Queries the other members for their problems, and responds to their queries.
@@ -96,10 +94,10 @@ impl ClusterProblemCollector {
     pub async fn with_saved_deploy_records(
         gossip: Handle,
         views_rx: watch::Receiver<Arc<RoutingView>>,
-        engine: Option<DockerSettings>,
+        daemon: Option<DockerSettings>,
         directory: StateDirectory,
     ) -> Self {
-        let docker = engine.map(|engine| DockerClient::new(engine.endpoint, engine.resolver));
+        let docker = daemon.map(|daemon| DockerClient::new(daemon.endpoint, daemon.resolver));
         Self {
             gossip,
             deploys: DeployStore::load(views_rx.clone(), docker, directory).await,
@@ -110,10 +108,7 @@ impl ClusterProblemCollector {
 
     /// Returns this host's report. A problem whose details may contain a secret is reduced to its
     /// headline.
-    pub async fn build_local_host_report(
-        &self,
-        query: &HostReportQuery,
-    ) -> HostProblemsAndDeploysReport {
+    pub async fn build_local_host_report(&self, query: &HostReportQuery) -> HostProblemReport {
         let project = query.project.as_deref();
         let images = async {
             if project.is_some() {
@@ -125,18 +120,18 @@ impl ClusterProblemCollector {
         let (images, statuses) = tokio::join!(
             images,
             self.deploys
-                .compare_with_containers(project, DOCKER_STATUS_QUERY_TIMEOUT)
+                .compare_with_containers(project, STATUS_QUERY_TIMEOUT)
         );
         let records = self.deploys.records().await;
-        let releases = images.zip(statuses.as_ref()).map(|(images, statuses)| {
+        let versions = images.zip(statuses.as_ref()).map(|(images, statuses)| {
             images
                 .into_iter()
-                .map(|image| ServiceRelease::new(image, &records, statuses))
+                .map(|image| ServiceVersion::new(image, &records, statuses))
                 .collect()
         });
         let mut statuses = statuses.unwrap_or_default();
         statuses.sort_by_key(|status| status.difference.is_none() && status.warning.is_none());
-        statuses.truncate(DEPLOY_STATUSES_PER_REPORT_MAX);
+        statuses.truncate(REPORTED_STATUSES_MAX);
         let problems = problem::current_problems()
             .into_iter()
             .take(query.problems.min(merge::PROBLEMS_PER_HOST_MAX));
@@ -147,9 +142,9 @@ impl ClusterProblemCollector {
                 .with_command("sidecar doctor"),
             None => problem,
         };
-        HostProblemsAndDeploysReport {
+        HostProblemReport {
             problems: problems.map(conceal).collect(),
-            releases,
+            versions,
             statuses,
             projects: self.deploys.project_hosts(project).await,
         }
@@ -169,7 +164,7 @@ impl ClusterProblemCollector {
         let document = encode(&problems);
         *latest = Some((
             document.clone(),
-            Instant::now() + PROBLEMS_CACHE_TTL_PER_HOST.mul_f64(hosts as f64),
+            Instant::now() + CACHE_TTL_PER_HOST.mul_f64(hosts as f64),
         ));
         document
     }
@@ -237,7 +232,7 @@ impl ClusterProblemCollector {
         };
         let (own, peers) = tokio::join!(
             self.deploys
-                .compare_with_containers(Some(project), DOCKER_TIMEOUT_DURING_DEPLOY),
+                .compare_with_containers(Some(project), DEPLOY_QUERY_TIMEOUT),
             peers
         );
         let of_peers = peers.into_iter().flat_map(|(_, report)| report.statuses);
@@ -252,16 +247,16 @@ impl ClusterProblemCollector {
     pub(crate) async fn local_deploy_statuses(&self) -> Vec<ServiceStatus> {
         let statuses = self
             .deploys
-            .compare_with_containers(None, DOCKER_STATUS_QUERY_TIMEOUT)
+            .compare_with_containers(None, STATUS_QUERY_TIMEOUT)
             .await;
-        let own = HostProblemsAndDeploysReport {
+        let own = HostProblemReport {
             statuses: statuses.unwrap_or_default(),
             projects: self.deploys.project_hosts(None).await,
-            ..HostProblemsAndDeploysReport::default()
+            ..HostProblemReport::default()
         };
         let missing = own.statuses.iter().filter(|status| {
-            status.difference_unless_deploy_pending().is_some()
-                && dropped_hosts::host_runs_no_project_container(status, &own.statuses)
+            status.settled_difference().is_some()
+                && dropped_hosts::runs_no_container(status, &own.statuses)
         });
         let projects = BTreeSet::from_iter(missing.map(|status| status.project.as_str()));
         let asked = Vec::from_iter(
@@ -273,16 +268,13 @@ impl ClusterProblemCollector {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let mut reports = Vec::from_iter(peers.iter().map(|(host, report)| (&**host, report)));
         reports.push((&own_name, &own));
-        let current = dropped_hosts::statuses_of_current_projects(&own, &reports);
+        let current = dropped_hosts::current_statuses(&own, &reports);
         current.into_iter().cloned().collect()
     }
 
     /// Queries the other hosts of a project's last deploy. Returns the name and report of each one
     /// that responds.
-    async fn query_project_peers(
-        &self,
-        project: &str,
-    ) -> Vec<(String, HostProblemsAndDeploysReport)> {
+    async fn query_project_peers(&self, project: &str) -> Vec<(String, HostProblemReport)> {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let known = self.deploys.project_hosts(Some(project)).await.pop();
         let hosts = known.unwrap_or_default().of_last_deploy;
@@ -311,7 +303,7 @@ mod tests {
         assert_messages_round_trip::<HostReportQuery>(recorded_gossip_messages(
             "problems-question",
         ));
-        assert_messages_round_trip::<HostProblemsAndDeploysReport>(recorded_gossip_messages(
+        assert_messages_round_trip::<HostProblemReport>(recorded_gossip_messages(
             "problems-answer",
         ));
     }

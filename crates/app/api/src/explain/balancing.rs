@@ -5,11 +5,11 @@ use catalog::StickyMode;
 use problem::{DiagnosticStep, Problem};
 use sys::text::format_list_up_to;
 
-use super::{ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX};
+use super::{ExplainContext, LIST_ITEMS_MAX};
 use crate::schema::{Endpoint, Host, HostKind, HostState, Instance, Route};
 
 /// Version prefixes of the releases that do not support the load-balancing labels.
-const VERSIONS_WITHOUT_LOAD_BALANCING: [&str; 3] = ["0.1.", "0.2.", "0.3."];
+const UNSUPPORTED_RELEASES: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 /// Reports the effect of the load-balancing labels on a route.
 pub(super) fn route_balancing_steps(
@@ -52,10 +52,7 @@ pub(super) fn route_balancing_steps(
             .filter(|instance| instance.sticky != balancing.sticky)
             .peekable();
         if differing.peek().is_some() {
-            let ids = format_list_up_to(
-                differing.map(|instance| &instance.id),
-                ITEMS_PER_EXPLANATION_LIST_MAX,
-            );
+            let ids = format_list_up_to(differing.map(|instance| &instance.id), LIST_ITEMS_MAX);
             let mixed =
                 Problem::warning("sticky", format!("Sticky={sticky} also applies to {ids}"))
                     .with_cause("the oldest instance with the label decides")
@@ -86,7 +83,7 @@ pub(super) fn route_balancing_steps(
         && existing.all(|instance| instance.backup)
         && route.silent.is_empty()
     {
-        steps.push(routes::only_backup_instances_problem(&route.service).into());
+        steps.push(routes::only_backups_problem(&route.service).into());
     }
     if balancing.closes {
         steps.push(DiagnosticStep::ok(
@@ -100,12 +97,12 @@ pub(super) fn route_balancing_steps(
 
 /// Like `route_balancing_steps`, for all routes of an instance's service. Also warns if the
 /// instance is a backup that gets all traffic.
-pub(super) fn instance_load_balancing_steps(
+pub(super) fn instance_balancing_steps(
     instance: &Instance,
     context: &ExplainContext,
 ) -> Vec<DiagnosticStep> {
     let mut steps = Vec::new();
-    for route in routes_of(instance, context).take(ITEMS_PER_EXPLANATION_LIST_MAX) {
+    for route in routes_of(instance, context).take(LIST_ITEMS_MAX) {
         if instance.backup && contains_instance(&route.endpoints, instance) {
             let serving = Problem::warning("backup", "it is a backup, and gets all traffic");
             steps.push(serving.with_cause("no primary is healthy").into());
@@ -155,7 +152,7 @@ fn is_session_cookie(cookie: &str) -> bool {
 fn outdated_hosts_step(context: &ExplainContext) -> Option<DiagnosticStep> {
     let is_older = |host: &&Host| {
         host.kind == HostKind::GoSidecar
-            || VERSIONS_WITHOUT_LOAD_BALANCING
+            || UNSUPPORTED_RELEASES
                 .iter()
                 .any(|older| host.agent_version.starts_with(older))
     };
@@ -170,7 +167,7 @@ fn outdated_hosts_step(context: &ExplainContext) -> Option<DiagnosticStep> {
             "hosts",
             format!(
                 "Sticky, SidecarBackup and OnUnhealthy have no effect on {}",
-                format_list_up_to(names, ITEMS_PER_EXPLANATION_LIST_MAX)
+                format_list_up_to(names, LIST_ITEMS_MAX)
             ),
         )
         .with_cause("agents before 0.4.0 send their clients to any healthy instance")
@@ -190,6 +187,6 @@ fn describe_endpoints(endpoints: &[Endpoint]) -> String {
         endpoints
             .iter()
             .map(|endpoint| format!("{} at {}", endpoint.id, endpoint.hostname)),
-        ITEMS_PER_EXPLANATION_LIST_MAX,
+        LIST_ITEMS_MAX,
     )
 }

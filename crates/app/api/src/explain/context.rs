@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, time::Duration};
 use api_types::selection::{select_by_id, select_by_name};
 use discovery::{
     SourceName,
-    docker::{ContainerAnnouncementDiagnosis, EngineEndpoint, ServiceNaming, diagnose_containers},
+    docker::{ContainerDiagnosis, DaemonEndpoint, ServiceNaming, diagnose_containers},
 };
 
 use net::resolver::Resolver;
 use problem::{DiagnosticStep, FindingStatus, Problem, ProblemCode};
 
-use super::{DOCTOR_COMMAND, ITEMS_PER_EXPLANATION_LIST_MAX, parse_port, problem_to_step};
+use super::{DOCTOR_COMMAND, LIST_ITEMS_MAX, parse_port, problem_to_step};
 use crate::schema::{
     BuiltinProxyStats, CheckStatus, HealthCheckFailures, Homes, Host, Instance,
     LocalStatusResponse, Overview, Route, Routes, SourceStatus,
@@ -32,11 +32,11 @@ pub struct ExplainContext {
     pub local: LocalStatusResponse,
     pub proxy: BuiltinProxyStats,
     /// Descriptions of the failed health checks of the selected instances on other hosts (see
-    /// [`ExplainContext::remote_instances_matching_subject`]).
+    /// [`ExplainContext::remote_instances`]).
     pub failures: HealthCheckFailures,
     /// Containers of this host. Needed only if no instance matches the name or ID to explain (see
     /// [`ExplainContext::is_unknown_subject`]).
-    pub containers: Vec<ContainerAnnouncementDiagnosis>,
+    pub containers: Vec<ContainerDiagnosis>,
     /// The IDs of the instances that come from a static file.
     pub static_ids: BTreeSet<String>,
 }
@@ -44,7 +44,7 @@ pub struct ExplainContext {
 /// Settings for querying a host's Docker daemon.
 #[derive(Debug, Clone)]
 pub struct DockerSettings {
-    pub endpoint: EngineEndpoint,
+    pub endpoint: DaemonEndpoint,
     pub naming: ServiceNaming,
     pub resolver: Resolver,
 }
@@ -52,7 +52,7 @@ pub struct DockerSettings {
 impl DockerSettings {
     /// Lists all containers. Returns an empty list if the Docker daemon does not respond; the
     /// Docker discovery source already reports that problem.
-    pub async fn list_containers(&self) -> Vec<ContainerAnnouncementDiagnosis> {
+    pub async fn list_containers(&self) -> Vec<ContainerDiagnosis> {
         let listing = diagnose_containers(
             &self.endpoint,
             &self.naming,
@@ -77,7 +77,7 @@ impl ExplainContext {
         }
         if named.is_empty()
             && parse_port(subject).is_none()
-            && let [name] = self.project_qualified_service_names(subject)[..]
+            && let [name] = self.qualified_names(subject)[..]
         {
             named = self.instances_matching_subject(name);
         }
@@ -89,7 +89,7 @@ impl ExplainContext {
 
     /// Returns the full `PROJECT/SERVICE` names of the services whose Compose service name is
     /// `short_name`. Removed services are returned only if there are no others.
-    pub(super) fn project_qualified_service_names(&self, short_name: &str) -> Vec<&str> {
+    pub(super) fn qualified_names(&self, short_name: &str) -> Vec<&str> {
         let mut instances = Vec::from_iter(&self.instances);
         instances.retain(|instance| instance.compose_service_name() == Some(short_name));
         if !instances
@@ -104,7 +104,7 @@ impl ExplainContext {
     }
 
     /// Returns the instances that match `subject` and whose health checks run on other hosts.
-    pub fn remote_instances_matching_subject(&self, subject: &str) -> Vec<&Instance> {
+    pub fn remote_instances(&self, subject: &str) -> Vec<&Instance> {
         let mut selected = self.instances_matching_subject(subject);
         selected.retain(|instance| !self.is_announced_locally(instance));
         selected
@@ -172,7 +172,7 @@ impl ExplainContext {
 
     /// Returns the problem that says that other hosts cannot connect to this agent's advertised
     /// address, if the agent currently has it.
-    pub(super) fn unreachable_advertised_address_problem(&self) -> Option<&Problem> {
+    pub(super) fn reachability_problem(&self) -> Option<&Problem> {
         let mut problems = self.local.problems.iter();
         problems.find(|problem| problem.part == "address")
     }
@@ -197,7 +197,7 @@ impl ExplainContext {
         let problems =
             problems.filter(|problem| problem.part == part && problem.subject == subject);
         problems
-            .take(ITEMS_PER_EXPLANATION_LIST_MAX)
+            .take(LIST_ITEMS_MAX)
             .map(|problem| problem_to_step(step, state, problem))
             .collect()
     }
@@ -205,7 +205,7 @@ impl ExplainContext {
     /// Returns the agent's current problems for the component `part` and for `subject`, as
     /// explanation steps. If there are none, returns one step for `fallback`. In both cases the
     /// steps take their name and their state (warning or failure) from `fallback`.
-    pub(super) fn reported_problem_steps_or_fallback(
+    pub(super) fn problem_steps_or_fallback(
         &self,
         part: &str,
         subject: &str,
@@ -233,7 +233,7 @@ impl ExplainContext {
         let part =
             SourceName::from_name(name).map_or(name, |source| source.problem_component_name());
         let fallback = Problem::warning("source", what).with_cause(error);
-        self.reported_problem_steps_or_fallback(part, "", fallback.with_command(DOCTOR_COMMAND))
+        self.problem_steps_or_fallback(part, "", fallback.with_command(DOCTOR_COMMAND))
     }
 
     /// Returns steps for the peers that this host cannot connect to, limited to those that match
@@ -250,11 +250,7 @@ impl ExplainContext {
             let (own, peer) = (&self.overview.hostname, &path.peer);
             let what = format!("{own} cannot connect to {peer} at {}", path.address);
             let fallback = Problem::failed("network", what).with_cause(&path.reason);
-            self.reported_problem_steps_or_fallback(
-                "network",
-                peer,
-                fallback.with_command(DOCTOR_COMMAND),
-            )
+            self.problem_steps_or_fallback("network", peer, fallback.with_command(DOCTOR_COMMAND))
         });
         steps.map(|step| DiagnosticStep { state, ..step }).collect()
     }
@@ -291,7 +287,7 @@ impl ExplainContext {
                 }
             }
         }
-        steps.truncate(ITEMS_PER_EXPLANATION_LIST_MAX);
+        steps.truncate(LIST_ITEMS_MAX);
         steps
     }
 }

@@ -59,7 +59,7 @@ pub(super) fn explain_instance(
         context,
     ));
     let is_late = is_routed_while_late(instance, context);
-    let is_fallback = project::serves_as_unhealthy_fallback(instance, context);
+    let is_fallback = project::is_unhealthy_fallback(instance, context);
     if is_late || is_fallback {
         for step in steps
             .iter_mut()
@@ -99,7 +99,7 @@ pub(super) fn explain_instance(
     steps.extend(unresponsive_hosts::unresponsive_host_instance_steps(
         instance, context,
     ));
-    steps.extend(balancing::instance_load_balancing_steps(instance, context));
+    steps.extend(balancing::instance_balancing_steps(instance, context));
     let mut part = section_from_steps(display_name(instance), steps);
     // A backup instance that is on standby gets no traffic, so it does not count as routed. If it
     // did, the service would look routed even when this host cannot reach the primary instance.
@@ -393,7 +393,7 @@ fn host_membership_step(instance: &Instance, context: &ExplainContext) -> Diagno
     };
     let mut what = format!("{name} at {address} {verb} {}", host.state);
     if host.state == HostState::Alive {
-        return match context.unreachable_advertised_address_problem() {
+        return match context.reachability_problem() {
             Some(problem) if context.is_announced_locally(instance) => {
                 problem_to_step("host", FindingStatus::Warning, problem)
             }
@@ -439,7 +439,7 @@ fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Diag
     // A port whose address is valid only on its own host needs a tunnel for other hosts to reach
     // it. Warn about a missing tunnel only for a local instance. For a remote instance, the missing
     // tunnel is already reported as the reason for its exclusion from the route.
-    if context.is_announced_locally(instance) && instance.has_untunnelled_private_port() {
+    if context.is_announced_locally(instance) && instance.has_untunnelled_port() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
             .with_cause("its port is not published, and without a gossip key there is no tunnel");
         steps.push(DiagnosticStep::from(if context.overview.is_single_host() {
@@ -457,7 +457,7 @@ fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Diag
     for report in reports.filter(|report| report.id == instance.id) {
         let what = format!("{} cannot connect to {}", report.peer, report.endpoint);
         let fallback = Problem::warning("ports", what).with_cause(&report.reason);
-        steps.extend(context.reported_problem_steps_or_fallback(
+        steps.extend(context.problem_steps_or_fallback(
             "services",
             &instance.id,
             fallback.with_command(DOCTOR_COMMAND),
@@ -522,7 +522,7 @@ fn route_exclusion_steps(instance: &Instance, context: &ExplainContext) -> Vec<D
         let fallback = Problem::warning("route", format!("{port} would not route to it"))
             .with_cause(&exclusion.explanation)
             .with_command(format!("sidecar explain {port}"));
-        context.reported_problem_steps_or_fallback("route", &instance.id, fallback)
+        context.problem_steps_or_fallback("route", &instance.id, fallback)
     });
     steps.collect()
 }
@@ -572,7 +572,7 @@ fn instance_route_steps(
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
     }) {
         let fallback = unrouted.with_cause(&exclusion.explanation);
-        return context.reported_problem_steps_or_fallback("route", &instance.id, fallback);
+        return context.problem_steps_or_fallback("route", &instance.id, fallback);
     }
     vec![DiagnosticStep::from(
         match context.waiting_for_startup_reason() {

@@ -5,7 +5,7 @@ use problem::{DiagnosticStep, FindingStatus};
 use crate::schema::{GuestPort, GuestStatus, PortState};
 
 /// Reports the localhost ports on which `sidecar connect` offers the service's port `number`.
-pub(super) fn forwarded_localhost_port_steps(
+pub(super) fn forwarded_port_steps(
     guest: &GuestStatus,
     service: &str,
     number: u16,
@@ -42,14 +42,12 @@ pub(super) fn forwarded_localhost_port_steps(
                 )
             }
         });
-    downgrade_failures_if_any_served(steps.collect())
+    downgrade_partial_failures(steps.collect())
 }
 
 /// Turns the failed steps into warnings if any other step has not failed. Each step describes one
 /// port, so the service is then still reachable at some port.
-pub(super) fn downgrade_failures_if_any_served(
-    mut steps: Vec<DiagnosticStep>,
-) -> Vec<DiagnosticStep> {
+pub(super) fn downgrade_partial_failures(mut steps: Vec<DiagnosticStep>) -> Vec<DiagnosticStep> {
     if steps.iter().any(|step| step.state != FindingStatus::Failed) {
         for step in &mut steps {
             step.state = step.state.min(FindingStatus::Warning);

@@ -26,7 +26,7 @@ mod unresponsive_hosts;
 use std::collections::BTreeSet;
 
 use problem::{DiagnosticStep, FindingStatus, Problem};
-use routes::PROXY_MODE_PROBLEM_COMPONENT;
+use routes::PROXY_MODE_COMPONENT;
 use sys::text::pluralize;
 
 pub use self::{
@@ -40,7 +40,7 @@ use crate::schema::{Explanation, ExplanationSection};
 const INSTANCES_EXPLAINED_MAX: usize = 50;
 /// Maximum number of items, such as endpoints, port conflicts or problems, in one list of an
 /// explanation.
-const ITEMS_PER_EXPLANATION_LIST_MAX: usize = 16;
+const LIST_ITEMS_MAX: usize = 16;
 /// The command that diagnoses a host.
 const DOCTOR_COMMAND: &str = "sidecar doctor";
 
@@ -63,8 +63,8 @@ pub fn explain(subject: &str, context: &ExplainContext) -> Explanation {
     }
     if let Some(first) = selected.first() {
         let modes = context.current_problems_as_steps(
-            (PROXY_MODE_PROBLEM_COMPONENT, &first.name),
-            PROXY_MODE_PROBLEM_COMPONENT,
+            (PROXY_MODE_COMPONENT, &first.name),
+            PROXY_MODE_COMPONENT,
             FindingStatus::Warning,
         );
         parts[0].steps.extend(modes);

@@ -11,14 +11,14 @@ use proxy::builtin::{FaultKind, InstanceFault};
 use routes::{InterceptionMode, PrivatePortReason};
 use sys::text::pluralize;
 
-use super::{DOCTOR_COMMAND, ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX, local_ports};
+use super::{DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, local_ports};
 use crate::schema::{DataPlaneName, Endpoint, Instance, Mode, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
 pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let (plane, port) = (&context.overview.proxy.plane, route.service_port);
     if let Some(guest) = &context.overview.guest {
-        return local_ports::forwarded_localhost_port_steps(
+        return local_ports::forwarded_port_steps(
             guest,
             &route.service,
             port,
@@ -36,7 +36,7 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<D
     let mut steps = match (proxy_port_of(route, context), other) {
         _ if *plane == DataPlaneName::None => {
             let mut steps = companion_steps(route, context);
-            let private = haproxy_api_private_port_steps(route, context);
+            let private = private_port_steps(route, context);
             steps.retain(|step| private.is_empty() || step.state != FindingStatus::Ok);
             steps.extend(private);
             steps
@@ -62,7 +62,7 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<D
             let fallback = Problem::failed("proxy", what).with_cause(
                 cause.unwrap_or("the port is not open yet, so try again in a few seconds"),
             );
-            context.reported_problem_steps_or_fallback(
+            context.problem_steps_or_fallback(
                 "services",
                 &port.to_string(),
                 fallback.with_command(DOCTOR_COMMAND),
@@ -72,7 +72,7 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<D
         (None, Some(Some(error))) => {
             let fallback =
                 Problem::failed("proxy", format!("{plane} does not serve {at} correctly"));
-            context.reported_problem_steps_or_fallback(
+            context.problem_steps_or_fallback(
                 plane.as_str(),
                 "",
                 fallback.with_cause(error).with_command(DOCTOR_COMMAND),
@@ -82,11 +82,7 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<D
             let fallback = Problem::failed("proxy", format!("no data plane listens on {at}"))
                 .with_cause("the data plane has not applied the route yet")
                 .with_remedy("try again in a few seconds; if the problem remains");
-            context.reported_problem_steps_or_fallback(
-                "proxy",
-                "",
-                fallback.with_command(DOCTOR_COMMAND),
-            )
+            context.problem_steps_or_fallback("proxy", "", fallback.with_command(DOCTOR_COMMAND))
         }
     };
     if matches!(route.mode, Mode::Tcp | Mode::Udp) && !needs_builtin_proxy(route) {
@@ -136,7 +132,7 @@ fn companion_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticSte
 /// Warns about the route's instances that `sidecar haproxy-api` cannot reach because their port is
 /// private (its address is valid only on the instance's own host). The agent does not know older
 /// companions, so it always warns.
-fn haproxy_api_private_port_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep> {
+fn private_port_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let instances = context.instances.iter();
     let serving =
         instances.filter(|instance| instance.name == route.service && instance.is_alive());
@@ -148,16 +144,14 @@ fn haproxy_api_private_port_steps(route: &Route, context: &ExplainContext) -> Ve
     let private = ports.filter(|(_, port)| {
         route.mode != Mode::Udp && port.service_port == route.service_port && port.private.is_some()
     });
-    let problems = private
-        .take(ITEMS_PER_EXPLANATION_LIST_MAX)
-        .map(|(instance, port)| {
-            let (service, hostname) = (&instance.name, &instance.hostname);
-            let what = format!("`sidecar haproxy-api` does not serve {service} at {hostname}");
-            let problem = Problem::warning("proxy", what);
-            PrivatePortReason::from_private_port_address(&port.ip, port.port)
-                .add_cause_and_remedy(problem)
-                .into()
-        });
+    let problems = private.take(LIST_ITEMS_MAX).map(|(instance, port)| {
+        let (service, hostname) = (&instance.name, &instance.hostname);
+        let what = format!("`sidecar haproxy-api` does not serve {service} at {hostname}");
+        let problem = Problem::warning("proxy", what);
+        PrivatePortReason::from_address(&port.ip, port.port)
+            .add_cause_and_remedy(problem)
+            .into()
+    });
     problems.collect()
 }
 
@@ -211,7 +205,7 @@ fn kernel_error_steps(context: &ExplainContext) -> Vec<DiagnosticStep> {
         "kernel",
         "kernel (BPF) load balancing is unavailable; using the built-in proxy",
     );
-    context.reported_problem_steps_or_fallback(
+    context.problem_steps_or_fallback(
         "kernel",
         "",
         fallback.with_cause(error).with_command(DOCTOR_COMMAND),

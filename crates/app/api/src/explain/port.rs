@@ -4,7 +4,7 @@ use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
 use sys::text::format_list;
 
 use super::{
-    ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX, balancing, loopback,
+    ExplainContext, LIST_ITEMS_MAX, balancing, loopback,
     plane::{self, describe_endpoint},
     rejections, section_from_steps, unresponsive_hosts,
 };
@@ -27,7 +27,7 @@ pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> Expla
     let excluded: Vec<_> = excluded
         .filter(|exclusion| exclusion.service_port == port)
         .collect();
-    let listed = excluded.iter().take(ITEMS_PER_EXPLANATION_LIST_MAX);
+    let listed = excluded.iter().take(LIST_ITEMS_MAX);
     steps.extend(listed.flat_map(|exclusion| excluded_instance_steps(exclusion, context)));
     let claims = context.instances.iter().filter(|instance| {
         instance
@@ -36,7 +36,7 @@ pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> Expla
             && !instance.is_alive()
             && (!instance.is_tombstone() || route.is_none())
     });
-    let claims: Vec<&Instance> = claims.take(ITEMS_PER_EXPLANATION_LIST_MAX).collect();
+    let claims: Vec<&Instance> = claims.take(LIST_ITEMS_MAX).collect();
     for instance in &claims {
         let what = format!(
             "{} is {}",
@@ -79,7 +79,7 @@ pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> Expla
             no_route.with_cause("no instance with this service port is Alive")
         }
         None => {
-            steps.extend(mistaken_instance_port_hint(port, context));
+            steps.extend(mistaken_port_hint(port, context));
             steps.extend(context.discovery_diagnostic_steps(&[&port.to_string()]));
             let no_route = no_route.with_cause("no instance in the cluster has this service port");
             match steps.iter().any(|step| step.fix.is_some()) {
@@ -104,7 +104,7 @@ pub(super) fn port_conflict_steps(claim: &Port, context: &ExplainContext) -> Vec
             && other.service_port == claim.service_port
             && (other.protocol == Transport::Udp) == (claim.kind == Transport::Udp)
     });
-    let listed = conflicts.take(ITEMS_PER_EXPLANATION_LIST_MAX);
+    let listed = conflicts.take(LIST_ITEMS_MAX);
     listed
         .flat_map(|conflict| excluded_instance_steps(conflict, context))
         .collect()
@@ -117,11 +117,7 @@ fn excluded_instance_steps(
     let (service, id, hostname) = (&exclusion.service, &exclusion.id, &exclusion.hostname);
     let what = format!("{service} {id} at {hostname} is excluded");
     let fallback = Problem::warning("excluded", what).with_cause(&exclusion.explanation);
-    context.reported_problem_steps_or_fallback(
-        "route",
-        id,
-        fallback.with_command(explain_command(id)),
-    )
+    context.problem_steps_or_fallback("route", id, fallback.with_command(explain_command(id)))
 }
 
 fn explain_command(id: &str) -> String {
@@ -159,7 +155,7 @@ fn endpoint_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep
 
 /// Reports an instance that itself listens on `port`. The user may have mistaken the instance's own
 /// port for its service port.
-fn mistaken_instance_port_hint(port: u16, context: &ExplainContext) -> Option<DiagnosticStep> {
+fn mistaken_port_hint(port: u16, context: &ExplainContext) -> Option<DiagnosticStep> {
     let listens = |instance: &&Instance| instance.ports.iter().any(|real| real.port == port);
     let mut listening = context.instances.iter().filter(listens);
     let instance = listening.find(|instance| !instance.is_tombstone())?;

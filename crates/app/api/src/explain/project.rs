@@ -5,11 +5,11 @@
 //! the instance.
 
 use problem::{DiagnosticStep, FindingStatus, Problem};
-use routes::{DATA_AT_RISK_PROBLEM_COMPONENT, REDEPLOY_REMEDY, departed_home_remedy};
+use routes::{DATA_AT_RISK_COMPONENT, REDEPLOY_REMEDY, departed_home_remedy};
 use sys::text::{format_list_up_to, format_timestamp_millis, pluralize};
 
 use super::{
-    DOCTOR_COMMAND, ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX, balancing, local_ports,
+    DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, balancing, local_ports,
     plane::describe_endpoint, rejections,
 };
 use crate::{
@@ -23,17 +23,17 @@ pub(super) fn compose_name_port_steps(instance: &Instance) -> Vec<DiagnosticStep
     let Some(project) = &instance.project else {
         return Vec::new();
     };
-    let what = match instance.private_ports_behind_stand_ins().next() {
+    let what = match instance.ports_behind_stand_ins().next() {
         None => "it declares no port, and its agent has seen none that other containers can reach"
             .to_owned(),
         Some(_) => {
             let addresses = instance
-                .private_ports_behind_stand_ins()
+                .ports_behind_stand_ins()
                 .map(|port| format_named_port(instance, port));
             format!(
                 "project {} calls it at {}",
                 project.name,
-                format_list_up_to(addresses, ITEMS_PER_EXPLANATION_LIST_MAX)
+                format_list_up_to(addresses, LIST_ITEMS_MAX)
             )
         }
     };
@@ -77,7 +77,7 @@ pub(super) fn data_home_steps(
                 .into(),
         });
         steps.extend(context.current_problems_as_steps(
-            (DATA_AT_RISK_PROBLEM_COMPONENT, ""),
+            (DATA_AT_RISK_COMPONENT, ""),
             "data",
             FindingStatus::Warning,
         ));
@@ -94,7 +94,7 @@ pub(super) fn data_home_steps(
         FindingStatus::Warning
     };
     steps.extend(context.current_problems_as_steps(
-        (DATA_AT_RISK_PROBLEM_COMPONENT, service),
+        (DATA_AT_RISK_COMPONENT, service),
         "data",
         state,
     ));
@@ -108,7 +108,7 @@ pub(super) fn data_home_steps(
 
 /// Whether the instance gets connections under its Compose service name although its health check
 /// does not pass. That happens while the service has no healthy instance.
-pub(super) fn serves_as_unhealthy_fallback(instance: &Instance, context: &ExplainContext) -> bool {
+pub(super) fn is_unhealthy_fallback(instance: &Instance, context: &ExplainContext) -> bool {
     let routes = context.routes.named_routes.iter();
     let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));
     matches!(
@@ -124,29 +124,24 @@ pub(super) fn compose_name_routing_steps(
     instance: &Instance,
     context: &ExplainContext,
 ) -> Vec<DiagnosticStep> {
-    let ports = instance
-        .private_ports_behind_stand_ins()
-        .take(ITEMS_PER_EXPLANATION_LIST_MAX);
-    let mut steps = Vec::from_iter(
-        ports.flat_map(|port| routing_steps_for_compose_port(instance, port, context)),
-    );
+    let ports = instance.ports_behind_stand_ins().take(LIST_ITEMS_MAX);
+    let mut steps =
+        Vec::from_iter(ports.flat_map(|port| compose_port_steps(instance, port, context)));
     if steps.is_empty() {
         return steps;
     }
     let stand_in = context.proxy.stand_ins.get(&instance.name);
     if let (Some(guest), None) = (&context.overview.guest, stand_in) {
-        let ports = instance
-            .private_ports_behind_stand_ins()
-            .take(ITEMS_PER_EXPLANATION_LIST_MAX);
+        let ports = instance.ports_behind_stand_ins().take(LIST_ITEMS_MAX);
         let served = |port: &Port| {
-            local_ports::forwarded_localhost_port_steps(
+            local_ports::forwarded_port_steps(
                 guest,
                 &instance.name,
                 port.port,
                 port.kind == Transport::Udp,
             )
         };
-        steps.extend(local_ports::downgrade_failures_if_any_served(
+        steps.extend(local_ports::downgrade_partial_failures(
             ports.flat_map(served).collect(),
         ));
         return steps;
@@ -178,7 +173,7 @@ pub(super) fn compose_name_routing_steps(
     steps
 }
 
-fn routing_steps_for_compose_port(
+fn compose_port_steps(
     instance: &Instance,
     port: &Port,
     context: &ExplainContext,
@@ -213,11 +208,7 @@ fn routing_steps_for_compose_port(
     }
     let unrouted = Problem::failed("route", format!("{address} does not route to it"));
     let unrouted = unrouted.with_cause(context.waiting_for_startup_reason().unwrap_or_default());
-    context.reported_problem_steps_or_fallback(
-        "route",
-        &instance.id,
-        unrouted.with_command(DOCTOR_COMMAND),
-    )
+    context.problem_steps_or_fallback("route", &instance.id, unrouted.with_command(DOCTOR_COMMAND))
 }
 
 /// Warns if a route is in `http` mode, but the clients that use it through this host's stand-in do

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::schema::Instance;
-use discovery::docker::ContainerAnnouncementDiagnosis;
+use discovery::docker::ContainerDiagnosis;
 
 fn instance(id: &str, name: &str, hostname: &str, status: &str, service_port: u16) -> Instance {
     read(json!({
@@ -380,7 +380,7 @@ fn unknown_names_and_ports_are_explained() {
 #[test]
 fn unannounced_containers_are_explained() {
     let mut world = world();
-    let diagnosis = |id: &str, name: &str, cause: Option<&str>| ContainerAnnouncementDiagnosis {
+    let diagnosis = |id: &str, name: &str, cause: Option<&str>| ContainerDiagnosis {
         name: name.to_owned(),
         id: id.to_owned(),
         service: "cron-jobs".to_owned(),

@@ -4,13 +4,12 @@
 use std::collections::BTreeSet;
 
 use catalog::GuestScope;
-use discovery::docker::ContainerAnnouncementDiagnosis;
+use discovery::docker::ContainerDiagnosis;
 use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
 use sys::text::{format_list_up_to, suggest::similar_names};
 
 use super::{
-    DOCTOR_COMMAND, ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX, problem_to_step, project,
-    section_from_steps,
+    DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, problem_to_step, project, section_from_steps,
 };
 use crate::schema::ExplanationSection;
 
@@ -21,14 +20,14 @@ pub(super) fn explain_unknown_subject(
     if let Some(ambiguous) = ambiguous_subject_problem(subject, context) {
         return section_from_steps(format!("{subject:?}"), vec![ambiguous.into()]);
     }
-    let is_meant = |candidate: &&ContainerAnnouncementDiagnosis| {
+    let is_meant = |candidate: &&ContainerDiagnosis| {
         [&*candidate.name, &candidate.service, &candidate.id].contains(&subject)
     };
     let containers = context
         .containers
         .iter()
         .filter(is_meant)
-        .take(ITEMS_PER_EXPLANATION_LIST_MAX);
+        .take(LIST_ITEMS_MAX);
     let mut steps = context.discovery_diagnostic_steps(&[subject]);
     // List the steps in this order:
     //
@@ -68,7 +67,7 @@ pub(super) fn explain_unknown_subject(
         }
         _ if only
             .as_ref()
-            .is_some_and(|only| !only.includes_service_or_project(subject)) =>
+            .is_some_and(|only| !only.includes_name(subject)) =>
         {
             Problem::failed("record", "this guest does not see it")
                 .with_cause("no project that its invitation allows runs this service")
@@ -113,7 +112,7 @@ pub(super) fn explain_unknown_subject(
     for service in [subject]
         .into_iter()
         .chain(services.filter(is_short_name))
-        .take(ITEMS_PER_EXPLANATION_LIST_MAX)
+        .take(LIST_ITEMS_MAX)
     {
         steps.extend(project::data_home_steps(service, None, context));
     }
@@ -138,7 +137,7 @@ fn is_in_known_project(subject: &str, context: &ExplainContext) -> bool {
 /// ambiguous if it is a project name, or a service name that several projects use.
 fn ambiguous_subject_problem(subject: &str, context: &ExplainContext) -> Option<Problem> {
     let (mut names, mut fault) = (
-        context.project_qualified_service_names(subject),
+        context.qualified_names(subject),
         "several projects have this service",
     );
     if names.is_empty() {
@@ -155,8 +154,8 @@ fn ambiguous_subject_problem(subject: &str, context: &ExplainContext) -> Option<
         fault = "this is a project name; its services";
     }
     let command = format!("sidecar explain {}", shell_quote(names.first()?));
-    let problem = Problem::failed("name", fault)
-        .with_cause(format_list_up_to(&names, ITEMS_PER_EXPLANATION_LIST_MAX));
+    let problem =
+        Problem::failed("name", fault).with_cause(format_list_up_to(&names, LIST_ITEMS_MAX));
     Some(
         problem
             .with_remedy("specify one, for example")
@@ -166,7 +165,7 @@ fn ambiguous_subject_problem(subject: &str, context: &ExplainContext) -> Option<
 
 /// Explains why a container of this host is not announced under the expected name.
 pub(super) fn unannounced_container_step(
-    container: &ContainerAnnouncementDiagnosis,
+    container: &ContainerDiagnosis,
     expected: &str,
 ) -> DiagnosticStep {
     let (name, id, service) = (&container.name, &container.id, &container.service);

@@ -3,12 +3,12 @@
 use catalog::SILENT_HOST_GRACE_PERIOD;
 use problem::{DiagnosticStep, Problem};
 
-use super::{ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX};
+use super::{ExplainContext, LIST_ITEMS_MAX};
 use crate::schema::{Endpoint, Instance, Route};
 
 /// Reports the instances of a route whose hosts are unresponsive.
 pub(super) fn unresponsive_host_route_steps(route: &Route) -> impl Iterator<Item = DiagnosticStep> {
-    let listed = route.silent.iter().take(ITEMS_PER_EXPLANATION_LIST_MAX);
+    let listed = route.silent.iter().take(LIST_ITEMS_MAX);
     listed.map(|endpoint| unresponsive_host_step(route, endpoint))
 }
 
@@ -26,7 +26,7 @@ pub(super) fn unresponsive_host_instance_steps(
             route.silent.iter().find(is_instance)?,
         ))
     });
-    steps.take(ITEMS_PER_EXPLANATION_LIST_MAX).collect()
+    steps.take(LIST_ITEMS_MAX).collect()
 }
 
 fn unresponsive_host_step(

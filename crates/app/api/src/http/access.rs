@@ -46,7 +46,7 @@ const WRONG_TOKEN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// was treated as local.
 const REVERSE_PROXY_WARNING_TTL: Duration = Duration::from_secs(3600);
 /// Maximum number of characters of a rejected `Host` header that the error message quotes.
-const HOST_HEADER_IN_ERROR_CHARS_MAX: usize = 64;
+const QUOTED_HOST_CHARS_MAX: usize = 64;
 
 /// The two ends of a client's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -173,7 +173,7 @@ impl AccessPolicy {
 
     /// Sets whether clients with public IP addresses need a token even to read.
     #[must_use]
-    pub fn with_token_required_for_public_ips(self, closed_to_public: bool) -> Self {
+    pub fn with_public_token_required(self, closed_to_public: bool) -> Self {
         Self {
             closed_to_public,
             ..self
@@ -280,13 +280,10 @@ impl AccessPolicy {
     /// The result does not depend on any token in the request, so that it cannot be used to test
     /// guessed tokens.
     pub(super) fn write_access_for_request(&self, head: &Parts) -> ClientWriteAccess {
-        self.command_access_without_token(head.extensions.get::<ConnectionAddresses>().copied())
+        self.tokenless_access(head.extensions.get::<ConnectionAddresses>().copied())
     }
 
-    fn command_access_without_token(
-        &self,
-        client: Option<ConnectionAddresses>,
-    ) -> ClientWriteAccess {
+    fn tokenless_access(&self, client: Option<ConnectionAddresses>) -> ClientWriteAccess {
         if client.is_some_and(ConnectionAddresses::is_local) {
             ClientWriteAccess::Allowed
         } else if self.tokens_rx.is_some() {
@@ -331,7 +328,7 @@ impl AccessPolicy {
             return Err(token.map_or(AccessError::Forwarded, |_| AccessError::WrongToken));
         }
         let is_for_address = permission != Permission::Change && !self.token_reads;
-        match (self.command_access_without_token(client), token) {
+        match (self.tokenless_access(client), token) {
             (ClientWriteAccess::Allowed, _) => Ok(()),
             (ClientWriteAccess::LocalOnly, _) if is_for_address => Err(AccessError::Closed),
             (ClientWriteAccess::NeedToken, None) if is_for_address => {
@@ -356,7 +353,7 @@ impl AccessPolicy {
             return Ok(());
         }
         Err(AccessError::Misdirected(
-            text.chars().take(HOST_HEADER_IN_ERROR_CHARS_MAX).collect(),
+            text.chars().take(QUOTED_HOST_CHARS_MAX).collect(),
         ))
     }
 

@@ -44,7 +44,7 @@ pub const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(8760 * 3600);
 pub const HOST_CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Extra time, beyond the client's `wait`, for the hosts' confirmations to reach the request
 /// handler.
-const HOST_CONFIRMATION_EXTRA_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFIRMATION_GRACE: Duration = Duration::from_secs(5);
 /// Maximum number of hosts named in an error message.
 const HOSTS_IN_MESSAGE_MAX: usize = 3;
 
@@ -118,8 +118,7 @@ pub(super) async fn handle_drain(
     else {
         if let Some(job) = handler.find_one_off_container(&id).await {
             let hostname = api.views_rx.borrow().catalog.hostname.to_string();
-            let document =
-                one_off_container_drain_response(id, job.service, hostname, wait.is_some());
+            let document = one_off_drain_response(id, job.service, hostname, wait.is_some());
             return Ok(match api_version {
                 ApiVersion::Legacy => {
                     legacy_drain_response(&document.id, &document.name, Status::Unknown)
@@ -144,10 +143,9 @@ pub(super) async fn handle_drain(
     }
     // Receiving fails if the agent stops while this request waits, because the sender is then
     // dropped.
-    let applied = tokio::time::timeout(
-        wait.unwrap_or_default() + HOST_CONFIRMATION_EXTRA_TIMEOUT,
-        async { applied_rx?.await.ok() },
-    );
+    let applied = tokio::time::timeout(wait.unwrap_or_default() + CONFIRMATION_GRACE, async {
+        applied_rx?.await.ok()
+    });
     let applied = applied.await.ok().flatten();
     let connections = match idle {
         Some(within) => await_instance_idle(api, &id, within).await,
@@ -214,7 +212,7 @@ fn drain_response_body(
 
 /// Builds the response to a drain or undrain of a one-off container (`docker compose run`). No host
 /// routes to such a container, so no host has to confirm the command.
-fn one_off_container_drain_response(
+fn one_off_drain_response(
     id: String,
     name: String,
     hostname: String,

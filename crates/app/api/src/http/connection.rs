@@ -31,7 +31,7 @@ use super::{
 pub const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size limit of a connection's buffers, in bytes. It limits the size of a request head. It also
 /// limits how much response data is buffered for one client in addition to the current body.
-pub const CONNECTION_BUFFER_BYTES_MAX: usize = 16 * 1024;
+pub const BUFFER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of headers in a request.
 pub const REQUEST_HEADERS_MAX: usize = 64;
 
@@ -81,7 +81,7 @@ pub(super) async fn serve_connection(
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(REQUEST_HEAD_TIMEOUT)
-        .max_buf_size(CONNECTION_BUFFER_BYTES_MAX)
+        .max_buf_size(BUFFER_BYTES_MAX)
         .max_headers(REQUEST_HEADERS_MAX)
         // Capitalise header names as Go Sidecar does, for clients that compare exact bytes.
         .title_case_headers(true)

@@ -42,15 +42,12 @@ pub(super) fn service_instances_json(
         .flat_map(|route| &route.endpoints)
         .collect();
     if route.is_some_and(|route| route.is_private) {
-        endpoints.retain(|endpoint| {
-            endpoint.is_reachable_from_outside_cluster((Protocol::Tcp, port), snapshot)
-        });
+        endpoints
+            .retain(|endpoint| endpoint.is_externally_reachable((Protocol::Tcp, port), snapshot));
     }
     // One entry per instance, as in Go Sidecar.
     endpoints.dedup_by(|a, b| (&a.hostname, &a.id) == (&b.hostname, &b.id));
-    let is_api = settings
-        .api_alias
-        .connection_reaches_api_matcher(routes.host);
+    let is_api = settings.api_alias.api_address_matcher(routes.host);
     let hosts = endpoints.into_iter().map(|endpoint| {
         let record = snapshot.instance_by_host_and_id(&endpoint.hostname, &endpoint.id);
         let address = if is_api(endpoint.address) {

@@ -34,10 +34,10 @@ impl RequestHandler {
     pub(super) async fn handle(&self, head: &Parts) -> Response {
         let path = head.uri.path();
         match endpoint_for_request(&head.method, path) {
-            Ok(target) => match self.api.access.rejection_response(head) {
+            Ok(endpoint) => match self.api.access.rejection_response(head) {
                 Some(denial) => denial,
                 None => {
-                    let outcome = self.handle_endpoint(target, head).await;
+                    let outcome = self.handle_endpoint(endpoint, head).await;
                     outcome.unwrap_or_else(|RequestRejection(status, message)| {
                         json_error_response(status, &message)
                     })
@@ -68,11 +68,11 @@ impl RequestHandler {
         }
     }
 
-    async fn handle_endpoint(&self, target: ApiEndpoint, head: &Parts) -> HandlerResult {
+    async fn handle_endpoint(&self, endpoint: ApiEndpoint, head: &Parts) -> HandlerResult {
         let (view, envoy) = (|| self.api.views_rx.borrow().clone(), self.api.envoy_v1);
-        Ok(match target {
+        Ok(match endpoint {
             ApiEndpoint::RootRedirect => redirect_to_ui(),
-            ApiEndpoint::Ui(file) => ui_file_response(&self.api.page, file, head),
+            ApiEndpoint::Ui(file) => ui_file_response(&self.api.web_ui, file, head),
             ApiEndpoint::UiIndexRedirect => redirect("./"),
             ApiEndpoint::Servers => {
                 let now = Timestamp::from(SystemTime::now());
@@ -174,7 +174,7 @@ impl RequestHandler {
 
     fn one_service_response(&self, name: &str) -> Response {
         let cache = self.response_cache.latest();
-        let document = cache.cached_service_response_body(ServiceBodyKind::Listing, name);
+        let document = cache.service_body(ServiceBodyKind::Listing, name);
         let missing = || {
             json_error_response(
                 StatusCode::NOT_FOUND,

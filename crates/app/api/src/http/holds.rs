@@ -4,7 +4,7 @@
 use api_types::selection::{FULL_ID_CHARS, short_id};
 use axum::http::{StatusCode, request::Parts};
 use cluster_state::{
-    replica::{SERVICES_WITH_TRAFFIC_HOLD_MAX, TooManyTrafficHolds, TrafficHoldOperation},
+    replica::{HELD_SERVICES_MAX, TooManyTrafficHolds, TrafficHoldOperation},
     writer::TrafficHoldRequest,
 };
 use tokio::{sync::oneshot, time::timeout};
@@ -16,7 +16,7 @@ use super::{
     query::QueryParameters,
     response::{HandlerResult, json, reject},
 };
-use crate::schema::{NewInstanceTrafficHoldState, encode};
+use crate::schema::{TrafficHoldState, encode};
 
 /// Takes or renews a hold, which keeps traffic away from a service's new instances on this host.
 ///
@@ -38,7 +38,7 @@ pub(super) async fn handle_take_traffic_hold(
         }
     });
     let except = ids.map(str::to_owned).collect();
-    send_traffic_hold_operation(member, service, TrafficHoldOperation::Take { except }).await
+    send_hold_operation(member, service, TrafficHoldOperation::Take { except }).await
 }
 
 pub(super) async fn handle_end_traffic_hold(
@@ -47,10 +47,10 @@ pub(super) async fn handle_end_traffic_hold(
     head: &Parts,
 ) -> HandlerResult {
     QueryParameters::parse(head, &[])?;
-    send_traffic_hold_operation(member, service, TrafficHoldOperation::End).await
+    send_hold_operation(member, service, TrafficHoldOperation::End).await
 }
 
-async fn send_traffic_hold_operation(
+async fn send_hold_operation(
     member: &AgentCommandChannels,
     service: String,
     operation: TrafficHoldOperation,
@@ -67,10 +67,10 @@ async fn send_traffic_hold_operation(
         reply_rx.await.ok()
     };
     match timeout(COMMAND_ACCEPT_TIMEOUT, exchange).await {
-        Ok(Some(Ok(()))) => Ok(json(encode(&NewInstanceTrafficHoldState { held: is_held }))),
+        Ok(Some(Ok(()))) => Ok(json(encode(&TrafficHoldState { held: is_held }))),
         Ok(Some(Err(TooManyTrafficHolds))) => {
             let message = format!(
-                "cannot hold {service}: this host has the maximum of {SERVICES_WITH_TRAFFIC_HOLD_MAX} holds"
+                "cannot hold {service}: this host has the maximum of {HELD_SERVICES_MAX} holds"
             );
             reject(StatusCode::CONFLICT, message)
         }

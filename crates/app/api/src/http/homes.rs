@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use axum::http::{StatusCode, request::Parts};
-use catalog::{HomeError, HomeReason, Service, Snapshot, Timestamp};
-use cluster_state::data_homes::HomeManager;
+use catalog::{HomeError, HomeReason, InstanceRecord, Snapshot, Timestamp};
+use cluster_state::data_homes::HomesReplicator;
 use history::{Event, EventKind, merge::ClusterEvent};
 use sys::text::format_list;
 
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::schema::{Home, HomeChangeResponse, Homes, encode};
 
-fn home_manager(api: &Api) -> Option<&HomeManager> {
+fn homes_replicator(api: &Api) -> Option<&HomesReplicator> {
     api.agent_command_channels().ok()?.homes.as_ref()
 }
 
@@ -26,9 +26,9 @@ fn home_manager(api: &Api) -> Option<&HomeManager> {
 /// from the replicator if there is one, and otherwise from the published view. The replicator's
 /// table is updated before a command returns, whereas the view may lag behind.
 fn latest_homes_table(api: &Api) -> Arc<catalog::Homes> {
-    home_manager(api).map_or_else(
+    homes_replicator(api).map_or_else(
         || api.views_rx.borrow().host.homes.clone(),
-        HomeManager::homes,
+        HomesReplicator::homes,
     )
 }
 
@@ -56,7 +56,7 @@ pub(super) fn home_change_events(
             let event = Event {
                 at: decision.since,
                 host: decision.host.clone().unwrap_or_default(),
-                incident,
+                kind: incident,
                 delay_us: None,
             };
             events.push(ClusterEvent {
@@ -71,7 +71,7 @@ pub(super) fn home_change_events(
 /// Lists the homes.
 pub(super) fn current_homes(api: &Api) -> Homes {
     let view = api.views_rx.borrow().clone();
-    let (manager, table) = (home_manager(api), latest_homes_table(api));
+    let (replicator, table) = (homes_replicator(api), latest_homes_table(api));
     let owned = |hosts: Vec<&str>| hosts.into_iter().map(str::to_owned).collect();
     let homes = table.iter().filter_map(|(service, home)| {
         let (host, decision) = (home.host()?, home.decision());
@@ -88,8 +88,8 @@ pub(super) fn current_homes(api: &Api) -> Homes {
     });
     Homes {
         homes: homes.collect(),
-        older_agents: manager
-            .map(HomeManager::agents_without_home_support)
+        older_agents: replicator
+            .map(HomesReplicator::agents_without_home_support)
             .unwrap_or_default(),
         silent: Vec::new(),
     }
@@ -99,8 +99,8 @@ pub(super) fn current_homes(api: &Api) -> Homes {
 /// do not respond.
 pub(super) async fn handle_list_homes(api: &Api, head: &Parts) -> HandlerResult {
     let probes = QueryParameters::parse(head, &["probe"])?.parse_bool("probe")?;
-    let silent = match home_manager(api) {
-        Some(manager) if probes => manager.sync_and_list_unresponsive_homes().await,
+    let silent = match homes_replicator(api) {
+        Some(replicator) if probes => replicator.sync_with_homes().await,
         _ => Vec::new(),
     };
     let homes = Homes {
@@ -184,13 +184,13 @@ async fn has_service_run_on_host(
     host: &str,
 ) -> bool {
     if snapshot
-        .services()
+        .instances()
         .any(|record| record.name == service && record.hostname == host)
     {
         return true;
     }
     let (project, name) = service.rsplit_once('/').unwrap_or_default();
-    let inventories = inventories::collect_project_data_inventories(api, project).await;
+    let inventories = inventories::collect_inventories(api, project).await;
     let mut services = inventories
         .for_host(host)
         .into_iter()
@@ -229,9 +229,9 @@ pub(super) async fn handle_forget_home(
 fn running_stateful_instances<'a>(
     snapshot: &'a Snapshot,
     service: &'a str,
-) -> impl Iterator<Item = &'a Service> {
-    let records = snapshot.services().map(AsRef::as_ref);
-    records.filter(move |record: &&Service| {
+) -> impl Iterator<Item = &'a InstanceRecord> {
+    let records = snapshot.instances().map(AsRef::as_ref);
+    records.filter(move |record: &&InstanceRecord| {
         record.name == service && record.tags.is_routed_only_at_home() && !record.is_tombstone()
     })
 }
@@ -243,14 +243,14 @@ async fn apply_home_change(
     reason: HomeReason,
     head: &Parts,
 ) -> HandlerResult {
-    let Some(manager) = &member.homes else {
+    let Some(replicator) = &member.homes else {
         return reject(
             StatusCode::CONFLICT,
             "this process is not a cluster member; run the command on a member",
         );
     };
-    let previous = manager.homes().host_of(&service).map(str::to_owned);
-    let unconfirmed = match manager
+    let previous = replicator.homes().host_of(&service).map(str::to_owned);
+    let unconfirmed = match replicator
         .set_home(&service, host, reason, remote_client(head))
         .await
     {
@@ -263,6 +263,6 @@ async fn apply_home_change(
         host: host.map(str::to_owned),
         previous,
         unconfirmed,
-        older_agents: manager.agents_without_home_support(),
+        older_agents: replicator.agents_without_home_support(),
     })))
 }

@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::http::{StatusCode, request::Parts};
-use catalog::{Service, Status};
+use catalog::{InstanceRecord, Status};
 use cluster_state::{
     drains::drains_file::StoredDrains,
     writer::{ConfirmRoutingRequest, DrainOperation, HostDrainRequest},
@@ -36,7 +36,7 @@ const DEFAULT_DRAIN_WAIT: Duration = Duration::from_secs(30);
 /// requested `wait`.
 const HOST_CONFIRMATION_WAIT_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of instances per request that asks the other hosts to confirm their routes.
-const INSTANCES_PER_CONFIRMATION_MAX: usize = 256;
+const CONFIRMATION_BATCH_MAX: usize = 256;
 /// Maximum number of services named in a rejection, and of clients named for one instance.
 const SERVICES_IN_MESSAGE_MAX: usize = 16;
 const CLIENTS_IN_MESSAGE_MAX: usize = 4;
@@ -57,7 +57,7 @@ pub(super) async fn handle_drain_host(
 
     let stored_drains = send_drain_operation(member, DrainOperation::Drain { timeout }).await?;
     let instances = proxied_local_instances(&current_view(api));
-    let applied = collect_routing_confirmations(api, &instances, false, until).await?;
+    let applied = collect_confirmations(api, &instances, false, until).await?;
     // Now that the drain is in force, check again that other hosts still serve this host's
     // services, and undo the drain if they do not. Those hosts may have been drained at the same
     // time.
@@ -100,7 +100,7 @@ pub(super) async fn handle_undrain_host(
     routed.retain(|record| {
         is_alive_and_routed(&view.routes, record) && !record.has_port_without_tunnel()
     });
-    let applied = collect_routing_confirmations(api, &routed, true, until).await?;
+    let applied = collect_confirmations(api, &routed, true, until).await?;
     host_drain_response(
         api,
         member,
@@ -114,26 +114,26 @@ pub(super) async fn handle_undrain_host(
 
 /// Waits until the clients of this host's stopping instances have moved to instances on other
 /// hosts. Gives up after `within`.
-pub async fn await_clients_moved_to_other_hosts(api: &Api, within: Duration) {
+pub async fn await_clients_moved(api: &Api, within: Duration) {
     let until = Instant::now() + within;
     let mut views_rx = api.views_rx.clone();
     // Errors and timeouts are ignored in this function, because the host shuts down anyway.
     let _ = timeout_at(
         until,
-        views_rx.wait_for(|view| serves_only_services_unique_to_host(view)),
+        views_rx.wait_for(|view| has_only_unique_services(view)),
     )
     .await;
     let view = current_view(api);
     let mut instances = proxied_local_instances(&view);
     instances.retain(|record| !record.is_alive());
-    let _ = collect_routing_confirmations(api, &instances, false, until).await;
+    let _ = collect_confirmations(api, &instances, false, until).await;
     await_connections_closed(&view, &instances, until).await;
 }
 
 /// Returns whether this host is left with only services whose clients cannot move elsewhere. That
 /// is so if each of its healthy proxied instances belongs to a service with a port that no other
 /// host serves.
-fn serves_only_services_unique_to_host(view: &RoutingView) -> bool {
+fn has_only_unique_services(view: &RoutingView) -> bool {
     let mut serving = proxied_local_instances(view);
     serving.retain(|record| record.is_alive());
     let last = services_served_only_here(&serving, view);
@@ -158,9 +158,9 @@ async fn await_view_after_startup(api: &Api, until: Instant) -> HandlerResult<Ar
 }
 
 /// Returns this host's instances that have a proxied port, without those that are gone.
-fn proxied_local_instances(view: &RoutingView) -> Vec<Arc<Service>> {
+fn proxied_local_instances(view: &RoutingView) -> Vec<Arc<InstanceRecord>> {
     let host = view.catalog.hosts.get(&*view.catalog.hostname);
-    let records = host.into_iter().flat_map(|host| host.services());
+    let records = host.into_iter().flat_map(|host| host.instances());
     let records = records.filter(|record| {
         !record.is_tombstone() && record.port_list().iter().any(catalog::Port::is_routable)
     });
@@ -178,7 +178,7 @@ fn are_local_instances_healthy(view: &RoutingView) -> bool {
 /// serves. Another host serves a port only if it has a healthy, routed instance with that port, and
 /// this host can connect to it.
 fn services_served_only_here<'a>(
-    instances: &'a [Arc<Service>],
+    instances: &'a [Arc<InstanceRecord>],
     view: &'a RoutingView,
 ) -> BTreeSet<&'a str> {
     let mut ports = BTreeSet::from_iter(
@@ -186,7 +186,7 @@ fn services_served_only_here<'a>(
             .iter()
             .flat_map(|record| routable_service_ports(record)),
     );
-    for other in view.catalog.services() {
+    for other in view.catalog.instances() {
         let is_reachable_peer = *other.hostname != *view.catalog.hostname
             && !view.host.unreachable_members.contains(&other.hostname);
         for port in routable_service_ports(other) {
@@ -203,7 +203,7 @@ fn services_served_only_here<'a>(
 
 /// Returns the service name, protocol and service port number of each routable port of an instance.
 /// The number is 0 for a port that is reached only by Compose service name.
-fn routable_service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
+fn routable_service_ports(record: &InstanceRecord) -> impl Iterator<Item = (&str, &str, u16)> {
     let claims = record.port_list().iter();
     let claims = claims.filter(|port| port.is_routable());
     claims.map(|port| (&*record.name, &*port.kind, port.service_port))
@@ -211,7 +211,7 @@ fn routable_service_ports(record: &Service) -> impl Iterator<Item = (&str, &str,
 
 /// Fails if one of these instances belongs to a service that no other host serves.
 fn require_other_serving_hosts(
-    instances: &[Arc<Service>],
+    instances: &[Arc<InstanceRecord>],
     view: &RoutingView,
 ) -> HandlerResult<()> {
     let services = services_served_only_here(instances, view);
@@ -266,15 +266,15 @@ pub(super) fn agent_stopping_error<T>() -> HandlerResult<T> {
 
 /// Asks all hosts to confirm their routing of `instances`. With `is_routed`, each host confirms
 /// that it routes to all of them; otherwise, that it routes to none.
-async fn collect_routing_confirmations(
+async fn collect_confirmations(
     api: &Api,
-    instances: &[Arc<Service>],
+    instances: &[Arc<InstanceRecord>],
     is_routed: bool,
     until: Instant,
 ) -> HandlerResult<HostAcknowledgements> {
     let until = until.max(Instant::now() + HOST_CONFIRMATION_WAIT_MIN);
     let [mut confirmed, mut unconfirmed, mut not_asked] = [(); 3].map(|()| BTreeSet::new());
-    for batch in instances.chunks(INSTANCES_PER_CONFIRMATION_MAX) {
+    for batch in instances.chunks(CONFIRMATION_BATCH_MAX) {
         let (applied_tx, applied_rx) = oneshot::channel();
         let keys = batch
             .iter()
@@ -305,7 +305,7 @@ async fn host_drain_response(
     api: &Api,
     member: &AgentCommandChannels,
     stored_drains: &StoredDrains,
-    instances: &[Arc<Service>],
+    instances: &[Arc<InstanceRecord>],
     connections: Vec<OpenConnections>,
     applied: HostAcknowledgements,
 ) -> HandlerResult {

@@ -4,19 +4,16 @@
 use cluster_state::inventories::InventoryReader;
 
 use super::Api;
-use crate::schema::{DockerDaemonIdentity, ProjectContainersAndVolumesByHost};
+use crate::schema::{DockerDaemonIdentity, ProjectInventory};
 
 fn data_inventory_reader(api: &Api) -> Option<&InventoryReader> {
     api.agent_command_channels().ok()?.inventories.as_ref()
 }
 
-pub(super) async fn collect_project_data_inventories(
-    api: &Api,
-    project: &str,
-) -> ProjectContainersAndVolumesByHost {
+pub(super) async fn collect_inventories(api: &Api, project: &str) -> ProjectInventory {
     match data_inventory_reader(api) {
         Some(reader) => Box::pin(reader.collect_from_all_hosts(project)).await,
-        None => ProjectContainersAndVolumesByHost::default(),
+        None => ProjectInventory::default(),
     }
 }
 

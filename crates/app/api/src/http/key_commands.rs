@@ -26,7 +26,7 @@ use super::{
     v2,
 };
 use crate::schema::{
-    ExpelResponse, GossipKeyChangeHostProblem, GossipKeyChangeResponse, JoinResponse, encode,
+    ExpelResponse, GossipKeyChangeResponse, JoinResponse, KeyChangeProblem, encode,
 };
 
 /// A request for the agent to join a cluster. The cluster is given by a join line, the token that
@@ -49,16 +49,15 @@ fn require_key_store(member: &AgentCommandChannels) -> HandlerResult<&Arc<KeySto
 
 /// Verifies and consumes the request's proof (a single-use file in the state directory), and
 /// returns the file's content.
-async fn consume_authorization_proof_file(
+async fn consume_proof(
     member: &AgentCommandChannels,
     query: &QueryParameters,
 ) -> HandlerResult<Zeroizing<Vec<u8>>> {
     let directory = member.state_directory.clone();
     let text = query.get("proof").unwrap_or_default().to_owned();
     // Checking the proof reads a file in the state directory, so run it on a blocking thread.
-    let spending = run_blocking_work(move || {
-        command_proof::read_and_delete_command_proof(directory.path()?, &text)
-    });
+    let spending =
+        run_blocking_work(move || command_proof::take_command_proof(directory.path()?, &text));
     let Some(content) = spending.await else {
         let message = "only `sidecar join`, `join-token`, `invite` and `expel` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
         return reject(StatusCode::FORBIDDEN, message);
@@ -74,8 +73,8 @@ pub(super) async fn handle_key_change(
 ) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof", "without"])?;
     let keys = require_key_store(member)?;
-    consume_authorization_proof_file(member, &query).await?;
-    let report = change_keys(keys, wanted, &hosts_allowed_to_miss_key_change(&query)).await;
+    consume_proof(member, &query).await?;
+    let report = change_keys(keys, wanted, &skippable_hosts(&query)).await;
     let report = report.or_else(|rejection| reject(StatusCode::CONFLICT, rejection))?;
     Ok(json(encode(&GossipKeyChangeResponse {
         done: report.is_done,
@@ -85,12 +84,11 @@ pub(super) async fn handle_key_change(
 
 /// Authorises a request by the single-use file that the client has written to the state directory,
 /// and parses the command from that file's content.
-async fn parse_command_from_proof_file<T: DeserializeOwned>(
+async fn command_from_proof<T: DeserializeOwned>(
     member: &AgentCommandChannels,
     query: &QueryParameters,
 ) -> HandlerResult<T> {
-    let Ok(order) = serde_json::from_slice(&consume_authorization_proof_file(member, query).await?)
-    else {
+    let Ok(order) = serde_json::from_slice(&consume_proof(member, query).await?) else {
         let message = "the agent cannot read the request; run the command with the \
                        same version of sidecar as the agent";
         return reject(StatusCode::BAD_REQUEST, message);
@@ -109,7 +107,7 @@ pub(super) async fn handle_join_cluster(
         let message = "this agent cannot store a join line: make its SIDECAR_STATE_DIR writable and restart it, or set SIDECAR_JOIN";
         return reject(StatusCode::CONFLICT, message);
     }
-    let order = parse_command_from_proof_file(member, &query).await?;
+    let order = command_from_proof(member, &query).await?;
     let (reply_tx, reply_rx) = oneshot::channel();
     // If the request cannot be sent, `reply_tx` is dropped with it, and waiting for the reply below
     // fails.
@@ -135,7 +133,7 @@ pub(super) async fn handle_invite_hosts(
 ) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?;
-    let order = parse_command_from_proof_file(member, &query).await?;
+    let order = command_from_proof(member, &query).await?;
     let invitation = commands::invite(keys, order).await;
     let invitation = invitation.or_else(|rejection| reject(StatusCode::CONFLICT, rejection))?;
     Ok(json(encode(&v2::admissions::to_api_invitation(
@@ -151,7 +149,7 @@ pub(super) async fn handle_invite_guest(
 ) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?;
-    let order: GuestInvitationRequest = parse_command_from_proof_file(member, &query).await?;
+    let order: GuestInvitationRequest = command_from_proof(member, &query).await?;
     let fingerprint = order.fingerprint;
     let guest = commands::invite_guest(keys, order).await;
     let guest = guest.or_else(|rejection| reject(StatusCode::CONFLICT, rejection))?;
@@ -170,7 +168,7 @@ pub(super) async fn handle_expel(
 ) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?.clone();
-    consume_authorization_proof_file(member, &query).await?;
+    consume_proof(member, &query).await?;
     // Run in a separate task, since a disconnecting client would otherwise cancel the change
     // halfway.
     let expelling = sys::task::spawn(async move { commands::expel(&keys, &subject).await });
@@ -209,22 +207,18 @@ pub(super) async fn handle_expel(
     })))
 }
 
-fn to_api_key_change_problems(
-    problems: &KeyChangeProblemsByHost,
-) -> Vec<GossipKeyChangeHostProblem> {
-    let hosts = problems
-        .iter()
-        .map(|(name, problem)| GossipKeyChangeHostProblem {
-            name: name.clone(),
-            problem: problem.to_string(),
-        });
+fn to_api_key_change_problems(problems: &KeyChangeProblemsByHost) -> Vec<KeyChangeProblem> {
+    let hosts = problems.iter().map(|(name, problem)| KeyChangeProblem {
+        name: name.clone(),
+        problem: problem.to_string(),
+    });
     hosts.collect()
 }
 
 /// Returns the hosts that a key change need not reach: the user accepts that they may lose contact
 /// with the cluster. They come from the query parameter `without`, which may be repeated, and may
 /// hold a comma-separated list.
-fn hosts_allowed_to_miss_key_change(query: &QueryParameters) -> BTreeSet<String> {
+fn skippable_hosts(query: &QueryParameters) -> BTreeSet<String> {
     let list = query.values_of("without").join(",");
     let names = list.split(',').filter(|name| !name.is_empty());
     names.map(str::to_owned).collect()

@@ -72,10 +72,10 @@ use std::{
 
 pub use access::AccessPolicy;
 use access::ConnectionAddresses;
-use catalog::{Service, Snapshot, Status};
+use catalog::{InstanceRecord, Snapshot, Status};
 pub use envoy_v1::EnvoyV1Settings;
 use futures_util::future::{join_all, select_all};
-pub use host_drain::await_clients_moved_to_other_hosts;
+pub use host_drain::await_clients_moved;
 pub use key_commands::JoinRequest;
 use limits::ConnectionLimits;
 use net::http_connection::Stream;
@@ -103,7 +103,7 @@ use crate::{
 };
 
 /// How long open connections may take to finish once the agent begins to stop.
-const CONNECTION_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, so that running out of file descriptors does not become a busy
 /// loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -114,7 +114,7 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of unhealthy instances per response for which the agent fetches the reason of the
 /// failed health check from the instance's host.
-const CHECK_FAILURES_PER_RESPONSE_MAX: usize = 8;
+const CHECK_FAILURES_MAX: usize = 8;
 
 /// Everything that the API serves: its data sources, and the channels that carry out its commands.
 #[derive(Clone)]
@@ -146,9 +146,9 @@ pub struct Api {
     /// The kind and bind address of this host's data plane.
     pub proxy: DataPlaneInfo,
     /// Settings of the Docker daemon, if Docker is a discovery source.
-    pub engine: Option<DockerSettings>,
+    pub daemon: Option<DockerSettings>,
     /// The web UI's files.
-    pub page: Arc<WebUi>,
+    pub web_ui: Arc<WebUi>,
     /// Lock that allows one CPU profile at a time; `None` if the profiler is off.
     pub profiler: Option<ProfilerLock>,
     /// The response body of `/api/v2/settings`.
@@ -183,7 +183,7 @@ pub struct AgentCommandChannels {
     pub departures: Option<cluster_state::departures::DepartedHostsSync>,
     /// Carries out commands that set a service's home (the host with its data); `None` without
     /// gossip.
-    pub homes: Option<cluster_state::data_homes::HomeManager>,
+    pub homes: Option<cluster_state::data_homes::HomesReplicator>,
     /// Reads the container inventories of all hosts; `None` without gossip.
     pub inventories: Option<cluster_state::inventories::InventoryReader>,
     /// Collects the problems and the deployed versions of all hosts; `None` without gossip.
@@ -220,29 +220,29 @@ impl Api {
     async fn fetch_check_failures(
         &self,
         snapshot: &Snapshot,
-        mut services: Vec<&Arc<Service>>,
-        audience: ClientTrustLevel,
+        mut records: Vec<&Arc<InstanceRecord>>,
+        trust_level: ClientTrustLevel,
     ) -> HealthCheckFailures {
-        services.retain(|service| service.status == Status::Unhealthy);
-        let mut questions = Vec::new();
-        for service in services.into_iter().take(CHECK_FAILURES_PER_RESPONSE_MAX) {
-            let key = (service.hostname.clone(), service.id.clone());
-            let failure = self.fetch_last_health_check_failure(snapshot, service, audience);
-            questions.push(async { Some((key, failure.await?)) });
+        records.retain(|record| record.status == Status::Unhealthy);
+        let mut queries = Vec::new();
+        for record in records.into_iter().take(CHECK_FAILURES_MAX) {
+            let key = (record.hostname.clone(), record.id.clone());
+            let failure = self.fetch_check_failure(snapshot, record, trust_level);
+            queries.push(async { Some((key, failure.await?)) });
         }
-        join_all(questions).await.into_iter().flatten().collect()
+        join_all(queries).await.into_iter().flatten().collect()
     }
 
-    async fn fetch_last_health_check_failure(
+    async fn fetch_check_failure(
         &self,
         snapshot: &Snapshot,
-        service: &Service,
-        audience: ClientTrustLevel,
+        record: &InstanceRecord,
+        trust_level: ClientTrustLevel,
     ) -> Option<String> {
-        let is_redacted = audience == ClientTrustLevel::Anonymous;
+        let is_redacted = trust_level == ClientTrustLevel::Anonymous;
         let failure = self
             .history
-            .fetch_last_check_failure(&self.local.checks_rx, snapshot, service, is_redacted)
+            .fetch_last_check_failure(&self.local.checks_rx, snapshot, record, is_redacted)
             .await;
         failure.or_else(|| is_redacted.then(|| REDACTED_PLACEHOLDER.to_owned()))
     }
@@ -329,7 +329,7 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
     }
     drop(listeners);
     let finish = async { while connections.join_next().await.is_some() {} };
-    if timeout(CONNECTION_SHUTDOWN_TIMEOUT, finish).await.is_err() {
+    if timeout(SHUTDOWN_TIMEOUT, finish).await.is_err() {
         tracing::debug!(left = connections.len(), "API connections cut at shutdown");
     }
 }

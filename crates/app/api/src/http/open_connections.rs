@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
-use catalog::{Protocol, Service};
+use catalog::{InstanceRecord, Protocol};
 use net::connections::{InstancePort, OpenConnection, OpenConnectionLister};
 use routes::RoutingView;
 use sys::task::run_blocking_work;
@@ -19,7 +19,7 @@ pub(super) type OpenConnections = Option<BTreeSet<OpenConnection>>;
 /// `until`. Returns each instance's remaining connections.
 pub(super) async fn await_connections_closed(
     view: &RoutingView,
-    instances: &[Arc<Service>],
+    instances: &[Arc<InstanceRecord>],
     until: Instant,
 ) -> Vec<OpenConnections> {
     let mut owners = Vec::new();
@@ -56,7 +56,7 @@ pub(super) async fn await_connections_closed(
 }
 
 /// Returns an instance's proxied TCP ports.
-fn tcp_ports(view: &RoutingView, record: &Service) -> Vec<InstancePort> {
+fn tcp_ports(view: &RoutingView, record: &InstanceRecord) -> Vec<InstancePort> {
     // A port whose address is valid only on this host normally counts as reached only through the
     // proxy. That does not apply to a container that is isolated from the host's network: the proxy
     // connects to it directly, from inside the container's network namespace.
@@ -65,7 +65,7 @@ fn tcp_ports(view: &RoutingView, record: &Service) -> Vec<InstancePort> {
     let ports = record.port_list().iter();
     let ports = ports.filter(|port| port.is_routable() && port.protocol() == Some(Protocol::Tcp));
     let ports = ports.filter_map(|port| {
-        let announced = SocketAddr::new(Service::port_ip_address(port)?, port.port);
+        let announced = SocketAddr::new(InstanceRecord::port_ip_address(port)?, port.port);
         Some(InstancePort {
             id: record.id.clone(),
             address: view.host.local_address_for(Protocol::Tcp, announced),

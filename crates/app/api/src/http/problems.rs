@@ -20,7 +20,7 @@ use crate::{
 /// Maximum length in bytes of a project name or a Git commit ID.
 const PROJECT_OR_COMMIT_BYTES_MAX: usize = 255;
 /// Time window, in seconds, over which requests to newly deployed containers are counted.
-const DEPLOY_TRAFFIC_WINDOW_SECONDS: u64 = 60;
+const TRAFFIC_WINDOW_SECONDS: u64 = 60;
 const LISTING_FAILED_MESSAGE: &str = "Docker did not list the project's containers";
 
 /// Returns the collector of cluster-wide problems; `None` in `sidecar connect`, whose responses are
@@ -41,7 +41,7 @@ pub(super) async fn render_deploy_metrics(api: &Api) -> String {
     let Some(reader) = problem_collector(api) else {
         return String::new();
     };
-    deploys::render_deploy_drift_metrics(&Box::pin(reader.local_deploy_statuses()).await)
+    deploys::render_drift_metrics(&Box::pin(reader.local_deploy_statuses()).await)
 }
 
 pub(super) async fn deploy_status(
@@ -64,10 +64,7 @@ pub(super) async fn deploy_status(
         // service that has errors.
         let summary = api
             .traffic
-            .collect_summary(
-                &catalog,
-                TrafficQuery::new(DEPLOY_TRAFFIC_WINDOW_SECONDS, None),
-            )
+            .collect_summary(&catalog, TrafficQuery::new(TRAFFIC_WINDOW_SECONDS, None))
             .await;
         for instance in summary
             .services

@@ -12,7 +12,7 @@ use std::{
 
 use axum::http::request::Parts;
 use bytes::Bytes;
-use catalog::{LocalHost, Service, Snapshot, json};
+use catalog::{InstanceRecord, LocalHost, Snapshot, json};
 use sys::task::run_blocking_work;
 use tokio::sync::watch;
 
@@ -72,7 +72,7 @@ pub(super) struct SnapshotBodyCache {
     routes: Arc<Routes>,
     host: Arc<LocalHost>,
     encoded: [CachedEncodings; BODY_KIND_COUNT],
-    by_name: OnceLock<HashMap<String, Vec<Arc<Service>>>>,
+    by_name: OnceLock<HashMap<String, Vec<Arc<InstanceRecord>>>>,
     of_services: Mutex<HashMap<(ServiceBodyKind, String), Bytes>>,
     counts: OnceLock<CatalogTotals>,
 }
@@ -110,16 +110,16 @@ impl SnapshotBodyCache {
                 encode_summaries(snapshot, &self.routes, &self.host.homes)
             }
             CatalogBodyKind::Instances => {
-                encode_instances(snapshot, None, snapshot.services_including_departed())
+                encode_instances(snapshot, None, snapshot.instances_with_departed())
             }
         })
     }
 
     /// Returns the instances of a service, ordered by host and ID; `None` if there are none.
-    fn instances_of_service(&self, name: &str) -> Option<&[Arc<Service>]> {
+    fn instances_of_service(&self, name: &str) -> Option<&[Arc<InstanceRecord>]> {
         let by_name = self.by_name.get_or_init(|| {
-            let mut names: HashMap<String, Vec<Arc<Service>>> = HashMap::new();
-            for service in self.snapshot.services_including_departed() {
+            let mut names: HashMap<String, Vec<Arc<InstanceRecord>>> = HashMap::new();
+            for service in self.snapshot.instances_with_departed() {
                 let name = service.name.clone();
                 names.entry(name).or_default().push(service.clone());
             }
@@ -129,11 +129,7 @@ impl SnapshotBodyCache {
     }
 
     /// Returns the response body for one service; `None` if it has no instances.
-    pub(super) fn cached_service_response_body(
-        &self,
-        form: ServiceBodyKind,
-        name: &str,
-    ) -> Option<Bytes> {
+    pub(super) fn service_body(&self, form: ServiceBodyKind, name: &str) -> Option<Bytes> {
         let services = self.instances_of_service(name)?;
         // Clients cannot grow this cache with made-up names, because a name without instances has
         // already returned `None` above. So the cache has at most one entry per service and body
@@ -276,14 +272,10 @@ mod tests {
             "api-state.json",
         )));
         for form in [ServiceBodyKind::Listing, ServiceBodyKind::Instances] {
-            let first = bodies
-                .cached_service_response_body(form, "frontend")
-                .unwrap();
-            let again = bodies
-                .cached_service_response_body(form, "frontend")
-                .unwrap();
+            let first = bodies.service_body(form, "frontend").unwrap();
+            let again = bodies.service_body(form, "frontend").unwrap();
             assert_eq!(first.as_ptr(), again.as_ptr());
-            assert_eq!(bodies.cached_service_response_body(form, "unknown"), None);
+            assert_eq!(bodies.service_body(form, "unknown"), None);
         }
         assert_eq!(bodies.instances_of_service("frontend").unwrap().len(), 3);
     }

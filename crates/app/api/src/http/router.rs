@@ -121,10 +121,10 @@ pub(super) fn endpoint_for_request(method: &Method, path: &str) -> Result<ApiEnd
     if let Some(clean) = canonical_path(&segments) {
         return Err(RouteError::Moved(clean));
     }
-    let get = |target| require_allowed_method(&[Method::GET], method, target);
+    let get = |endpoint| require_allowed_method(&[Method::GET], method, endpoint);
     // `read` accepts HEAD as well as GET. It is used for the static files, as in Go Sidecar, and
     // for the paths that Go Sidecar does not have.
-    let read = |target| require_allowed_method(&[Method::GET, Method::HEAD], method, target);
+    let read = |endpoint| require_allowed_method(&[Method::GET, Method::HEAD], method, endpoint);
     let post =
         |command| require_allowed_method(&[Method::POST], method, ApiEndpoint::Command(command));
     let decode = |segment| percent_decode(segment).ok_or(RouteError::NotFound);
@@ -195,7 +195,7 @@ pub(super) fn endpoint_for_request(method: &Method, path: &str) -> Result<ApiEnd
         }
         ["api", file] if !file.is_empty() => match (method, legacy_endpoint(file)) {
             (&Method::OPTIONS, _) => Ok(ApiEndpoint::Preflight),
-            (_, Some(target)) => get(target),
+            (_, Some(endpoint)) => get(endpoint),
             (_, None) => Err(RouteError::MethodNotAllowed),
         },
         [file] => get(legacy_endpoint(file).ok_or(RouteError::NotFound)?),
@@ -206,11 +206,11 @@ pub(super) fn endpoint_for_request(method: &Method, path: &str) -> Result<ApiEnd
 fn require_allowed_method(
     methods: &[Method],
     method: &Method,
-    target: ApiEndpoint,
+    endpoint: ApiEndpoint,
 ) -> Result<ApiEndpoint, RouteError> {
     let is_allowed = methods.contains(method);
     is_allowed
-        .then_some(target)
+        .then_some(endpoint)
         .ok_or(RouteError::MethodNotAllowed)
 }
 

@@ -3,7 +3,7 @@
 //!
 //! The page is byte for byte the same as Go Sidecar's, except that values are HTML-escaped here.
 
-use catalog::{Service, Snapshot, Timestamp};
+use catalog::{InstanceRecord, Snapshot, Timestamp};
 
 /// Returns the page as of `now`.
 pub(super) fn render_page(snapshot: &Snapshot, now: Timestamp) -> String {
@@ -17,10 +17,10 @@ pub(super) fn render_page(snapshot: &Snapshot, now: Timestamp) -> String {
             &mut out,
             format_args!("  {}: ({})", host.name, format_age(host.last_updated, now)),
         );
-        let mut services: Vec<&Service> = host.services().map(AsRef::as_ref).collect();
-        services.sort_by_key(|service| (&service.name, &service.id));
-        for service in services {
-            let ports: Vec<String> = service
+        let mut records: Vec<&InstanceRecord> = host.instances().map(AsRef::as_ref).collect();
+        records.sort_by_key(|record| (&record.name, &record.id));
+        for record in records {
+            let ports: Vec<String> = record
                 .port_list()
                 .iter()
                 .map(|port| format!("{}->{}", port.service_port, port.port))
@@ -29,12 +29,12 @@ pub(super) fn render_page(snapshot: &Snapshot, now: Timestamp) -> String {
                 &mut out,
                 format_args!(
                     "      {} {:<30} {:<15} {:<45}  {:<15} {:<9}",
-                    service.id,
-                    service.name,
+                    record.id,
+                    record.name,
                     ports.join(","),
-                    service.image,
-                    format_age(service.updated, now),
-                    service.status,
+                    record.image,
+                    format_age(record.updated, now),
+                    record.status,
                 ),
             );
         }

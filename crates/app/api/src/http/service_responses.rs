@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use catalog::{Homes, Service, Snapshot};
+use catalog::{Homes, InstanceRecord, Snapshot};
 
 use routes::Routes;
 use serde::{Serialize, Serializer};
@@ -24,20 +24,17 @@ pub(super) struct CatalogTotals {
 impl CatalogTotals {
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Self {
         let existing = snapshot
-            .services_including_departed()
-            .filter(|record| !is_removed_not_lost_with_host(snapshot, record));
+            .instances_with_departed()
+            .filter(|record| !was_removed_by_host(snapshot, record));
         let names: BTreeSet<&str> = existing.map(|service| service.name.as_str()).collect();
         Self {
-            instances: InstanceCounts::from_instances(
-                snapshot,
-                snapshot.services_including_departed(),
-            ),
+            instances: InstanceCounts::from_instances(snapshot, snapshot.instances_with_departed()),
             services: names.len(),
         }
     }
 }
 
-fn is_removed_not_lost_with_host(snapshot: &Snapshot, record: &Service) -> bool {
+fn was_removed_by_host(snapshot: &Snapshot, record: &InstanceRecord) -> bool {
     record.is_tombstone() && !snapshot.is_tombstoned_by_host_death(record)
 }
 
@@ -74,7 +71,7 @@ pub(super) fn encode_summaries(snapshot: &Snapshot, routes: &Routes, homes: &Hom
 
 /// A catalog record that is converted to an `Instance` during serialisation, so that a large
 /// response needs no copy of the catalog.
-struct LazilySerializedInstance<'a>(&'a Snapshot, &'a Service);
+struct LazilySerializedInstance<'a>(&'a Snapshot, &'a InstanceRecord);
 
 impl Serialize for LazilySerializedInstance<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -86,7 +83,7 @@ impl Serialize for LazilySerializedInstance<'_> {
 pub(super) fn encode_instances<'a>(
     snapshot: &Snapshot,
     name: Option<&str>,
-    instances: impl Iterator<Item = &'a Arc<Service>>,
+    instances: impl Iterator<Item = &'a Arc<InstanceRecord>>,
 ) -> String {
     encode(&Instances {
         version: snapshot.changes,
@@ -128,13 +125,13 @@ mod tests {
                     "Ports":[{{"Type":"tcp","Port":80,"IP":"10.0.0.1"}}]}}"#,
                     now.wall
                 );
-                let mut record = json::decode_service(text.as_bytes()).unwrap();
+                let mut record = json::decode_record(text.as_bytes()).unwrap();
                 let port: &mut Port = &mut record.ports.as_mut().unwrap()[0];
                 if kind == "labelled" {
                     port.service_port = 8000;
                 } else if name.starts_with("shop/") {
-                    port.access = PortReachability::Tunnel;
-                    record.tags.set_compose_service_names("db,web,worker");
+                    port.reachability = PortReachability::Tunnel;
+                    record.tags.set_compose_services("db,web,worker");
                 }
                 if ["restored", "stranded"].contains(&kind) {
                     record.tags.mark_as_storing_data();
@@ -155,7 +152,7 @@ mod tests {
                 }
             }
         }
-        lost.sort_by_key(|record: &Arc<Service>| record.id.clone());
+        lost.sort_by_key(|record: &Arc<InstanceRecord>| record.id.clone());
         let dead = DepartedHost {
             name: "b".to_owned(),
             address: ([10, 0, 0, 2], 7946).into(),
@@ -269,7 +266,7 @@ mod tests {
                 now.wall,
                 Vec::from_iter(ports.iter().map(port)).join(",")
             );
-            let mut record = json::decode_service(text.as_bytes()).unwrap();
+            let mut record = json::decode_record(text.as_bytes()).unwrap();
             if name == "late" {
                 record.status = Status::Unhealthy;
                 record.tags.mark_as_late();

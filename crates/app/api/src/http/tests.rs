@@ -20,8 +20,8 @@ use axum::{
     http::{HeaderMap, Request, request::Parts},
 };
 use catalog::{
-    CatalogInstanceChange, CatalogState, Port, RecordAuthor, RecordExpiryPolicy, Service, Snapshot,
-    Status, Timestamp, WallAndMonotonicTime, json,
+    CatalogInstanceChange, CatalogState, InstanceRecord, Moment, Port, RecordAuthor,
+    RecordExpiryPolicy, Snapshot, Status, Timestamp, json,
 };
 use futures_util::{FutureExt as _, StreamExt as _};
 use memberlist::Member;
@@ -56,10 +56,10 @@ pub(super) fn recorded_body(file: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-fn merged(records: Vec<Service>) -> Snapshot {
+fn merged(records: Vec<InstanceRecord>) -> Snapshot {
     let wall = records.iter().map(|record| record.updated).max();
     let wall = wall.unwrap_or(Timestamp::EPOCH);
-    let now = WallAndMonotonicTime {
+    let now = Moment {
         wall,
         monotonic: Instant::now(),
     };
@@ -94,8 +94,7 @@ fn recorded_services(file: &str) -> Snapshot {
     let document: Value = serde_json::from_str(&recorded_body(file)).unwrap();
     let lists = document["Services"].as_object().unwrap().values();
     let records = lists.flat_map(|list| list.as_array().unwrap());
-    let records =
-        records.map(|record| json::decode_service(record.to_string().as_bytes()).unwrap());
+    let records = records.map(|record| json::decode_record(record.to_string().as_bytes()).unwrap());
     let mut snapshot = merged(records.collect());
     if let Some(members) = document["ClusterMembers"].as_object() {
         let member = |name: &String| (Arc::from(name.as_str()), RecordExpiryPolicy::Refresh);
@@ -154,7 +153,7 @@ impl Agent {
         let service = Arc::new(instance("web-01", "0f", status, 1));
         let change = CatalogInstanceChange {
             time: service.updated,
-            service,
+            record: service,
             previous: Status::Unknown,
             address_changes: Vec::new(),
             derived: false,
@@ -208,9 +207,9 @@ pub(crate) fn passed_check(id: &str) -> std::collections::BTreeMap<String, Check
 }
 
 /// An instance with its timestamp at second `updated` of 2026-02-03 09:15.
-pub(crate) fn instance(hostname: &str, id: &str, status: Status, updated: u8) -> Service {
+pub(crate) fn instance(hostname: &str, id: &str, status: Status, updated: u8) -> InstanceRecord {
     let time = format!("2026-02-03T09:15:{updated:02}Z").parse().unwrap();
-    Service {
+    InstanceRecord {
         id: id.into(),
         name: "web".into(),
         image: "registry:5000/web:1.2".into(),
@@ -221,7 +220,7 @@ pub(crate) fn instance(hostname: &str, id: &str, status: Status, updated: u8) ->
             port: 32_768,
             service_port: 8080,
             ip: "10.0.0.1".into(),
-            access: catalog::PortReachability::Public,
+            reachability: catalog::PortReachability::Public,
             claim_state: catalog::ServicePortOwnership::Holding,
         }]),
         updated: time,
@@ -246,11 +245,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     let hosts = Arc::new(HostListCache::new(views_rx.clone(), members_rx));
     let event_log = Arc::new(EventLog::starting_now());
     let changes = SharedJournal::new(Journal::new(8));
-    tokio::spawn(
-        event_log
-            .clone()
-            .record_changes_and_wake_clients(Cursor::new(&changes)),
-    );
+    tokio::spawn(event_log.clone().follow_journal(Cursor::new(&changes)));
     let mut local = ComponentStatusReceivers::with_no_running_components();
     let (by_instance, results) = (passed_check("0f"), Default::default());
     local.checks_rx = watch::channel(CheckStatuses {
@@ -285,8 +280,8 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
             plane: "builtin".into(),
             bind_ip: Some([192, 168, 168, 168].into()),
         },
-        engine: None,
-        page: Arc::new(WebUi::load(None)),
+        daemon: None,
+        web_ui: Arc::new(WebUi::load(None)),
         profiler: None,
         settings: SETTINGS.into(),
         encrypted: Arc::new(|| true),

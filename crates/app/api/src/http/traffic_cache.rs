@@ -19,6 +19,6 @@ pub(super) type TrafficSummaryCache =
 #[derive(Debug)]
 pub(super) struct CachedTrafficSummary {
     pub(super) summary: TrafficSummary,
-    pub(super) encoded: CachedEncodings,
+    pub(super) encodings: CachedEncodings,
     pub(super) expires_at: Instant,
 }

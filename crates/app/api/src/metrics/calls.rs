@@ -3,7 +3,7 @@
 use super::{Metrics, MetricsText, escape_label};
 
 impl Metrics {
-    pub(super) fn write_client_traffic_metrics(&self, text: &mut MetricsText) {
+    pub(super) fn write_call_metrics(&self, text: &mut MetricsText) {
         let routes = self.views_rx.borrow().routes.clone();
         let totals = self
             .status

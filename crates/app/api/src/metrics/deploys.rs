@@ -4,13 +4,13 @@ use deploy_state::ServiceStatus;
 
 use super::{MetricsText, escape_label};
 
-pub(crate) fn render_deploy_drift_metrics(statuses: &[ServiceStatus]) -> String {
+pub(crate) fn render_drift_metrics(statuses: &[ServiceStatus]) -> String {
     let mut text = MetricsText::default();
     let mut series = text
         .begin_family("1 for each service that this host does not run as its last deploy intended, with the reason.")
         .gauge("sidecar_deploy_difference");
     for status in statuses {
-        if let Some(difference) = status.difference_or_warning_to_show() {
+        if let Some(difference) = status.problem_to_show() {
             series.add_sample(
                 format_args!(
                     "service=\"{}\",reason=\"{}\"",

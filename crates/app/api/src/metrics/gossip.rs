@@ -8,7 +8,7 @@ impl Metrics {
     pub(super) fn write_gossip_metrics(&self, text: &mut MetricsText) {
         let stats = self.gossip.stats();
         write_datagram_metrics(&stats, text);
-        write_gossip_connection_metrics(&stats, text);
+        write_connection_metrics(&stats, text);
         write_membership_metrics(&stats, text);
         let mut malformed = text
             .begin_family("Malformed messages from the network, by kind.")
@@ -64,7 +64,7 @@ fn write_datagram_metrics(stats: &Stats, text: &mut MetricsText) {
         .write_unlabelled(stats.node.gossip_rounds);
 }
 
-fn write_gossip_connection_metrics(stats: &Stats, text: &mut MetricsText) {
+fn write_connection_metrics(stats: &Stats, text: &mut MetricsText) {
     text.begin_family("Connections accepted.")
         .counter("sidecar_gossip_streams_accepted_total")
         .write_unlabelled(stats.streams_in);

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use catalog::{Service, Snapshot};
+use catalog::{InstanceRecord, Snapshot};
 use routes::RoutingView;
 
 use super::{MetricsText, escape_label};
@@ -15,7 +15,7 @@ use crate::schema::{
 /// Maximum number of services that get their own time series.
 pub const SERVICES_IN_METRICS_MAX: usize = 2000;
 
-type InstancesByService<'a> = BTreeMap<&'a str, Vec<&'a Arc<Service>>>;
+type InstancesByService<'a> = BTreeMap<&'a str, Vec<&'a Arc<InstanceRecord>>>;
 
 pub(super) fn write_outage_metrics(view: &RoutingView, text: &mut MetricsText) {
     let snapshot = &*view.catalog;
@@ -32,7 +32,7 @@ pub(super) fn write_outage_metrics(view: &RoutingView, text: &mut MetricsText) {
     for host in snapshot.departed.values().filter(|host| host.is_dead()) {
         dead.add_sample(format_args!("host=\"{}\"", escape_label(&host.name)), 1);
     }
-    let mut services = instance_counts_by_metric_label(snapshot, &by_name);
+    let mut services = counts_by_label(snapshot, &by_name);
     let omitted = services.len().saturating_sub(SERVICES_IN_METRICS_MAX);
     if omitted > 0 {
         // If there are too many services, keep those that alerts need most: first the ones that are
@@ -84,7 +84,7 @@ fn write_outage_cause_metrics(
 }
 
 /// Returns the Prometheus label and the instance counts of each service that is not removed.
-fn instance_counts_by_metric_label(
+fn counts_by_label(
     snapshot: &Snapshot,
     by_name: &InstancesByService<'_>,
 ) -> Vec<(String, InstanceCounts)> {
@@ -105,8 +105,8 @@ fn instance_counts_by_metric_label(
 #[cfg(test)]
 pub(super) mod tests {
     use catalog::{
-        CatalogState, DepartedHost, DepartureKind, RecordAuthor, RecordExpiryPolicy, Service,
-        Status, json,
+        CatalogState, DepartedHost, DepartureKind, InstanceRecord, RecordAuthor,
+        RecordExpiryPolicy, Status, json,
     };
 
     use super::*;
@@ -120,9 +120,9 @@ pub(super) mod tests {
                 r#"{{"ID":"{name}","Name":"{name}","Hostname":"{host}","Updated":"{}"}}"#,
                 now.wall
             );
-            Service {
+            InstanceRecord {
                 status,
-                ..json::decode_service(text.as_bytes()).unwrap()
+                ..json::decode_record(text.as_bytes()).unwrap()
             }
         };
         let mut state = CatalogState::new("a", "lab");

@@ -13,7 +13,7 @@ use proxy::builtin::{
 pub const ENDPOINTS_IN_METRICS_MAX: usize = 10_000;
 
 /// Writes all metrics of the built-in proxy.
-pub(super) fn write_builtin_proxy_metrics(plane: &BuiltinProxyStatus, text: &mut MetricsText) {
+pub(super) fn write_proxy_metrics(plane: &BuiltinProxyStatus, text: &mut MetricsText) {
     let tcp = plane.ports.iter().map(|port| (port, ""));
     let udp = plane.udp.iter().map(|port| (port, UDP_LABEL));
     let ports = tcp.chain(udp).map(|((service_port, port), protocol)| {
@@ -22,14 +22,14 @@ pub(super) fn write_builtin_proxy_metrics(plane: &BuiltinProxyStatus, text: &mut
         (labels, &**port)
     });
     let ports: Vec<(String, &PortStatus)> = ports.collect();
-    let endpoints = select_endpoints_for_metrics(&ports);
+    let endpoints = select_endpoints(&ports);
     let total: usize = ports.iter().map(|(_, port)| port.endpoints.len()).sum();
     write_proxy_port_metrics(&ports, text);
     text.begin_family("Endpoints without series of their own, because there are too many.")
         .gauge("sidecar_proxy_endpoints_omitted")
         .write_unlabelled(total - endpoints.len());
     write_endpoint_metrics(&endpoints, text);
-    write_endpoint_request_metrics(&endpoints, text);
+    write_request_metrics(&endpoints, text);
     write_failing_instances(plane, text);
     text.begin_family(
         "Lines missing from the access log because they could not be written fast enough.",
@@ -49,9 +49,7 @@ pub(super) fn write_builtin_proxy_metrics(plane: &BuiltinProxyStatus, text: &mut
 
 /// Returns the endpoints that get their own time series, each with its Prometheus labels. If there
 /// are too many endpoints, those to which the proxy has tried to connect take priority.
-fn select_endpoints_for_metrics<'a>(
-    ports: &[(String, &'a PortStatus)],
-) -> Vec<(String, &'a EndpointStatus)> {
+fn select_endpoints<'a>(ports: &[(String, &'a PortStatus)]) -> Vec<(String, &'a EndpointStatus)> {
     let all = ports.iter().flat_map(|(labels, port)| {
         let endpoints = port.endpoints.iter();
         endpoints.map(move |endpoint| (labels, endpoint))
@@ -190,7 +188,7 @@ fn write_endpoint_metrics(endpoints: &[(String, &EndpointStatus)], text: &mut Me
 }
 
 /// Writes the request metrics of the endpoints that are proxied in `http` or `ws` mode.
-fn write_endpoint_request_metrics(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
+fn write_request_metrics(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
     let requests = endpoints.iter();
     let requests =
         requests.filter_map(|(labels, endpoint)| Some((labels, endpoint.requests.as_ref()?)));
@@ -255,7 +253,7 @@ mod tests {
         let mut plane = BuiltinProxyStatus::default();
         plane.ports.insert(80, Arc::new(port));
         let mut text = MetricsText::default();
-        write_builtin_proxy_metrics(&plane, &mut text);
+        write_proxy_metrics(&plane, &mut text);
         let series = text.0.matches("sidecar_proxy_endpoint_in_flight{");
         assert_eq!(series.count(), ENDPOINTS_IN_METRICS_MAX);
         assert!(text.0.contains(&format!("10.0.0.1:{last}\"}} 1\n")));

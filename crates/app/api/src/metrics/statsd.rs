@@ -27,11 +27,11 @@ use sys::process::process_stats;
 const STATSD_SEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the statsd server's name is resolved again. It is also resolved after any send
 /// error other than a refused connection.
-const SERVER_NAME_RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of consecutive reports without an error after which the statsd server counts as
 /// reachable. A single success proves nothing, because a UDP socket reports an error only on a
 /// later send.
-const SEND_SUCCESSES_TO_COUNT_REACHABLE: u32 = 3;
+const REACHABLE_AFTER_SENDS: u32 = 3;
 /// Maximum size of a datagram, as in Go Sidecar: it fits the MTU of any common network.
 const DATAGRAM_BYTES_MAX: usize = 1400;
 
@@ -89,7 +89,7 @@ impl StatsdSender {
         match sent {
             Ok(()) => {
                 self.consecutive_successes += 1;
-                if self.consecutive_successes >= SEND_SUCCESSES_TO_COUNT_REACHABLE {
+                if self.consecutive_successes >= REACHABLE_AFTER_SENDS {
                     self.reporter.replace_problems(None);
                 }
             }
@@ -112,7 +112,7 @@ impl StatsdSender {
 
     async fn try_send(&mut self, packets: &[Vec<u8>]) -> io::Result<()> {
         let socket = match self.open.take() {
-            Some((socket, since)) if since.elapsed() < SERVER_NAME_RESOLVE_INTERVAL => {
+            Some((socket, since)) if since.elapsed() < RESOLVE_INTERVAL => {
                 &self.open.insert((socket, since)).0
             }
             _ => {

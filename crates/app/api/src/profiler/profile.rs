@@ -101,7 +101,7 @@ struct Function {
 /// A profile under construction.
 #[derive(Debug, Default)]
 pub(super) struct ProfileBuilder {
-    file: ProfileProto,
+    proto: ProfileProto,
     texts: HashMap<String, i64>,
     functions: HashMap<i64, u64>,
 }
@@ -117,19 +117,20 @@ impl ProfileBuilder {
             unit: profile.intern(unit),
         };
         let (samples, time) = (unit("samples", "count"), unit("cpu", "nanoseconds"));
-        profile.file.sample_types = vec![samples, time.clone()];
-        profile.file.period_type = Some(time);
-        profile.file.period = nanos(Duration::from_secs(1)) / i64::try_from(frequency).unwrap_or(1);
-        profile.file.time_nanos = nanos(began.duration_since(UNIX_EPOCH).unwrap_or_default());
-        profile.file.duration_nanos = nanos(duration);
+        profile.proto.sample_types = vec![samples, time.clone()];
+        profile.proto.period_type = Some(time);
+        profile.proto.period =
+            nanos(Duration::from_secs(1)) / i64::try_from(frequency).unwrap_or(1);
+        profile.proto.time_nanos = nanos(began.duration_since(UNIX_EPOCH).unwrap_or_default());
+        profile.proto.duration_nanos = nanos(duration);
         profile
     }
 
     /// Adds the stacks of a process.
     pub(super) fn add_stacks(&mut self, image: &ExecutableImage, stacks: &HashMap<Stack, u64>) {
-        let mapping = self.file.mappings.len() as u64 + 1;
+        let mapping = self.proto.mappings.len() as u64 + 1;
         let (file, build_id) = (self.intern(&image.path), self.intern(&image.build_id));
-        self.file.mappings.push(Mapping {
+        self.proto.mappings.push(Mapping {
             id: mapping,
             start: image.start,
             end: image.end,
@@ -151,9 +152,9 @@ impl ProfileBuilder {
             });
             let locations = locations.collect();
             let count = i64::try_from(*count).unwrap_or(i64::MAX);
-            self.file.samples.push(Sample {
+            self.proto.samples.push(Sample {
                 locations,
-                values: vec![count, count.saturating_mul(self.file.period)],
+                values: vec![count, count.saturating_mul(self.proto.period)],
             });
         }
     }
@@ -162,9 +163,9 @@ impl ProfileBuilder {
         let function = image
             .function_name_at(address)
             .map(|name| self.intern_function(&name));
-        let id = self.file.locations.len() as u64 + 1;
+        let id = self.proto.locations.len() as u64 + 1;
         let is_code = (image.start..image.end).contains(&address);
-        self.file.locations.push(Location {
+        self.proto.locations.push(Location {
             id,
             // Addresses outside the executable's code, such as the vDSO, belong to no mapping.
             mapping: if is_code { mapping } else { 0 },
@@ -177,8 +178,8 @@ impl ProfileBuilder {
     fn intern_function(&mut self, name: &str) -> u64 {
         let name = self.intern(name);
         *self.functions.entry(name).or_insert_with(|| {
-            let id = self.file.functions.len() as u64 + 1;
-            self.file.functions.push(Function {
+            let id = self.proto.functions.len() as u64 + 1;
+            self.proto.functions.push(Function {
                 id,
                 name,
                 system_name: name,
@@ -191,15 +192,15 @@ impl ProfileBuilder {
         if let Some(place) = self.texts.get(text) {
             return *place;
         }
-        let place = self.file.texts.len() as i64;
-        self.file.texts.push(text.to_owned());
+        let place = self.proto.texts.len() as i64;
+        self.proto.texts.push(text.to_owned());
         self.texts.insert(text.to_owned(), place);
         place
     }
 
     /// Encodes the profile, compressed as `pprof` expects it.
     pub(super) fn encode_gzipped(&self) -> Vec<u8> {
-        crate::gzip(&self.file.encode_to_vec())
+        crate::gzip(&self.proto.encode_to_vec())
     }
 }
 
@@ -218,7 +219,7 @@ mod tests {
             ..ExecutableImage::default()
         };
         profile.add_stacks(&image, &stacks);
-        let (file, texts) = (&profile.file, &profile.file.texts);
+        let (file, texts) = (&profile.proto, &profile.proto.texts);
         assert_eq!(texts[0], "");
         assert_eq!(file.mappings[0].build_id, 0, "the same empty string");
         assert_eq!(texts[file.mappings[0].file as usize], "/bin/a");

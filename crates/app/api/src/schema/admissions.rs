@@ -4,7 +4,7 @@ use catalog::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{GossipKeyChangeHostProblem, GuestState, InvitationState};
+use super::{GuestState, InvitationState, KeyChangeProblem};
 
 /// The recent invitations and guests, and all expulsions, oldest first. The lists are empty if the
 /// agent was started without a join line (the token that holds a cluster's key and seeds).
@@ -107,7 +107,7 @@ pub struct ExpelResponse {
     /// Hosts that are currently not members. They learn of the expulsion when they return.
     pub away: Vec<String>,
     /// The remaining hosts, which have not confirmed the expulsion.
-    pub unconfirmed: Vec<GossipKeyChangeHostProblem>,
+    pub unconfirmed: Vec<KeyChangeProblem>,
     /// Number of open invitations that were cancelled.
     pub cancelled_invitations: usize,
     /// Whether a guest was expelled rather than a host. The gossip key does not change for a guest.

@@ -10,8 +10,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AgentStatus, CheckStatus, ClusterStatus, DataPlaneName, DiscoveredObjectDiagnostics,
-    GuestStatus, HostCounts, InstanceCounts, SourceStatus, StandInMountDirectory,
+    AgentStatus, CheckStatus, ClusterStatus, DataPlaneName, GuestStatus, HostCounts,
+    InstanceCounts, SourceStatus, StandInMountDirectory, SubjectDiagnostics,
 };
 use crate::webhooks::ListenerStatus;
 
@@ -80,7 +80,7 @@ pub struct LocalStatusResponse {
     /// Current problems, failures first.
     pub problems: Vec<Problem>,
     pub sources: BTreeMap<String, SourceStatus>,
-    pub remarks: Vec<DiscoveredObjectDiagnostics>,
+    pub remarks: Vec<SubjectDiagnostics>,
     /// Health checks, by ID of the instance.
     pub checks: BTreeMap<String, CheckStatus>,
     /// Webhooks, by name.

@@ -15,7 +15,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{Homes, Port, Service, Snapshot};
+use catalog::{Homes, InstanceRecord, Port, Snapshot};
 use routes::{RouteExclusion, Routes, stable_instance_hash};
 
 use super::{InstanceCounts, ServiceCondition, ServiceState, ServiceSummary};
@@ -42,9 +42,9 @@ pub(crate) struct ServiceConditionInputs<'a> {
 impl<'a> ServiceConditionInputs<'a> {
     pub(crate) fn new(snapshot: &'a Snapshot, routes: &'a Routes, homes: &'a Homes) -> Self {
         let mut called = BTreeSet::new();
-        for record in snapshot.services().filter(|record| !record.is_tombstone()) {
+        for record in snapshot.instances().filter(|record| !record.is_tombstone()) {
             if let Some(project) = record.compose_project_name() {
-                for service in record.tags.compose_service_names() {
+                for service in record.tags.compose_services() {
                     called.insert((project, service));
                 }
             }
@@ -69,7 +69,7 @@ impl<'a> ServiceConditionInputs<'a> {
     }
 
     /// Returns why a healthy instance gets no traffic at some of its ports, on any host.
-    pub(super) fn exclusions_of(&self, record: &'a Service) -> &[&'a RouteExclusion] {
+    pub(super) fn exclusions_of(&self, record: &'a InstanceRecord) -> &[&'a RouteExclusion] {
         let found = self.excluded.get(&(&*record.hostname, &*record.id));
         found
             .filter(|_| record.is_alive())
@@ -77,7 +77,7 @@ impl<'a> ServiceConditionInputs<'a> {
     }
 
     /// Whether clients get an answer from the instance, at any of its ports.
-    fn serves(&self, record: &'a Service) -> bool {
+    fn serves(&self, record: &'a InstanceRecord) -> bool {
         if record.is_late() {
             let routed = self
                 .routed
@@ -98,7 +98,7 @@ impl<'a> ServiceConditionInputs<'a> {
 
     /// Whether a running container of the same project may call this instance's service, even if
     /// the instance itself is removed.
-    pub(crate) fn has_potential_callers_in_project(&self, record: &Service) -> bool {
+    pub(crate) fn has_potential_callers(&self, record: &InstanceRecord) -> bool {
         let mut ports = record.port_list().iter();
         // A port that refuses connections does not indicate callers. For example, a background
         // worker inherits the exposed ports of its image without listening on them.
@@ -111,19 +111,19 @@ impl ServiceCondition {
     /// Evaluates a service's condition from its `instances`. `has_failing_calls` says whether the
     /// cluster's traffic statistics show failing calls to the service.
     pub(crate) fn from_instances<'a>(
-        instances: &[&'a Arc<Service>],
+        instances: &[&'a Arc<InstanceRecord>],
         context: &ServiceConditionInputs<'a>,
         has_failing_calls: bool,
     ) -> Self {
         // Find out whether the service's containers have Sidecar labels. A container without them
         // can be recognised in the catalog: its service is named after its image, and it has no
         // service port.
-        let is_labelled = |record: &&Arc<Service>| {
+        let is_labelled = |record: &&Arc<InstanceRecord>| {
             let mut ports = record.port_list().iter();
             record.name != record.image || ports.any(|port| port.service_port > 0)
         };
         let usable = instances.iter().copied();
-        let usable = usable.filter(|record| !context.homes.is_data_instance_away_from_home(record));
+        let usable = usable.filter(|record| !context.homes.is_away_from_home(record));
         let mut counts = InstanceCounts::from_instances(context.snapshot, usable.clone());
         // For clients, a port without a route is the same as a failed check.
         let excluded = usable
@@ -134,7 +134,7 @@ impl ServiceCondition {
         let is_called = has_failing_calls
             || instances
                 .iter()
-                .any(|record| context.has_potential_callers_in_project(record));
+                .any(|record| context.has_potential_callers(record));
         Self::from_counts(counts, instances.iter().any(is_labelled), is_called)
     }
 

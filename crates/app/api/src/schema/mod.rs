@@ -22,7 +22,7 @@ pub use cluster_state::status::{
     BlockedUdpPath, ClusterStatus, Reachability, ReachabilityState, SeedStatus,
     UnreachableInstance, UnreachablePeer,
 };
-pub use discovery::{DiscoveredObjectDiagnostics, SourceStatus};
+pub use discovery::{SourceStatus, SubjectDiagnostics};
 pub use drivers::companion::COMPANION_NAME;
 pub use guest::{GuestPort, GuestStatus, PortState};
 pub use health::CheckStatus;

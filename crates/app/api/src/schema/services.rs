@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use catalog::{Service, Snapshot, Status};
+use catalog::{InstanceRecord, Snapshot, Status};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +69,7 @@ impl InstanceCounts {
     /// Counts `instances`, which belong to `snapshot`, by status.
     pub(crate) fn from_instances<'a>(
         snapshot: &Snapshot,
-        instances: impl Iterator<Item = &'a std::sync::Arc<Service>>,
+        instances: impl Iterator<Item = &'a std::sync::Arc<InstanceRecord>>,
     ) -> Self {
         let mut counts = Self::default();
         for instance in instances {
@@ -79,7 +79,7 @@ impl InstanceCounts {
     }
 
     /// Adds one instance from `snapshot` to the counts.
-    pub(crate) fn add(&mut self, snapshot: &Snapshot, instance: &Service) {
+    pub(crate) fn add(&mut self, snapshot: &Snapshot, instance: &InstanceRecord) {
         *match instance.status {
             Status::Alive => &mut self.alive,
             Status::Unhealthy => &mut self.unhealthy,

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{Protocol, Service, Snapshot};
+use catalog::{InstanceRecord, Protocol, Snapshot};
 
 use super::{
     InstanceCounts, OutageCause, ServiceCondition, ServiceConditionInputs, ServiceSummary,
@@ -17,7 +17,7 @@ impl ServiceSummary {
     /// dead hosts.
     pub(crate) fn from_instances<'a>(
         name: &str,
-        instances: &[&'a Arc<Service>],
+        instances: &[&'a Arc<InstanceRecord>],
         context: &ServiceConditionInputs<'a>,
     ) -> Self {
         let (snapshot, routes, homes) = (context.snapshot, context.routes, context.homes);
@@ -62,7 +62,7 @@ impl ServiceSummary {
             )
         });
         let copies = existing().chain(down());
-        let second_copies = copies.filter(|record| homes.is_data_instance_away_from_home(record));
+        let second_copies = copies.filter(|record| homes.is_away_from_home(record));
         let empty_home = homes
             .host_of(name)
             .filter(|home| existing().all(|record| record.hostname != *home));
@@ -106,9 +106,11 @@ impl ServiceSummary {
 }
 
 /// Groups all instances by service name, including removed ones and those of dead hosts.
-pub(crate) fn instances_by_service(snapshot: &Snapshot) -> BTreeMap<&str, Vec<&Arc<Service>>> {
-    let mut by_name: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
-    for service in snapshot.services_including_departed() {
+pub(crate) fn instances_by_service(
+    snapshot: &Snapshot,
+) -> BTreeMap<&str, Vec<&Arc<InstanceRecord>>> {
+    let mut by_name: BTreeMap<&str, Vec<&Arc<InstanceRecord>>> = BTreeMap::new();
+    for service in snapshot.instances_with_departed() {
         by_name.entry(&service.name).or_default().push(service);
     }
     by_name

@@ -110,7 +110,7 @@ impl WebhookDispatcher {
             configured_urls: fixed,
             workers: HashMap::new(),
         };
-        dispatcher.sync_workers_with_listeners(WebhookUrls::new());
+        dispatcher.sync_workers(WebhookUrls::new());
         dispatcher
     }
 
@@ -119,13 +119,10 @@ impl WebhookDispatcher {
     ///
     /// A new listener receives nothing until the next change, because it is expected to fetch the
     /// initial state itself.
-    pub async fn sync_workers_on_listener_changes(
-        mut self,
-        mut listeners_rx: watch::Receiver<WebhookUrls>,
-    ) {
+    pub async fn follow_listeners(mut self, mut listeners_rx: watch::Receiver<WebhookUrls>) {
         loop {
             let wanted = listeners_rx.borrow_and_update().clone();
-            self.sync_workers_with_listeners(wanted);
+            self.sync_workers(wanted);
             if listeners_rx.changed().await.is_err() {
                 // The sender is gone: the set of listeners is final.
                 return std::future::pending().await;
@@ -134,7 +131,7 @@ impl WebhookDispatcher {
     }
 
     /// Starts and stops workers to match the configured listeners plus `wanted`.
-    fn sync_workers_with_listeners(&mut self, mut wanted: WebhookUrls) {
+    fn sync_workers(&mut self, mut wanted: WebhookUrls) {
         wanted.extend(self.configured_urls.clone());
         self.workers.retain(|name, (url, _)| {
             let stays = wanted.get(name) == Some(url);

@@ -11,9 +11,7 @@ use std::{
 
 use axum::http::{StatusCode, request::Parts};
 use bytes::Bytes;
-use catalog::{
-    CatalogState, RecordAuthor, RecordExpiryPolicy, Status, Timestamp, WallAndMonotonicTime,
-};
+use catalog::{CatalogState, Moment, RecordAuthor, RecordExpiryPolicy, Status, Timestamp};
 use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
 use super::*;
@@ -89,7 +87,7 @@ impl Receiver {
 /// The writer's side, and the dispatcher under test.
 struct Fixture {
     state: CatalogState,
-    now: WallAndMonotonicTime,
+    now: Moment,
     changes: SharedJournal<CatalogInstanceChange>,
     views_tx: watch::Sender<Arc<RoutingView>>,
     listeners_tx: watch::Sender<WebhookUrls>,
@@ -99,7 +97,7 @@ struct Fixture {
 
 impl Fixture {
     fn start(urls: Vec<String>) -> Self {
-        let now = WallAndMonotonicTime {
+        let now = Moment {
             wall: "2026-02-03T09:15:27Z".parse().unwrap(),
             monotonic: std::time::Instant::now(),
         };
@@ -119,7 +117,7 @@ impl Fixture {
             status_tx: status_tx.clone(),
         };
         let dispatcher = WebhookDispatcher::start(settings);
-        let task = tokio::spawn(dispatcher.sync_workers_on_listener_changes(listeners_rx));
+        let task = tokio::spawn(dispatcher.follow_listeners(listeners_rx));
         Self {
             state,
             now,

@@ -11,9 +11,8 @@ use api::schema::DockerDaemonIdentity;
 use api::schema::{
     BuiltinProxyStats, ClusterAccessRecords, ClusterEventHistory, ClusterProblems, Explanation,
     HealthCheckFailures, Homes, Hosts, Instance, InstanceDetail, InstanceStatus,
-    InstanceWaitResponse, Instances, LocalStatusResponse, Overview,
-    ProjectContainersAndVolumesByHost, Routes, ServiceOrContainerLookupResponse, Services,
-    Settings, TrafficSummary,
+    InstanceWaitResponse, Instances, LocalStatusResponse, NameLookupResponse, Overview,
+    ProjectInventory, Routes, Services, Settings, TrafficSummary,
 };
 use net::percent_encoded;
 use problem::{CommandExitCode, Error};
@@ -67,7 +66,7 @@ impl AgentClient {
     }
 
     /// Like [`Self::fetch_local_status`], but makes the agent probe its proxy process first.
-    pub(crate) async fn probe_proxy_and_fetch_status(&self) -> Result<LocalStatusResponse, Error> {
+    pub(crate) async fn fetch_probed_status(&self) -> Result<LocalStatusResponse, Error> {
         self.get_with_extra_time("/api/v2/local?probe=true", PROXY_PROBE_EXTRA_TIMEOUT)
             .await?
             .deserialize()
@@ -80,7 +79,7 @@ impl AgentClient {
 
     /// Fetches the problems of the other members; `None` if the agent is of an earlier version.
     pub(crate) async fn fetch_cluster_problems(&self) -> Result<Option<ClusterProblems>, Error> {
-        deserialize_if_endpoint_exists(
+        deserialize_if_supported(
             self.get_with_extra_time("/api/v2/problems", TRAFFIC_EXTRA_TIMEOUT)
                 .await,
         )
@@ -105,14 +104,12 @@ impl AgentClient {
         Ok(bind_ip)
     }
 
-    pub(crate) async fn fetch_invites_guests_and_expulsions(
-        &self,
-    ) -> Result<ClusterAccessRecords, Error> {
+    pub(crate) async fn fetch_admissions(&self) -> Result<ClusterAccessRecords, Error> {
         self.get("/api/v2/admissions").await?.deserialize()
     }
 
     /// Returns the reason why the agent does not have the keys of its cluster.
-    pub(crate) async fn missing_cluster_keys_reason(&self) -> Result<Option<String>, Error> {
+    pub(crate) async fn missing_keys_reason(&self) -> Result<Option<String>, Error> {
         let admissions: ClusterAccessRecords = self
             .get("/api/v2/admissions?lists=false")
             .await?
@@ -182,10 +179,7 @@ impl AgentClient {
     }
 
     /// Looks up a name as a service and as a container on the agent's host.
-    pub(crate) async fn look_up_name(
-        &self,
-        name: &str,
-    ) -> Result<ServiceOrContainerLookupResponse, Error> {
+    pub(crate) async fn look_up_name(&self, name: &str) -> Result<NameLookupResponse, Error> {
         let path = format!("/api/v2/names/{}", encode_path_segment(name));
         self.get(&path).await?.deserialize()
     }
@@ -264,7 +258,7 @@ impl AgentClient {
     /// is too old. With `probes`, the agent also checks whether each of these hosts responds.
     pub(crate) async fn fetch_homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
         let path = format!("/api/v2/homes?probe={probes}");
-        deserialize_if_endpoint_exists(
+        deserialize_if_supported(
             self.get_with_extra_time(&path, HOME_LOOKUP_EXTRA_TIMEOUT)
                 .await,
         )
@@ -275,9 +269,9 @@ impl AgentClient {
     pub(crate) async fn fetch_project_inventories(
         &self,
         project: &str,
-    ) -> Result<Option<ProjectContainersAndVolumesByHost>, Error> {
+    ) -> Result<Option<ProjectInventory>, Error> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
-        deserialize_if_endpoint_exists(
+        deserialize_if_supported(
             self.get_with_extra_time(&path, HOME_LOOKUP_EXTRA_TIMEOUT)
                 .await,
         )
@@ -291,7 +285,7 @@ pub fn legacy_catalog_watch_url(address: SocketAddr) -> String {
 }
 
 /// Deserialises a response. Returns `None` if the agent is too old to have the requested endpoint.
-fn deserialize_if_endpoint_exists<T: DeserializeOwned>(
+fn deserialize_if_supported<T: DeserializeOwned>(
     response: Result<RawJsonResponse<T>, Error>,
 ) -> Result<Option<T>, Error> {
     match response {

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::{
-    DeployLockResponse, DrainResponse, Instance, InstanceWaitResponse, NewInstanceTrafficHoldState,
-    RecordDeployResult, encode,
+    DeployLockResponse, DrainResponse, Instance, InstanceWaitResponse, RecordDeployResult,
+    TrafficHoldState, encode,
 };
 use catalog::Status;
 use compose::deploy::effects::{self, HealthCheckResult, InstanceCallStats};
@@ -23,7 +23,7 @@ use crate::api_client::{
 const DEPLOY_LOCK_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
 /// Extra timeout for a deploy status request. The agent first queries Docker, and then asks all
 /// hosts for their traffic statistics.
-const DEPLOY_STATUS_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
+const STATUS_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl AgentClient {
     pub(crate) async fn record_deploy_event(
@@ -32,13 +32,13 @@ impl AgentClient {
         event: &DeployEvent,
     ) -> Result<(), Error> {
         let path = format!("/api/v2/deploys/{}/events", percent_encoded(project));
-        self.post::<RecordDeployResult>(&path, Some(encode(event)), DEPLOY_STATUS_EXTRA_TIMEOUT)
+        self.post::<RecordDeployResult>(&path, Some(encode(event)), STATUS_EXTRA_TIMEOUT)
             .await
             .map(drop)
     }
 
     /// Records a finished deploy and its commit: the only deploy report that a 0.6.0 agent accepts.
-    pub(crate) async fn record_deploy_with_v0_6_api(
+    pub(crate) async fn record_deploy_v0_6(
         &self,
         project: &str,
         commit: Option<&str>,
@@ -46,7 +46,7 @@ impl AgentClient {
         let path = format!("/api/v2/deploys/{}", percent_encoded(project));
         self.post_without_body::<RecordDeployResult>(
             &with_query(&path, &[("commit", commit)]),
-            DEPLOY_STATUS_EXTRA_TIMEOUT,
+            STATUS_EXTRA_TIMEOUT,
         )
         .await
         .map(drop)
@@ -62,7 +62,7 @@ impl AgentClient {
             percent_encoded(project)
         );
         Ok(self
-            .get_with_extra_time::<DeployStatus>(&path, DEPLOY_STATUS_EXTRA_TIMEOUT)
+            .get_with_extra_time::<DeployStatus>(&path, STATUS_EXTRA_TIMEOUT)
             .await?
             .deserialize()?
             .services)
@@ -118,7 +118,7 @@ impl effects::AgentApi for RolloutAgent<'_> {
         Ok(calls.collect())
     }
 
-    async fn ports_that_received_calls(&self, id: &str) -> Result<BTreeSet<u16>, Error> {
+    async fn ports_with_calls(&self, id: &str) -> Result<BTreeSet<u16>, Error> {
         let detail = self.api.fetch_instance_detail(self.hostname, id).await?;
         Ok(detail.called_ports.into_iter().collect())
     }
@@ -159,23 +159,19 @@ impl effects::AgentApi for RolloutAgent<'_> {
             .deserialize()
     }
 
-    async fn pause_routing_to_local_instances(
-        &self,
-        service: &str,
-        except: &[&str],
-    ) -> Result<(), Error> {
+    async fn pause_local_routing(&self, service: &str, except: &[&str]) -> Result<(), Error> {
         let path = format!("/api/v2/holds/{}/take", percent_encoded(service));
         let path = with_query(&path, &[("except", Some(&except.join(",")))]);
         self.api
-            .post_without_body::<NewInstanceTrafficHoldState>(&path, Duration::ZERO)
+            .post_without_body::<TrafficHoldState>(&path, Duration::ZERO)
             .await?;
         Ok(())
     }
 
-    async fn resume_routing_to_service(&self, service: &str) -> Result<(), Error> {
+    async fn resume_routing(&self, service: &str) -> Result<(), Error> {
         let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
         self.api
-            .post_without_body::<NewInstanceTrafficHoldState>(&path, Duration::ZERO)
+            .post_without_body::<TrafficHoldState>(&path, Duration::ZERO)
             .await?;
         Ok(())
     }

@@ -5,7 +5,7 @@
 //! If a service and a container have the same name, the service is selected. If that container
 //! belongs to another service, a message tells the user its ID.
 
-use api::schema::{AgentHostContainer, ServiceOrContainerLookupResponse};
+use api::schema::{AgentHostContainer, NameLookupResponse};
 use api_types::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
 
 use super::agent::AgentClient;
@@ -17,18 +17,15 @@ pub(crate) const CONTAINER_NAME_SCOPE_HINT: &str =
 
 /// A command-line argument, with the service and container that it names.
 #[derive(Debug)]
-pub(crate) struct ResolvedServiceOrContainerArg<'a> {
+pub(crate) struct ResolvedSubject<'a> {
     argument: &'a str,
-    named: ServiceOrContainerLookupResponse,
+    lookup: NameLookupResponse,
 }
 
-impl<'a> ResolvedServiceOrContainerArg<'a> {
+impl<'a> ResolvedSubject<'a> {
     /// Resolves an argument, and tells the user if it is ambiguous, or if containers cannot be
     /// looked up.
-    pub(crate) async fn resolve_and_warn_if_ambiguous(
-        agent: &AgentClient,
-        argument: &'a str,
-    ) -> Self {
+    pub(crate) async fn resolve_and_warn(agent: &AgentClient, argument: &'a str) -> Self {
         let subject = Self::resolve_silently(agent, argument).await;
         if let Some(notice) = subject.ambiguity_notice() {
             print_to_stderr(&notice);
@@ -36,15 +33,15 @@ impl<'a> ResolvedServiceOrContainerArg<'a> {
         subject
     }
 
-    /// Like [`Self::resolve_and_warn_if_ambiguous`], but prints no message.
+    /// Like [`Self::resolve_and_warn`], but prints no message.
     pub(crate) async fn resolve_silently(agent: &AgentClient, argument: &'a str) -> Self {
-        let mut named = ServiceOrContainerLookupResponse::default();
+        let mut lookup = NameLookupResponse::default();
         if !is_container_id(argument) && argument.parse::<u16>().is_err() {
             // Ignore errors. An older agent cannot look up containers at all, and any other failure
             // will recur in the command's main request, which reports it.
-            named = agent.look_up_name(argument).await.unwrap_or_default();
+            lookup = agent.look_up_name(argument).await.unwrap_or_default();
         }
-        Self { argument, named }
+        Self { argument, lookup }
     }
 
     /// Returns the container that the argument selects. Returns `None` if the argument selects a
@@ -54,7 +51,7 @@ impl<'a> ResolvedServiceOrContainerArg<'a> {
         // container's own service has that name. The second test is needed because a container that
         // has just started may not be announced as an instance yet.
         let is_service = |container: &AgentHostContainer| {
-            self.named.instances > 0 || container.service == self.argument
+            self.lookup.instances > 0 || container.service == self.argument
         };
         self.container_with_name()
             .filter(|container| !is_service(container))
@@ -62,21 +59,21 @@ impl<'a> ResolvedServiceOrContainerArg<'a> {
 
     /// Returns the container with this name, even if the argument selects a service.
     pub(crate) fn container_with_name(&self) -> Option<&AgentHostContainer> {
-        self.named.container.as_ref()
+        self.lookup.container.as_ref()
     }
 
     /// Returns the container that had the argument as its name and has since been removed. Returns
     /// `None` if there is no such container, or if the argument selects a service.
-    pub(crate) fn removed_container_with_name(&self) -> Option<&AgentHostContainer> {
-        let removed = self.named.removed.as_ref();
-        removed.filter(|container| self.named.instances == 0 && container.service != self.argument)
+    pub(crate) fn removed_container(&self) -> Option<&AgentHostContainer> {
+        let removed = self.lookup.removed.as_ref();
+        removed.filter(|container| self.lookup.instances == 0 && container.service != self.argument)
     }
 
     /// Returns whether the argument is a name, not a container ID, and no service or container has
     /// that name yet.
-    pub(crate) fn matches_no_service_or_container(&self) -> bool {
+    pub(crate) fn is_unknown_name(&self) -> bool {
         !is_container_id(self.argument)
-            && self.named.instances == 0
+            && self.lookup.instances == 0
             && self.container_with_name().is_none()
     }
 
@@ -106,8 +103,8 @@ impl<'a> ResolvedServiceOrContainerArg<'a> {
     }
 
     fn ambiguity_notice(&self) -> Option<String> {
-        let (argument, is_service) = (self.argument, self.named.instances > 0);
-        if let Some(error) = self.named.trouble.as_ref().filter(|_| !is_service) {
+        let (argument, is_service) = (self.argument, self.lookup.instances > 0);
+        if let Some(error) = self.lookup.trouble.as_ref().filter(|_| !is_service) {
             return Some(format!(
                 "cannot tell whether {argument:?} is the name of a container: {error}"
             ));
@@ -147,14 +144,14 @@ mod tests {
                 service: service.to_owned(),
                 status: None,
             });
-            let named = ServiceOrContainerLookupResponse {
+            let named = NameLookupResponse {
                 instances,
                 container,
-                ..ServiceOrContainerLookupResponse::default()
+                ..NameLookupResponse::default()
             };
-            let subject = ResolvedServiceOrContainerArg {
+            let subject = ResolvedSubject {
                 argument: "web",
-                named,
+                lookup: named,
             };
             let outcome = (
                 subject.instance_selector_for_api(),

@@ -47,7 +47,7 @@ pub async fn print_config(
             |agent| agent.resolve_config(flags),
         ),
     };
-    let outcome = outcome.and_then(require_reachable_advertised_address);
+    let outcome = outcome.and_then(require_reachable_address);
     let running = agent.zip(outcome.as_ref().ok());
     let running = running.map(|(agent, config)| agent.compare_with_config(config));
     let failure = match (&outcome, &service) {
@@ -95,7 +95,7 @@ pub async fn print_config(
     }
 }
 
-fn require_reachable_advertised_address(config: Config) -> Result<Config, Vec<ConfigError>> {
+fn require_reachable_address(config: Config) -> Result<Config, Vec<ConfigError>> {
     match config.loopback_advertise_ip_error() {
         Some(error) => Err(vec![error]),
         None => Ok(config),

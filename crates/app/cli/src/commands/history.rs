@@ -113,7 +113,7 @@ fn events_table(events: &[ClusterEvent], output: &Output) -> Table {
             }
             None => String::new(),
         };
-        let (service, id, version, reason) = match event.incident.clone() {
+        let (service, id, version, reason) = match event.kind.clone() {
             EventKind::Instance {
                 service,
                 id,
@@ -141,7 +141,7 @@ fn events_table(events: &[ClusterEvent], output: &Output) -> Table {
             }
         };
         let (at, host) = (format_timestamp_millis(event.at), event.host.clone());
-        let summary = describe_event(&event.incident, output);
+        let summary = describe_event(&event.kind, output);
         table.add_row([at, host, service, id, version, summary, spread, reason]);
     }
     table

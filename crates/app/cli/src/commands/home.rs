@@ -117,7 +117,7 @@ async fn print_homes(
     for home in &known.homes {
         let state = if runs_on(instances, &home.service, &home.host) {
             "runs"
-        } else if running_instances(instances, &home.service).any(is_stateless_project_instance) {
+        } else if running_instances(instances, &home.service).any(is_stateless) {
             "unused"
         } else if !home.is_member {
             "host away"
@@ -147,7 +147,7 @@ async fn print_homes(
 }
 
 /// Whether the instance belongs to a stateless Compose service, which gets traffic on any host.
-fn is_stateless_project_instance(instance: &Instance) -> bool {
+fn is_stateless(instance: &Instance) -> bool {
     instance.project.as_ref().is_some_and(|part| !part.data)
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use api::schema::{
     DockerDaemonIdentity, HomeChangeResponse, Homes, HostState, Instance, InstanceWaitResponse,
-    ProjectContainersAndVolumesByHost, StandInMountDirectory,
+    ProjectInventory, StandInMountDirectory,
 };
 use catalog::{HomeReason, Status};
 use cluster_state::data_homes::homes_unsupported_problem;
@@ -27,7 +27,7 @@ use crate::{
     api_client::{
         address::ConnectionFlags, agent::AgentClient, queries::WaitCondition, retry::RetryPolicy,
     },
-    terminal::{finding, output::print_to_stderr, text::escape_log_line_for_terminal},
+    terminal::{finding, output::print_to_stderr, text::escape_log_line},
 };
 
 /// Retry policy for waiting until an agent that has just started is ready.
@@ -54,7 +54,7 @@ const HISTORY_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) const STDERR_CONSOLE: Console = Console {
     problem: finding::print_problem_to_stderr,
-    line: |line| print_to_stderr(&escape_log_line_for_terminal(line)),
+    line: |line| print_to_stderr(&escape_log_line(line)),
 };
 
 impl ClusterClient for ConnectionFlags {
@@ -107,21 +107,18 @@ impl ClusterClient for ConnectionFlags {
         let cluster = ClusterFacts {
             older_agents: (!older.is_empty()).then(|| homes_unsupported_problem(older)),
             has_locks,
-            engine: DaemonVariant::default(),
+            daemon: DaemonVariant::default(),
             hostname: overview.hostname,
             is_guest: overview.guest.is_some(),
             status: overview.status,
             instances: all.instances,
-            inventories: ProjectContainersAndVolumesByHost::default(),
+            inventories: ProjectInventory::default(),
             homes,
         };
         Ok((cluster, directory))
     }
 
-    async fn fetch_project_data_inventories(
-        &self,
-        project: &str,
-    ) -> Result<ProjectContainersAndVolumesByHost, Error> {
+    async fn fetch_inventories(&self, project: &str) -> Result<ProjectInventory, Error> {
         let inventories = AgentClient::from_connection(self)?
             .fetch_project_inventories(project)
             .await?;
@@ -207,20 +204,16 @@ impl MemberAgent for ConnectionFlags {
             .await
     }
 
-    async fn was_instance_recently_healthy(
-        &self,
-        service: &str,
-        instance: &str,
-    ) -> Result<bool, Error> {
+    async fn was_recently_healthy(&self, service: &str, instance: &str) -> Result<bool, Error> {
         let history = AgentClient::from_connection(self)?
             .fetch_history(HISTORY_RETENTION, Some(service))
             .await?;
         Ok(history.deserialize()?.events.iter().any(|entry| {
-            matches!(&entry.event.incident, EventKind::Instance { id, status: Status::Alive, .. } if id == instance)
+            matches!(&entry.event.kind, EventKind::Instance { id, status: Status::Alive, .. } if id == instance)
         }))
     }
 
-    async fn has_instance_received_calls(&self, service: &str, id: &str) -> Result<bool, Error> {
+    async fn has_received_calls(&self, service: &str, id: &str) -> Result<bool, Error> {
         let agent = AgentClient::from_connection(self)?;
         // Look for evidence that the container has been called in two places, because neither is
         // complete. The traffic statistics cover only the last minute. `called_ports` covers the
@@ -280,10 +273,10 @@ impl MemberAgent for ConnectionFlags {
         .await;
     }
 
-    async fn report_deployed_git_commit(&self, project: &str, commit: Option<&str>) {
+    async fn report_commit(&self, project: &str, commit: Option<&str>) {
         let _ = async {
             AgentClient::from_connection(self)?
-                .record_deploy_with_v0_6_api(project, commit)
+                .record_deploy_v0_6(project, commit)
                 .await
         }
         .await;

@@ -55,17 +55,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
     }
     let failing = RecentCallFailures::fetch_with_short_timeout(&agent).await;
     // Older agents lack this endpoint.
-    let admissions = agent
-        .fetch_invites_guests_and_expulsions()
-        .await
-        .unwrap_or_default();
+    let admissions = agent.fetch_admissions().await.unwrap_or_default();
     // List an expelled host only in the table of expulsions.
     let is_expelled = |name: &str| admissions.expulsions.iter().any(|one| one.name == name);
     hosts
         .hosts
         .retain(|host| host.state != HostState::Left || !is_expelled(&host.name));
     output.write_table(&hosts_table(&hosts.hosts, &overview.now, &failing))?;
-    for table in guest_invite_and_expulsion_tables(&admissions) {
+    for table in admission_tables(&admissions) {
         output.write_unwrapped("\n")?;
         output.write_table(&table)?;
     }
@@ -116,7 +113,7 @@ fn last_heard_text(host: &Host, now: &str) -> String {
 
 /// Returns a host's cell in the TROUBLE column. The cell shows the number of the host's instances
 /// that are down. If there are none, it names the services whose calls fail on that host.
-fn down_or_failing_services_cell(host: &Host, failing: &RecentCallFailures) -> String {
+fn trouble_cell(host: &Host, failing: &RecentCallFailures) -> String {
     match host.instances.down {
         0 => failing
             .describe_host_failures(&host.name)
@@ -142,11 +139,7 @@ fn version_cell(host: &Host, all: &[Host]) -> String {
 }
 
 fn hosts_table(hosts: &[Host], now: &str, failing: &RecentCallFailures) -> Table {
-    let problem_cells = Vec::from_iter(
-        hosts
-            .iter()
-            .map(|host| down_or_failing_services_cell(host, failing)),
-    );
+    let problem_cells = Vec::from_iter(hosts.iter().map(|host| trouble_cell(host, failing)));
     // Show the optional columns only if some host has a value for them. In most clusters, no host
     // does.
     let has_problems = problem_cells.iter().any(|problem| !problem.is_empty());
@@ -184,7 +177,7 @@ fn hosts_table(hosts: &[Host], now: &str, failing: &RecentCallFailures) -> Table
 
 /// Returns one table each for the guests, the open invitations and the expulsions, omitting empty
 /// ones.
-fn guest_invite_and_expulsion_tables(admissions: &ClusterAccessRecords) -> Vec<Table> {
+fn admission_tables(admissions: &ClusterAccessRecords) -> Vec<Table> {
     let mut guests = Table::new(["GUEST", "UNTIL", "SERVICES", "BY", "FINGERPRINT"]);
     for guest in admissions
         .guests

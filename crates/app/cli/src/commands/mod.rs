@@ -26,7 +26,7 @@ mod members;
 mod preview;
 mod projects;
 mod public_api;
-mod release_options;
+mod rollout_flags;
 mod services;
 mod services_file;
 mod status;
@@ -166,7 +166,7 @@ async fn dispatch(
         ClientCommand::ServicesFile(options) => services_file::run(options, output).await,
         ClientCommand::Completions(options) => completions::print_script(options, output),
         ClientCommand::Complete(line) => {
-            completions::print_completion_candidates(line, root_command(), output).await
+            completions::print_candidates(line, root_command(), output).await
         }
     }
 }

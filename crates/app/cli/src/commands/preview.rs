@@ -11,7 +11,7 @@ use crate::{
 /// Formats the services, routes and warnings of a static file. Empty tables are left out.
 pub fn preview_lines(preview: &StaticFilePreview, output: &Output) -> Vec<String> {
     let mut announced = Table::new(["SERVICE", "ID", "HOST", "MODE", "PORTS", "CHECK"]);
-    for (service, check) in &preview.services {
+    for (service, check) in &preview.instances {
         let ports: Vec<String> = service.port_list().iter().map(format_port).collect();
         announced.add_row([
             &service.name,
@@ -34,7 +34,7 @@ pub fn preview_lines(preview: &StaticFilePreview, output: &Output) -> Vec<String
         excluded.add_row([&port, &claim.service, &claim.id, &reason]);
     }
     let path = preview.path.display();
-    let services = pluralize(preview.services.len(), "service");
+    let services = pluralize(preview.instances.len(), "service");
     let routes = pluralize(preview.routes.by_port.len(), "route");
     let mut lines = vec![format!("{path}: {services}, {routes}")];
     let tables = [

@@ -48,7 +48,7 @@ pub(super) fn unauthenticated_public_api_warning(
         own.extend(up.flat_map(|interface| interface.addresses));
     }
     let public = SocketAddr::new(
-        public_address_reaching_socket(bound.ip(), &own, advertised)?,
+        public_address_of(bound.ip(), &own, advertised)?,
         bound.port(),
     );
     let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, bound.port()));
@@ -63,11 +63,7 @@ pub(super) fn unauthenticated_public_api_warning(
 
 /// Returns a public IP address at which a socket bound to `bound` can be reached, if there is one.
 /// `own` are the addresses of the host's interfaces.
-fn public_address_reaching_socket(
-    bound: IpAddr,
-    own: &[IpAddr],
-    advertised: Option<IpAddr>,
-) -> Option<IpAddr> {
+fn public_address_of(bound: IpAddr, own: &[IpAddr], advertised: Option<IpAddr>) -> Option<IpAddr> {
     let bound = bound.to_canonical();
     if bound.is_loopback() {
         return None;
@@ -104,11 +100,7 @@ mod tests {
             ("127.0.0.1", "10.0.0.1", public, ""),
         ] {
             let own = Vec::from_iter(own.split(' ').filter_map(|ip| ip.parse().ok()));
-            let found = public_address_reaching_socket(
-                bound.parse().unwrap(),
-                &own,
-                advertised.parse().ok(),
-            );
+            let found = public_address_of(bound.parse().unwrap(), &own, advertised.parse().ok());
             assert_eq!(found, expected.parse().ok(), "{bound} {own:?} {advertised}");
         }
     }

@@ -83,7 +83,7 @@ impl StatusFilter {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
-    fetch_and_print_service_listing(
+    list_services(
         &AgentClient::from_connection(&options.connection)?,
         options,
         output,
@@ -91,7 +91,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
     .await
 }
 
-async fn fetch_and_print_service_listing(
+async fn list_services(
     agent: &AgentClient,
     options: &Options,
     output: &mut Output,
@@ -110,7 +110,7 @@ async fn fetch_and_print_service_listing(
         overview: &overview,
         output,
     };
-    let outcome = listing.print_services_or_instances().await;
+    let outcome = listing.print_listing().await;
     staleness::warn_if_catalog_stale(&overview);
     outcome.map(|()| CommandExitCode::Ok)
 }
@@ -123,7 +123,7 @@ struct ListingPrinter<'a> {
 }
 
 impl ListingPrinter<'_> {
-    async fn print_services_or_instances(&mut self) -> Result<(), Error> {
+    async fn print_listing(&mut self) -> Result<(), Error> {
         let options = self.options;
         let has_filter = options.host.is_some() || options.status.is_some();
         if (has_filter || options.name.is_some())
@@ -203,8 +203,8 @@ impl ListingPrinter<'_> {
                 agent.fetch_check_failures(&listed),
                 RecentCallFailures::fetch_with_short_timeout(agent)
             );
-            failures.extend(reasons_for_excluded_instances(agent, &listed).await);
-            failures.extend(reasons_for_instances_off_home(agent, &listed).await?);
+            failures.extend(exclusion_reasons(agent, &listed).await);
+            failures.extend(off_home_reasons(agent, &listed).await?);
             let table = instances_table(
                 &listed,
                 &self.overview.now,
@@ -221,7 +221,7 @@ impl ListingPrinter<'_> {
     /// Prints the services in `names`, or all services if it is `None`.
     async fn print_services(
         &mut self,
-        document: &RawJsonResponse<Services>,
+        response: &RawJsonResponse<Services>,
         all: &[ServiceSummary],
         names: Option<&[&str]>,
     ) -> Result<(), Error> {
@@ -229,7 +229,7 @@ impl ListingPrinter<'_> {
             |service: &ServiceSummary| names.is_none_or(|names| names.contains(&&*service.name));
         if self.options.json {
             return self.print_filtered_json(
-                document,
+                response,
                 "services",
                 &Vec::from_iter(all.iter().map(is_wanted)),
             );
@@ -243,11 +243,11 @@ impl ListingPrinter<'_> {
                     status: Some(InstanceStatus::Unhealthy),
                     ..InstanceFilter::default()
                 };
-                let document = agent
+                let response = agent
                     .fetch_filtered_instances(filter)
                     .await?
                     .deserialize()?;
-                unhealthy = document.instances;
+                unhealthy = response.instances;
             }
             Ok::<_, Error>(
                 describe_failed_checks(agent, self.overview, listed.iter().copied(), &unhealthy)
@@ -274,7 +274,7 @@ impl ListingPrinter<'_> {
                 ));
             }
         }
-        warn_missing_project_services(agent, &listed).await;
+        warn_missing_services(agent, &listed).await;
         failing.warn_if_stats_missing();
         Ok(())
     }
@@ -288,13 +288,13 @@ impl ListingPrinter<'_> {
     /// a later version are preserved.
     fn print_filtered_json(
         &mut self,
-        document: &RawJsonResponse<impl DeserializeOwned>,
+        response: &RawJsonResponse<impl DeserializeOwned>,
         list: &str,
         wanted: &[bool],
     ) -> Result<(), Error> {
-        let mut text = document.text.clone();
+        let mut text = response.text.clone();
         if wanted.contains(&false) {
-            let (mut value, mut wanted): (Value, _) = (document.deserialize_as()?, wanted.iter());
+            let (mut value, mut wanted): (Value, _) = (response.deserialize_as()?, wanted.iter());
             if let Some(Value::Array(items)) = value.get_mut(list) {
                 items.retain(|_| wanted.next() == Some(&true));
             }
@@ -307,7 +307,7 @@ impl ListingPrinter<'_> {
 
 /// Warns about services that this host needs but that are missing from the printed table of
 /// services. Only the projects that have a service in that table (`listed`) are considered.
-async fn warn_missing_project_services(agent: &AgentClient, listed: &[&ServiceSummary]) {
+async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) {
     if listed.iter().all(|service| service.project.is_none()) {
         return;
     }
@@ -349,10 +349,7 @@ async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Res
 }
 
 /// Returns a reason for each healthy instance that is left out of a route.
-async fn reasons_for_excluded_instances(
-    agent: &AgentClient,
-    instances: &[&Instance],
-) -> HealthCheckFailures {
+async fn exclusion_reasons(agent: &AgentClient, instances: &[&Instance]) -> HealthCheckFailures {
     // The list of instances is complete without the reasons.
     let mut excluded = agent.fetch_routes().await.unwrap_or_default().excluded;
     excluded.retain(|lost| {
@@ -369,7 +366,7 @@ async fn reasons_for_excluded_instances(
 
 /// Returns a reason for each instance that gets no traffic because it is not on its service's home
 /// (the host that holds the data).
-async fn reasons_for_instances_off_home(
+async fn off_home_reasons(
     agent: &AgentClient,
     instances: &[&Instance],
 ) -> Result<HealthCheckFailures, Error> {
@@ -455,7 +452,7 @@ fn services_table(
     services: &[&ServiceSummary],
     down: &[String],
     checks: &HashMap<String, String>,
-    failing: &RecentCallFailures,
+    call_failures: &RecentCallFailures,
 ) -> Table {
     let headings = ["SERVICE"]
         .into_iter()
@@ -467,7 +464,7 @@ fn services_table(
             .service_ports
             .union(&service.named_ports)
             .map(u16::to_string);
-        let causes = format_outage_causes(service, checks.get(&service.name), failing);
+        let causes = format_outage_causes(service, checks.get(&service.name), call_failures);
         let causes = match causes.is_empty() {
             true => projects::mixed_proxy_modes_note(service).unwrap_or_default(),
             false => causes,
@@ -492,7 +489,7 @@ fn services_table(
 pub(super) fn format_outage_causes(
     service: &ServiceSummary,
     check: Option<&String>,
-    failing: &RecentCallFailures,
+    call_failures: &RecentCallFailures,
 ) -> String {
     let has_healthy = service.instances.alive > 0 && !service.is_down();
     let check = check.map_or("its check fails", String::as_str);
@@ -506,7 +503,7 @@ pub(super) fn format_outage_causes(
         .into_iter()
         .map(with_evidence)
         .collect();
-    match failing.describe_service_failures(&service.name) {
+    match call_failures.describe_service_failures(&service.name) {
         Some(calls) if has_healthy => causes.insert(0, calls),
         Some(_) if causes.is_empty() => causes.push(OutageCause::STOPPED_TEXT.to_owned()),
         _ => {}
@@ -518,7 +515,7 @@ fn instances_table(
     matching: &[&Instance],
     now: &str,
     failures: &HealthCheckFailures,
-    failing: &RecentCallFailures,
+    call_failures: &RecentCallFailures,
     output: &Output,
 ) -> Table {
     let mut table = Table::new([
@@ -529,7 +526,7 @@ fn instances_table(
         let reason = match (instance.down, failures.get(&key)) {
             (true, _) => Some("its host is dead".to_owned()),
             (false, Some(failure)) => Some(failure.clone()),
-            (false, None) => failing.describe_instance_failures(&key.0, &key.1),
+            (false, None) => call_failures.describe_instance_failures(&key.0, &key.1),
         };
         table.add_row([
             instance.name.clone(),

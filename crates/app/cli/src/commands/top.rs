@@ -14,7 +14,7 @@ use super::{
     services::unknown_name_hint,
     traffic::{
         self,
-        coverage::{self, LatencyOrCallerStats},
+        coverage::{self, ExtraStats},
         format_percent,
     },
 };
@@ -100,7 +100,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
         run_live_view(&agent, options, first, screen).await?;
     } else {
         output.write_table(&traffic_table(&first.summary, options.sort))?;
-        failure_and_missing_stats_notes(&first)
+        table_notes(&first)
             .iter()
             .for_each(|note| print_to_stderr(note));
     }
@@ -222,12 +222,7 @@ fn build_frame(sample: &TrafficSnapshot, sort: SortColumn, width: usize) -> Scre
         pluralize(summary.hosts.len(), "host"),
         format!("{sort:?}").to_lowercase(),
     );
-    let mut head = [
-        vec![heading],
-        failure_and_missing_stats_notes(sample),
-        vec![String::new()],
-    ]
-    .concat();
+    let mut head = [vec![heading], table_notes(sample), vec![String::new()]].concat();
     if summary.services.is_empty() {
         head.push(coverage::no_calls_message(summary));
         let rows = Vec::new();
@@ -240,7 +235,7 @@ fn build_frame(sample: &TrafficSnapshot, sort: SortColumn, width: usize) -> Scre
 
 /// Returns the notes to show with the table. The first notes name the failing services, because
 /// their rows may be off screen. The others say which statistics are missing.
-fn failure_and_missing_stats_notes(
+fn table_notes(
     TrafficSnapshot {
         summary,
         down,
@@ -276,10 +271,7 @@ fn failure_and_missing_stats_notes(
             abbreviated_list(&waiting)
         ));
     }
-    notes.extend(coverage::incomplete_host_stats_notes(
-        summary,
-        LatencyOrCallerStats::Latency,
-    ));
+    notes.extend(coverage::coverage_notes(summary, ExtraStats::Latency));
     notes.extend_from_slice(hints);
     for (gap, names) in names_by_gap {
         let (names, gap) = (abbreviated_list(&names), escape_for_terminal(gap));

@@ -19,7 +19,7 @@ use crate::{
         agent::AgentClient,
         queries::WaitCondition,
         retry::RetryPolicy,
-        subject::{CONTAINER_NAME_SCOPE_HINT, ResolvedServiceOrContainerArg},
+        subject::{CONTAINER_NAME_SCOPE_HINT, ResolvedSubject},
     },
     terminal::{
         output::{Colour, Output, print_to_stderr},
@@ -66,23 +66,19 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     await_agent(&agent, options.timeout).await?;
-    let subject =
-        ResolvedServiceOrContainerArg::resolve_and_warn_if_ambiguous(&agent, &options.subject)
-            .await;
+    let subject = ResolvedSubject::resolve_and_warn(&agent, &options.subject).await;
     let until = Instant::now() + options.timeout;
-    let removed = subject
-        .removed_container_with_name()
-        .filter(|_| options.gone);
+    let removed = subject.removed_container().filter(|_| options.gone);
     let selector = removed.map_or_else(
         || subject.instance_selector_for_api(),
         |container| &container.id,
     );
-    if subject.matches_no_service_or_container() && removed.is_none() {
+    if subject.is_unknown_name() && removed.is_none() {
         suggest_full_names(&agent, &options.subject).await;
     }
     let document = tokio::select! {
         document = agent.wait_for_instances(selector, options.condition(), options.timeout) => document,
-        id = await_container_id(&agent, &options.subject), if subject.matches_no_service_or_container() && removed.is_none() => {
+        id = await_container_id(&agent, &options.subject), if subject.is_unknown_name() && removed.is_none() => {
             agent.wait_for_instances(&id, options.condition(), until.saturating_duration_since(Instant::now())).await
         }
     }?;
@@ -144,7 +140,7 @@ async fn suggest_full_names(agent: &AgentClient, argument: &str) {
 async fn await_container_id(agent: &AgentClient, name: &str) -> String {
     loop {
         sleep(CONTAINER_LOOKUP_INTERVAL).await;
-        if let Some(container) = ResolvedServiceOrContainerArg::resolve_silently(agent, name)
+        if let Some(container) = ResolvedSubject::resolve_silently(agent, name)
             .await
             .selected_container()
         {
@@ -166,10 +162,10 @@ impl Options {
     /// instances waited for. The user may have meant that container.
     fn ambiguity_notice(
         &self,
-        subject: &ResolvedServiceOrContainerArg<'_>,
+        subject: &ResolvedSubject<'_>,
         waited: &InstanceWaitResponse,
     ) -> Option<String> {
-        if waited.instances.is_empty() && subject.matches_no_service_or_container() {
+        if waited.instances.is_empty() && subject.is_unknown_name() {
             return Some(CONTAINER_NAME_SCOPE_HINT.to_owned());
         }
         let (name, container) = (&self.subject, subject.container_with_name()?);
@@ -202,7 +198,7 @@ impl Options {
                 lines.push(format!("{subject}: no instance is healthy"));
             }
             WaitOutcome::Confirmed | WaitOutcome::Unconfirmed => {
-                let names = Vec::from_iter(alive.clone().map(format_instance_with_standby_note));
+                let names = Vec::from_iter(alive.clone().map(format_instance));
                 let names = escape_for_terminal(&names.join(", "));
                 lines.push(format!("{subject}: healthy instances: {names}"));
             }
@@ -235,7 +231,7 @@ impl Options {
         let mut instances = waited.instances.iter().map(|waited| &waited.instance);
         if !self.gone
             && !waited.unconfirmed.is_empty()
-            && instances.any(Instance::has_untunnelled_private_port)
+            && instances.any(Instance::has_untunnelled_port)
         {
             lines.push("without a gossip key there is no tunnel to an unpublished port: see `sidecar join-token`".to_owned());
         }
@@ -244,7 +240,7 @@ impl Options {
     }
 }
 
-fn format_instance_with_standby_note(waited: &AwaitedInstanceState) -> String {
+fn format_instance(waited: &AwaitedInstanceState) -> String {
     let (id, host) = (&waited.instance.id, &waited.instance.hostname);
     let role = if waited.standby { " (standby)" } else { "" };
     format!("{id} on {host}{role}")

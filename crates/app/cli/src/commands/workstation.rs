@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use compose::files::names::DEFAULT_COMPOSE_FILE_NAMES;
+use compose::files::names::DEFAULT_COMPOSE_FILES;
 use multi_host::project::SidecarYamlSettings;
 use net::api_beacon;
 use problem::{Problem, shell_quote};
@@ -46,7 +46,7 @@ pub(super) fn find_sidecar_yaml(start: &Path) -> Option<PathBuf> {
             files.find(|file| file.metadata().is_ok_and(|file| file.len() > 0))
         };
         let file = first(&SIDECAR_YAML_FILE_NAMES);
-        if file.is_some() || first(&DEFAULT_COMPOSE_FILE_NAMES).is_some() {
+        if file.is_some() || first(&DEFAULT_COMPOSE_FILES).is_some() {
             return file;
         }
     }

@@ -42,7 +42,7 @@ impl LocalApi {
         sys::task::spawn(
             event_log
                 .clone()
-                .record_changes_and_wake_clients(Cursor::new(&outputs.changes)),
+                .follow_journal(Cursor::new(&outputs.changes)),
         );
         let (routing_tx, routing_rx) = mpsc::channel(1);
         let api = Api {
@@ -82,8 +82,8 @@ impl LocalApi {
                     locks: false,
                 }),
             },
-            engine: None,
-            page: Arc::new(http::WebUi::load(None)),
+            daemon: None,
+            web_ui: Arc::new(http::WebUi::load(None)),
             profiler: None,
             settings: config::print::settings_response_json(config).into(),
             encrypted: Arc::new(|| true),
@@ -118,10 +118,7 @@ impl LocalApi {
                 "{wanted} is taken: other commands reach this guest with --addr {address}"
             );
         }
-        sys::task::spawn(auto_confirm_routing_requests(
-            self.guest_name(),
-            self.routing_rx,
-        ));
+        sys::task::spawn(auto_confirm_routing(self.guest_name(), self.routing_rx));
         sys::task::spawn(http::poll_status(self.api.clone()));
         sys::task::spawn(async move {
             let _beacon = api_beacon::publish_api_address(address);
@@ -135,10 +132,7 @@ impl LocalApi {
 ///
 /// No check is needed here. A request arrives only after this process's own routes meet the wait
 /// condition, and `sidecar connect` does not ask other hosts.
-async fn auto_confirm_routing_requests(
-    host: String,
-    mut routing_rx: mpsc::Receiver<ConfirmRoutingRequest>,
-) {
+async fn auto_confirm_routing(host: String, mut routing_rx: mpsc::Receiver<ConfirmRoutingRequest>) {
     while let Some(request) = routing_rx.recv().await {
         let own = HostRouteAck {
             host: host.clone(),

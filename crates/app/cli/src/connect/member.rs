@@ -60,7 +60,7 @@ impl LocalMemberAgent {
 
     /// Keeps the set of local ports up to date with the agent's services. Returns only if the
     /// agent's proxy refuses to serve a port.
-    pub(super) async fn sync_forwarded_ports_with_services(
+    pub(super) async fn sync_forwarded_ports(
         mut self,
         forwards: Vec<PortForward>,
         outputs: GuestOutputChannels,
@@ -69,9 +69,8 @@ impl LocalMemberAgent {
         loop {
             match self.fetch_services().await {
                 Ok(mut services) => {
-                    if let Err(failure) = self
-                        .assign_proxy_addresses_to_ports(&mut services, &forwards)
-                        .await
+                    if let Err(failure) =
+                        self.assign_proxy_addresses(&mut services, &forwards).await
                     {
                         return failure;
                     }
@@ -97,9 +96,9 @@ impl LocalMemberAgent {
         // starting agent reports no routes, although its proxy still serves those of the previous
         // agent.
         let mut pending = overview.status.awaited.iter();
-        if let Some(part) = pending.find(|part| {
-            !["proxy", RoutingView::PENDING_STEP_CATALOG_SYNC].contains(&part.as_str())
-        }) {
+        if let Some(part) =
+            pending.find(|part| !["proxy", RoutingView::CATALOG_SYNC_STEP].contains(&part.as_str()))
+        {
             let problem = Problem::failed("agent", "the agent of this host is not ready");
             let problem = problem
                 .with_cause(format!("it is waiting for: {part}"))
@@ -118,7 +117,7 @@ impl LocalMemberAgent {
             .collect())
     }
 
-    async fn assign_proxy_addresses_to_ports(
+    async fn assign_proxy_addresses(
         &mut self,
         services: &mut [ForwardableService],
         forwards: &[PortForward],
@@ -167,7 +166,7 @@ impl LocalMemberAgent {
         let none = "the agent has no state directory, so its proxy serves no projects: set SIDECAR_STATE_DIR";
         let directory = self.plane.stand_ins.as_ref();
         let directory = directory.ok_or_else(|| Error::msg(none))?;
-        super::shared_socket::open_socket_served_by_proxy(directory, service, port).await
+        super::shared_socket::open_shared_socket(directory, service, port).await
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -191,7 +190,7 @@ fn forwarded_metrics_port(
     forwards: &[PortForward],
 ) -> Option<ForwardablePort> {
     let named = || ports.iter().filter(|port| port.is_named);
-    let number = routes::choose_prometheus_targets_port(&|number| {
+    let number = routes::choose_targets_port(&|number| {
         named().any(|port| port.key == (Protocol::Tcp, number))
     });
     let is_forwarded = forwards

@@ -48,7 +48,7 @@ use crate::terminal::{Output, output::print_to_stderr};
 
 /// How long to wait for the first contact with a cluster member if a program is given after `--`.
 /// Without such a program, `sidecar connect` waits indefinitely.
-const FIRST_MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of traffic samples that wait to be sent to a cluster member.
 const QUEUED_TRAFFIC_SAMPLES_MAX: usize = 16;
 
@@ -73,7 +73,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Comman
     raise_descriptor_limit();
     let (forwards, proxy_shutdown) = (options.forwards.clone(), CancellationToken::new());
     let (session, proxy) = match member {
-        Some(member) => start_session_on_cluster_member(member, forwards, proxy_shutdown.clone()),
+        Some(member) => start_member_session(member, forwards, proxy_shutdown.clone()),
         None => {
             let settings = GuestSettings::from_environment(!options.program.is_empty())?;
             logging::start(settings.config.log_level, settings.config.log_format);
@@ -105,10 +105,10 @@ struct ConnectSession {
     /// The future that keeps the local ports up to date. It completes only on failure.
     port_updater: Pin<Box<dyn Future<Output = Error> + Send>>,
     status_reader: GuestStatusReader,
-    role: GuestOrMemberSession,
+    role: SessionRole,
 }
 
-enum GuestOrMemberSession {
+enum SessionRole {
     /// The process runs as a guest of the cluster. `GuestSettings` is kept here because it holds
     /// the lock on the directory for the stand-ins' sockets.
     Guest(Box<(LocalApi, GuestSettings)>),
@@ -129,7 +129,7 @@ async fn run_session(
     } = session;
     let has_program = !options.program.is_empty();
     let contact_timeout = if has_program {
-        FIRST_MEMBER_CONTACT_TIMEOUT
+        FIRST_CONTACT_TIMEOUT
     } else {
         Duration::MAX
     };
@@ -146,15 +146,13 @@ async fn run_session(
     let mut errors = Output::stderr();
     let output = if has_program { &mut errors } else { output };
     let (heading, _held) = match role {
-        GuestOrMemberSession::Guest(guest) => {
+        SessionRole::Guest(guest) => {
             let (local_api, settings) = *guest;
             let heading = report::guest_ports_heading(&local_api.guest_name(), &first);
             local_api.start(settings.config.http_bind).await;
             (heading, settings.stand_ins)
         }
-        GuestOrMemberSession::Member(name) => {
-            (report::cluster_member_ports_heading(&name, &first), None)
-        }
+        SessionRole::Member(name) => (report::member_heading(&name, &first), None),
     };
     logging::flush();
     output.write_lines(&[heading])?;
@@ -187,14 +185,14 @@ fn create_local_proxy(
     };
     let plane = BuiltinPlane::new(&options, GuestPublisher::BIND_ADDRESS, None);
     (
-        plane.with_secondary_bind_address(GuestPublisher::IPV6_BIND_ADDRESS),
+        plane.with_secondary_bind(GuestPublisher::IPV6_BIND_ADDRESS),
         planes,
     )
 }
 
 /// Starts a session on a host that is a cluster member. Returns the session, and the task that runs
 /// its local proxy.
-fn start_session_on_cluster_member(
+fn start_member_session(
     member: LocalMemberAgent,
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
@@ -207,8 +205,8 @@ fn start_session_on_cluster_member(
     );
     let session = ConnectSession {
         status_reader: outputs.status_reader(plane.status()),
-        role: GuestOrMemberSession::Member(member.hostname.clone()),
-        port_updater: Box::pin(member.sync_forwarded_ports_with_services(forwards, outputs)),
+        role: SessionRole::Member(member.hostname.clone()),
+        port_updater: Box::pin(member.sync_forwarded_ports(forwards, outputs)),
     };
     (session, sys::task::spawn(planes.start_control_loop(plane)))
 }
@@ -269,7 +267,7 @@ fn start_guest_session(
     let session = ConnectSession {
         port_updater: Box::pin(async { invitation_rejected_error(subscriber.run().await) }),
         status_reader,
-        role: GuestOrMemberSession::Guest(Box::new((local_api, settings))),
+        role: SessionRole::Guest(Box::new((local_api, settings))),
     };
     Ok((session, proxy))
 }

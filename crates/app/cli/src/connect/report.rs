@@ -15,7 +15,7 @@ pub(super) fn guest_ports_heading(name: &str, status: &GuestStatus) -> String {
     escape_for_terminal(&format!("{name} may use {only} until {until}{nothing}"))
 }
 
-pub(super) fn cluster_member_ports_heading(name: &str, status: &GuestStatus) -> String {
+pub(super) fn member_heading(name: &str, status: &GuestStatus) -> String {
     let nothing = no_services_heading_suffix(status);
     escape_for_terminal(&format!(
         "the proxy of {name} serves these services to all users of this host{nothing}"

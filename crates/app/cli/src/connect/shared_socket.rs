@@ -13,7 +13,7 @@ use std::{
 
 use api::schema::StandInMountDirectory;
 use catalog::Protocol;
-use compose::engine;
+use compose::daemon;
 use guest::GuestPublisher;
 use net::linux::stand_in::{Message, PORT_NOT_REQUESTED_REASON, PROTOCOL_VERSION, StandInChannel};
 use problem::{CommandExitCode, Error, Problem, shell_quote};
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 const SOCKET_HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to hand the socket to a proxy process. Meanwhile, clients wait in the
 /// socket's listen backlog.
-const SOCKET_HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(200);
+const HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 struct ProxyServedSocket {
     /// Directory of the proxy's socket.
@@ -37,7 +37,7 @@ struct ProxyServedSocket {
 
 /// Opens a local socket for a port of a Compose service, and hands it to the agent's proxy. Returns
 /// the socket's address. The proxy serves the port there for as long as this process runs.
-pub(super) async fn open_socket_served_by_proxy(
+pub(super) async fn open_shared_socket(
     directory: &StandInMountDirectory,
     service: &str,
     port: PortKey,
@@ -46,7 +46,7 @@ pub(super) async fn open_socket_served_by_proxy(
     let directory = match directory.container == sys::process::container::own_container_id() {
         true => directory.path.clone(),
         false => {
-            match engine::resolve_stand_in_dir_on_host(&engine::docker_client(), directory).await {
+            match daemon::stand_in_dir_on_host(&daemon::docker_client(), directory).await {
                 Ok(path) => path,
                 Err(failure) if rustix::process::geteuid().is_root() => return Err(failure),
                 // This user has no access to the Docker daemon.
@@ -70,7 +70,7 @@ pub(super) async fn open_socket_served_by_proxy(
             {
                 return Err(failure(error));
             }
-            Err(_) => sleep(SOCKET_HANDOVER_RETRY_DELAY).await,
+            Err(_) => sleep(HANDOVER_RETRY_DELAY).await,
         }
     };
     sys::task::spawn(shared.resend_after_proxy_restarts(channel));
@@ -148,7 +148,7 @@ impl ProxyServedSocket {
             channel = loop {
                 match self.send_socket_to_proxy().await {
                     Ok(channel) => break channel,
-                    Err(_) => sleep(SOCKET_HANDOVER_RETRY_DELAY).await,
+                    Err(_) => sleep(HANDOVER_RETRY_DELAY).await,
                 }
             };
         }

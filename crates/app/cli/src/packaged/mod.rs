@@ -43,7 +43,7 @@ pub(crate) enum SystemdAgentRelevance {
 /// The systemd service `sidecar` and its settings.
 #[derive(Debug)]
 pub(crate) struct SystemdService {
-    pub(crate) role: SystemdAgentRelevance,
+    pub(crate) relevance: SystemdAgentRelevance,
     /// Whether commands use the systemd service's settings, because the user's shell sets none.
     uses_service_settings: bool,
     is_failing: bool,
@@ -69,7 +69,7 @@ impl SystemdService {
             api_beacon::published_api_addresses().len(),
             !flags.has_settings(),
         );
-        let role = match unit.state {
+        let relevance = match unit.state {
             UnitState::Running if agents <= 1 || is_bare => SystemdAgentRelevance::Running,
             _ if has_answered || agents > 0 => SystemdAgentRelevance::OtherAgentRunning,
             UnitState::Stopped | UnitState::Failing if is_bare => {
@@ -79,15 +79,15 @@ impl SystemdService {
         };
         let settings = read_service_settings(&unit);
         Some(Self {
-            role,
+            relevance,
             uses_service_settings: is_bare
                 && matches!(
-                    role,
+                    relevance,
                     SystemdAgentRelevance::Running | SystemdAgentRelevance::NextToStart
                 ),
             is_failing: unit.state == UnitState::Failing,
             restart_warning: restart_needed_warning(&unit, settings.as_ref().ok())
-                .filter(|_| role == SystemdAgentRelevance::Running),
+                .filter(|_| relevance == SystemdAgentRelevance::Running),
             settings,
         })
     }
@@ -123,11 +123,11 @@ impl SystemdService {
             ],
         };
         if matches!(
-            self.role,
+            self.relevance,
             SystemdAgentRelevance::ManualAgentPlanned | SystemdAgentRelevance::OtherAgentRunning
         ) {
             if !self.is_failing {
-                return Vec::from_iter(self.settings_file_not_applied_note());
+                return Vec::from_iter(self.unapplied_settings_note());
             }
             problems = problems.into_iter().map(Problem::into_warning).collect();
         }
@@ -146,7 +146,7 @@ impl SystemdService {
                 format!("the service has valid settings in {SETTINGS_FILE}"),
             )];
         }
-        let note = self.settings_file_not_applied_note().into_iter();
+        let note = self.unapplied_settings_note().into_iter();
         note.chain(problems.into_iter().map(DiagnosticStep::from))
             .collect()
     }
@@ -172,8 +172,8 @@ impl SystemdService {
     /// Returns a note that the settings file applies only to the systemd service. The note is for a
     /// user who runs an agent outside that service, or is about to start one by hand. There is no
     /// note if the file sets nothing.
-    fn settings_file_not_applied_note(&self) -> Option<DiagnosticStep> {
-        let whose = match self.role {
+    fn unapplied_settings_note(&self) -> Option<DiagnosticStep> {
+        let whose = match self.relevance {
             SystemdAgentRelevance::Running | SystemdAgentRelevance::NextToStart => return None,
             SystemdAgentRelevance::ManualAgentPlanned => "an agent that is started from this shell",
             SystemdAgentRelevance::OtherAgentRunning => "the running agent",
@@ -217,7 +217,7 @@ fn restart_needed_warning(
     let is_modified = unit.started.is_some() && modified.max() > unit.started;
     let cause = match settings.zip(unit.running_agent_environment()) {
         Some((settings, running)) => {
-            let changes = settings.settings_differing_from_running(&running, is_modified);
+            let changes = settings.changed_settings(&running, is_modified);
             changes.first()?;
             format!(
                 "the running agent has not loaded the changes to {}",

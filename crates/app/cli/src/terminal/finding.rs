@@ -15,7 +15,7 @@ use super::{
 
 /// Maximum width of a problem printed on one line. A longer one gets a separate line for its cause,
 /// even in a wider terminal.
-const SINGLE_LINE_FINDING_WIDTH_MAX: usize = 100;
+const SINGLE_LINE_WIDTH_MAX: usize = 100;
 /// Maximum width to which a fix or command may extend a line in a pipe.
 const PIPED_LINE_WIDTH_MAX: usize = 200;
 /// Maximum width of a command that shares its line in a pipe.
@@ -105,7 +105,7 @@ fn text_with_cause(finding: &DiagnosticStep, separator: &str) -> String {
 }
 
 fn fits_on_one_line(line: &str, output: &Output) -> bool {
-    display_width(line) <= output.width.min(SINGLE_LINE_FINDING_WIDTH_MAX)
+    display_width(line) <= output.width.min(SINGLE_LINE_WIDTH_MAX)
 }
 
 pub(crate) fn status_symbol(state: FindingStatus, output: &Output) -> String {

@@ -24,7 +24,7 @@ use super::{
 /// Width of a terminal that reports none, such as a serial line.
 const DEFAULT_WIDTH: usize = 80;
 /// Interval between checks whether the reader has closed the output.
-const STDOUT_CLOSED_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const CLOSED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Terminal colours, by their ANSI codes. Colour is never the only way in which output conveys
 /// something.
@@ -209,7 +209,7 @@ pub(crate) async fn wait_for_stdout_close() {
     while poll(&mut polled, Some(&at_once)).is_err()
         || !polled[0].revents().contains(PollFlags::ERR)
     {
-        tokio::time::sleep(STDOUT_CLOSED_POLL_INTERVAL).await;
+        tokio::time::sleep(CLOSED_POLL_INTERVAL).await;
     }
 }
 

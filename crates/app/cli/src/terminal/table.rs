@@ -65,7 +65,7 @@ impl Table {
                 .unwrap_or_default()
         };
         let widths = Vec::from_iter((0..self.priority.len()).map(widest));
-        let (aligned, folded) = self.split_fitting_and_overflow_columns(&widths, width);
+        let (aligned, folded) = self.split_columns(&widths, width);
         let mut rows = Vec::new();
         for (index, row) in self.rows.iter().enumerate() {
             let mut line = String::new();
@@ -86,11 +86,7 @@ impl Table {
 
     /// Returns the indexes of the columns that fit on a row's line, and of the columns that must
     /// move below it. Both lists are in left-to-right order.
-    fn split_fitting_and_overflow_columns(
-        &self,
-        widths: &[usize],
-        width: usize,
-    ) -> (Vec<usize>, Vec<usize>) {
+    fn split_columns(&self, widths: &[usize], width: usize) -> (Vec<usize>, Vec<usize>) {
         let fit = |visible: &[usize]| {
             let needed: usize = visible
                 .iter()

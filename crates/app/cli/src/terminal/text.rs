@@ -20,7 +20,7 @@ pub(crate) fn escape_for_terminal(text: &str) -> String {
 /// Like [`escape_for_terminal`], for a whole line of a program's log. Keeps tabs, and strips the
 /// escape sequences that colour or erase text. The states of a progress bar, separated by carriage
 /// returns, are joined with spaces.
-pub(crate) fn escape_log_line_for_terminal(line: &str) -> String {
+pub(crate) fn escape_log_line(line: &str) -> String {
     let mut parts = line.split("\u{1b}[");
     let mut plain = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -87,7 +87,7 @@ mod tests {
     fn log_line_loses_its_control_sequences() {
         // Compose 2.26 begins each line with the first of these escape sequences.
         let line = "\u{1b}[2Kdb-1 | \u{1b}[1;31mfailed\u{1b}[0m\tin 2 s";
-        assert_eq!(escape_log_line_for_terminal(line), "db-1 | failed\tin 2 s");
+        assert_eq!(escape_log_line(line), "db-1 | failed\tin 2 s");
     }
 
     #[test]

@@ -50,7 +50,7 @@ fn mistakes_are_named_by_their_line_and_without_the_key() {
                 .replace("OTHER", &other)
                 .as_bytes(),
         );
-        assert!(settings.attempted_gossip_key_location().is_some(), "{text}");
+        assert!(settings.attempted_key_location().is_some(), "{text}");
         let outcome = settings.resolve_config("web-01", &|_| Ok(None));
         let problems = settings.problems(outcome.as_ref().err().map_or(&[], Vec::as_slice));
         let printed = format!(
@@ -109,7 +109,7 @@ fn mistakes_are_named_by_their_line_and_without_the_key() {
 fn file_of_the_package_has_no_mistake_and_no_key() {
     let settings = settings(include_bytes!("../../../../../packaging/sidecar.default"));
     assert!(!settings.has_assignment_lines());
-    assert_eq!(settings.attempted_gossip_key_location(), None);
+    assert_eq!(settings.attempted_key_location(), None);
 }
 
 #[test]
@@ -140,12 +140,9 @@ fn changes_since_the_start_include_secrets_and_removed_lines() {
         ("SIDECAR_REGION", "b"),
     ]);
     let token = "SIDECAR_API_TOKEN (file, line 2)";
+    assert_eq!(settings.changed_settings(&running, false), [token]);
     assert_eq!(
-        settings.settings_differing_from_running(&running, false),
-        [token]
-    );
-    assert_eq!(
-        settings.settings_differing_from_running(&running, true),
+        settings.changed_settings(&running, true),
         ["SIDECAR_REGION (removed)", token]
     );
 }
@@ -159,7 +156,7 @@ fn shell_variables_and_misspelt_settings_are_no_join_lines() {
         let settings = settings(line.as_bytes());
         let problems = settings.problems(&[]);
         assert_eq!(
-            (problems.len(), settings.attempted_gossip_key_location()),
+            (problems.len(), settings.attempted_key_location()),
             (1, None),
             "{problems:?}"
         );

@@ -3,8 +3,8 @@
 use serde_json::{Map, Value};
 
 use crate::{
-    InvalidService, LocalityPolicy, Port, PortReachability, Service, ServicePortOwnership, Status,
-    Tags, Timestamp,
+    InstanceRecord, InvalidService, LocalityPolicy, Port, PortReachability, ServicePortOwnership,
+    Status, Tags, Timestamp,
 };
 
 /// Reason for rejecting a record or state document.
@@ -32,8 +32,8 @@ pub enum DecodeError {
 ///
 /// # Errors
 /// When the text is not a JSON object, a field has another type, or validation fails.
-pub fn decode_service(bytes: &[u8]) -> Result<Service, DecodeError> {
-    service_from_json(&parse_json_lossy(bytes)?)
+pub fn decode_record(bytes: &[u8]) -> Result<InstanceRecord, DecodeError> {
+    record_from_json(&parse_json_lossy(bytes)?)
 }
 
 /// Reads the records of a state document. The names, timestamps and map keys outside the records
@@ -44,20 +44,20 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, DecodeError> {
 /// When the document itself is not a JSON object of servers.
 pub fn decode_state_records(
     bytes: &[u8],
-) -> Result<Vec<Result<Service, DecodeError>>, DecodeError> {
+) -> Result<Vec<Result<InstanceRecord, DecodeError>>, DecodeError> {
     let document = parse_json_lossy(bytes)?;
     let Some(servers) = find_field(expect_object("state", &document)?, "Servers") else {
         return Ok(Vec::new());
     };
     let mut records = Vec::new();
     for server in expect_object("Servers", servers)?.values() {
-        let services = server
+        let instances = server
             .as_object()
             .and_then(|server| find_field(server, "Services"));
-        let Some(services) = services.and_then(Value::as_object) else {
+        let Some(instances) = instances.and_then(Value::as_object) else {
             continue;
         };
-        records.extend(services.values().map(service_from_json));
+        records.extend(instances.values().map(record_from_json));
     }
     Ok(records)
 }
@@ -67,9 +67,11 @@ pub fn decode_state_records(
 ///
 /// # Errors
 /// When the text is not a JSON array.
-pub fn decode_records(bytes: &[u8]) -> Result<Vec<Result<Service, DecodeError>>, DecodeError> {
+pub fn decode_records(
+    bytes: &[u8],
+) -> Result<Vec<Result<InstanceRecord, DecodeError>>, DecodeError> {
     match parse_json_lossy(bytes)? {
-        Value::Array(records) => Ok(records.iter().map(service_from_json).collect()),
+        Value::Array(records) => Ok(records.iter().map(record_from_json).collect()),
         other => Err(shape_error("records", &other, "an array")),
     }
 }
@@ -146,7 +148,7 @@ fn timestamp_field(
     parsed.ok_or_else(|| shape_error(field, value, "an RFC 3339 time"))
 }
 
-fn service_from_json(value: &Value) -> Result<Service, DecodeError> {
+fn record_from_json(value: &Value) -> Result<InstanceRecord, DecodeError> {
     let map = expect_object("Service", value)?;
     let mut ports = port_list_field(map, "Ports", PortReachability::Public)?;
     let tags = ports.as_mut().and_then(Tags::take_from_gossip_ports);
@@ -154,7 +156,7 @@ fn service_from_json(value: &Value) -> Result<Service, DecodeError> {
     if let Some(private) = port_list_field(map, "PrivatePorts", PortReachability::Local)? {
         ports.get_or_insert_default().extend(private);
     }
-    let service = Service {
+    let record = InstanceRecord {
         id: string_field(map, "ID")?,
         name: string_field(map, "Name")?,
         image: string_field(map, "Image")?,
@@ -168,8 +170,8 @@ fn service_from_json(value: &Value) -> Result<Service, DecodeError> {
         locality: locality_field(map),
         tags,
     };
-    service.validate()?;
-    Ok(service)
+    record.validate()?;
+    Ok(record)
 }
 
 /// Reads the `Weight` field. An invalid weight becomes `None`, so that the rest of the record is
@@ -214,7 +216,7 @@ fn port_from_json(value: &Value, access: PortReachability) -> Result<Port, Decod
         port: port_number_field(map, "Port")?,
         service_port: port_number_field(map, "ServicePort")?,
         ip: string_field(map, "IP")?,
-        access,
+        reachability: access,
         claim_state: ServicePortOwnership::from_name(
             find_field(map, "Standing").and_then(Value::as_str),
         ),

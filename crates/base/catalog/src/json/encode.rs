@@ -4,7 +4,9 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
-use crate::{CatalogInstanceChange, Port, Service, ServicePortOwnership, Snapshot, Timestamp};
+use crate::{
+    CatalogInstanceChange, InstanceRecord, Port, ServicePortOwnership, Snapshot, Timestamp,
+};
 
 /// Characters that Go escapes in strings, in addition to those that JSON requires.
 const GO_ESCAPED_CHARS: [char; 5] = ['<', '>', '&', '\u{2028}', '\u{2029}'];
@@ -56,7 +58,7 @@ impl Serialize for Port {
 }
 
 /// Serializes the record in the API's format.
-impl Serialize for Service {
+impl Serialize for InstanceRecord {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         RecordJson(self, JsonAudience::Client).serialize(serializer)
     }
@@ -70,19 +72,19 @@ enum JsonAudience {
     Peer,
 }
 
-struct RecordJson<'a>(&'a Service, JsonAudience);
+struct RecordJson<'a>(&'a InstanceRecord, JsonAudience);
 
 impl Serialize for RecordJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self(service, reader) = *self;
+        let Self(record, reader) = *self;
         let (mut ports, mut private) = (Vec::new(), Vec::new());
-        for port in service.port_list() {
+        for port in record.port_list() {
             let mut port = Cow::Borrowed(port);
             if reader == JsonAudience::Peer {
                 if let Some(Cow::Owned(entry)) = port.to_gossip_port_entry() {
                     port = Cow::Owned(entry);
                 }
-            } else if service.is_tombstone() && port.claim_state != ServicePortOwnership::Holding {
+            } else if record.is_tombstone() && port.claim_state != ServicePortOwnership::Holding {
                 // For a removed instance, do not tell API clients whether it owned its service port
                 // or was waiting for it. Only peers need to know that.
                 port.to_mut().claim_state = ServicePortOwnership::Holding;
@@ -92,28 +94,28 @@ impl Serialize for RecordJson<'_> {
                 false => ports.push(port),
             }
         }
-        let tags_entry = service
-            .tags_as_gossip_port_entry()
+        let tags_entry = record
+            .tags_port_entry()
             .filter(|_| reader == JsonAudience::Peer);
         ports.extend(tags_entry.as_ref().map(Cow::Borrowed));
         let mut fields = serializer.serialize_map(None)?;
-        fields.serialize_entry("ID", &service.id)?;
-        fields.serialize_entry("Name", &service.name)?;
-        fields.serialize_entry("Image", &service.image)?;
-        fields.serialize_entry("Created", &service.created)?;
-        fields.serialize_entry("Hostname", &service.hostname)?;
-        fields.serialize_entry("Ports", &service.ports.as_ref().map(|_| ports))?;
-        fields.serialize_entry("Updated", &service.updated)?;
-        fields.serialize_entry("ProxyMode", &service.proxy_mode)?;
-        fields.serialize_entry("Status", &service.status.to_wire_number())?;
-        if let Some(weight) = service.weight {
+        fields.serialize_entry("ID", &record.id)?;
+        fields.serialize_entry("Name", &record.name)?;
+        fields.serialize_entry("Image", &record.image)?;
+        fields.serialize_entry("Created", &record.created)?;
+        fields.serialize_entry("Hostname", &record.hostname)?;
+        fields.serialize_entry("Ports", &record.ports.as_ref().map(|_| ports))?;
+        fields.serialize_entry("Updated", &record.updated)?;
+        fields.serialize_entry("ProxyMode", &record.proxy_mode)?;
+        fields.serialize_entry("Status", &record.status.to_wire_number())?;
+        if let Some(weight) = record.weight {
             fields.serialize_entry("Weight", &weight)?;
         }
-        if let Some(locality) = service.locality {
+        if let Some(locality) = record.locality {
             fields.serialize_entry("Locality", locality.as_str())?;
         }
-        if tags_entry.is_none() && !service.tags.0.is_empty() {
-            fields.serialize_entry("Traits", &service.tags.0)?;
+        if tags_entry.is_none() && !record.tags.0.is_empty() {
+            fields.serialize_entry("Traits", &record.tags.0)?;
         }
         if !private.is_empty() {
             fields.serialize_entry("PrivatePorts", &private)?;
@@ -150,7 +152,7 @@ fn state_json(snapshot: &Snapshot, reader: JsonAudience) -> StateJson<'_> {
         let records = entries.filter_map(|(id, entry)| {
             let record = match include_derived {
                 true => entry.visible_record(),
-                false if entry.is_tombstoned_by_expiry_or_host_down() => return None,
+                false if entry.is_inferred_tombstone() => return None,
                 false => &entry.record,
             };
             Some((&**id, RecordJson(record, reader)))
@@ -174,7 +176,7 @@ fn state_json(snapshot: &Snapshot, reader: JsonAudience) -> StateJson<'_> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ServicesJson<'a> {
-    services: BTreeMap<&'a str, Vec<&'a Arc<Service>>>,
+    services: BTreeMap<&'a str, Vec<&'a Arc<InstanceRecord>>>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     cluster_members: BTreeMap<&'a str, ClusterMemberJson<'a>>,
     cluster_name: &'a str,
@@ -199,14 +201,14 @@ struct WebhookBodyJson<'a> {
 #[serde(rename_all = "PascalCase")]
 struct ChangeEventJson<'a> {
     #[serde(rename = "Service")]
-    service: &'a Service,
+    record: &'a InstanceRecord,
     previous_status: u8,
     time: Timestamp,
 }
 
 /// Encodes one record as compact JSON: the payload of a gossip message.
-pub fn encode_service(service: &Service) -> String {
-    to_compact_json(&RecordJson(service, JsonAudience::Peer))
+pub fn encode_record(record: &InstanceRecord) -> String {
+    to_compact_json(&RecordJson(record, JsonAudience::Peer))
 }
 
 /// Encodes the whole state, as snapshots show it, as compact JSON for `/api/state.json`.
@@ -224,7 +226,7 @@ pub fn encode_push_pull_state(snapshot: &Snapshot) -> String {
 /// Encodes the instances grouped by service name as compact JSON, without an enclosing object: one
 /// message of `/api/watch`.
 pub fn encode_services_by_name(snapshot: &Snapshot) -> String {
-    to_compact_json(&snapshot.instances_by_service_name())
+    to_compact_json(&snapshot.instances_by_service())
 }
 
 /// Encodes the instances by service name, and the cluster's members, as indented JSON for
@@ -235,12 +237,12 @@ pub fn encode_services_and_members(snapshot: &Snapshot) -> String {
         let member = ClusterMemberJson {
             name,
             last_updated: host.map_or(Timestamp::EPOCH, |host| host.last_updated),
-            service_count: host.map_or(0, |host| host.services().len()),
+            service_count: host.map_or(0, |host| host.instances().len()),
         };
         (&**name, member)
     });
     to_indented_json(&ServicesJson {
-        services: snapshot.instances_by_service_name(),
+        services: snapshot.instances_by_service(),
         cluster_members: members.collect(),
         cluster_name: &snapshot.cluster_name,
     })
@@ -249,11 +251,11 @@ pub fn encode_services_and_members(snapshot: &Snapshot) -> String {
 /// Encodes the instances of one service as indented JSON for `/api/services/NAME.json`. `None` when
 /// there are none.
 pub fn encode_service_list(snapshot: &Snapshot, name: &str) -> Option<String> {
-    let services = snapshot.services().filter(|service| service.name == name);
-    let services: Vec<_> = services.collect();
-    (!services.is_empty()).then(|| {
+    let instances = snapshot.instances().filter(|record| record.name == name);
+    let instances: Vec<_> = instances.collect();
+    (!instances.is_empty()).then(|| {
         to_indented_json(&ServicesJson {
-            services: BTreeMap::from([(name, services)]),
+            services: BTreeMap::from([(name, instances)]),
             cluster_members: BTreeMap::new(),
             cluster_name: &snapshot.cluster_name,
         })
@@ -265,7 +267,7 @@ pub fn encode_change_event(snapshot: &Snapshot, change: &CatalogInstanceChange) 
     to_compact_json(&WebhookBodyJson {
         state: state_json(snapshot, JsonAudience::Client),
         change_event: ChangeEventJson {
-            service: &change.service,
+            record: &change.record,
             previous_status: change.previous.to_wire_number(),
             time: change.time,
         },

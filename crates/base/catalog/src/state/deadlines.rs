@@ -78,7 +78,7 @@ impl ExpiryDeadlines {
     }
 
     /// Returns whether both indexes hold the same deadlines.
-    pub(super) fn time_and_key_indexes_match(&self) -> bool {
+    pub(super) fn indexes_match(&self) -> bool {
         self.due.size() == self.by_key.size()
             && self
                 .due

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use super::{CatalogState, FUTURE_CLOCK_SKEW_MAX, WallAndMonotonicTime};
+use super::{CatalogState, FUTURE_CLOCK_SKEW_MAX, Moment};
 use crate::{DEPARTED_HOST_LIFESPAN, DepartedHost, Timestamp, departed::DEPARTED_HOSTS_MAX};
 
 impl CatalogState {
     /// Merges a departed-host entry from this agent, from stored state, or from a peer. Ignores it
     /// if the host is a member, if a later entry is known, or if its times are impossible.
-    pub fn merge_departed_host(&mut self, mut host: DepartedHost, now: WallAndMonotonicTime) {
+    pub fn merge_departed_host(&mut self, mut host: DepartedHost, now: Moment) {
         let latest = host.last_heard.unwrap_or(host.since).max(host.since);
         let is_impossible = latest > now.wall.plus(FUTURE_CLOCK_SKEW_MAX);
         let is_member = self.view.members.contains_key(&*host.name);
@@ -26,9 +26,9 @@ impl CatalogState {
             }
         }
         if !host.is_dead() {
-            self.end_silent_host_grace_period(&host.name);
+            self.end_grace_period(&host.name);
         }
-        host.prune_and_sort_tombstones();
+        host.normalize_tombstones();
         let departed = &mut self.view.departed;
         departed.insert_mut(host.name.as_str().into(), Arc::new(host));
         if departed.size() > DEPARTED_HOSTS_MAX {
@@ -42,7 +42,7 @@ impl CatalogState {
     }
 
     /// Forgets the hosts that died or left more than [`DEPARTED_HOST_LIFESPAN`] ago.
-    pub fn expire_departed_hosts(&mut self, now: WallAndMonotonicTime) {
+    pub fn expire_departed_hosts(&mut self, now: Moment) {
         for (name, host) in &self.view.departed.clone() {
             if is_expired(host, now.wall) {
                 self.view.departed.remove_mut(name);
@@ -67,25 +67,25 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::{DepartureKind, RecordExpiryPolicy, Service, json};
+    use crate::{DepartureKind, InstanceRecord, RecordExpiryPolicy, json};
 
     fn time(seconds: u64) -> Timestamp {
         Timestamp::EPOCH.plus(Duration::from_secs(1_800_000_000 + seconds))
     }
 
-    fn at(seconds: u64) -> WallAndMonotonicTime {
-        WallAndMonotonicTime {
+    fn at(seconds: u64) -> Moment {
+        Moment {
             wall: time(seconds),
             monotonic: Instant::now(),
         }
     }
 
-    fn instance(hostname: &str, id: &str) -> Arc<Service> {
+    fn instance(hostname: &str, id: &str) -> Arc<InstanceRecord> {
         let (created, updated) = (time(0), time(0));
         let record = format!(
             r#"{{"ID":"{id}","Name":"web","Hostname":"{hostname}","Status":0,"Created":"{created}","Updated":"{updated}"}}"#
         );
-        Arc::new(json::decode_service(record.as_bytes()).unwrap())
+        Arc::new(json::decode_record(record.as_bytes()).unwrap())
     }
 
     fn dead(name: &str, last_heard: Option<u64>, since: u64) -> DepartedHost {
@@ -119,7 +119,7 @@ mod tests {
     fn down(state: &CatalogState) -> Vec<&str> {
         let snapshot = state.snapshot();
         let down = snapshot
-            .services_including_departed()
+            .instances_with_departed()
             .filter(|record| snapshot.is_tombstoned_by_host_death(record));
         down.map(|record| record.id.as_str()).collect()
     }
@@ -131,9 +131,9 @@ mod tests {
         let stored = serde_json::to_string(&host).unwrap();
         let mut state = merged([serde_json::from_str(&stored).unwrap()]);
         assert_eq!(down(&state), ["1", "2"]);
-        assert_eq!(state.snapshot().services().count(), 0);
+        assert_eq!(state.snapshot().instances().count(), 0);
         state.mark_member_up("b", RecordExpiryPolicy::Membership, at(1000));
-        assert_eq!(state.snapshot().services_including_departed().count(), 0);
+        assert_eq!(state.snapshot().instances_with_departed().count(), 0);
     }
 
     #[test]

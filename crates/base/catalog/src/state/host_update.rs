@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 
 use super::deadlines::ExpiryDeadlines;
 use crate::{
-    Digest, HostRecords, Service, Status, TOMBSTONES_PER_HOST_MAX, Timestamp,
+    Digest, HostRecords, InstanceRecord, Status, TOMBSTONES_PER_HOST_MAX, Timestamp,
     claims::ServicePortClaimIndex,
     digest::RecordKeyHash,
     entry::{HostMembership, RecordEntry, RecordFreshness, with_status},
@@ -25,7 +25,7 @@ pub(super) struct HostRecordsUpdate<'a> {
     pub(super) claims: &'a mut ServicePortClaimIndex,
     pub(super) recent: &'a mut Option<Arc<RecordChangeLogNode>>,
     /// The changes that are visible to readers, each as the instance's new and previous record.
-    pub(super) changed: Vec<(Arc<Service>, Option<Arc<Service>>)>,
+    pub(super) changed: Vec<(Arc<InstanceRecord>, Option<Arc<InstanceRecord>>)>,
 }
 
 impl HostRecordsUpdate<'_> {
@@ -33,8 +33,8 @@ impl HostRecordsUpdate<'_> {
     /// the record that is already stored, to recompute its deadline and how snapshots show it.
     pub(super) fn store_record(
         &mut self,
-        record: Arc<Service>,
-        validity: RecordFreshness,
+        record: Arc<InstanceRecord>,
+        freshness: RecordFreshness,
         received: Instant,
     ) {
         let (id, old) = match self.host.entries.get_key_value(&*record.id) {
@@ -42,10 +42,16 @@ impl HostRecordsUpdate<'_> {
             None => (Arc::from(&*record.id), None),
         };
         let updated = record.updated;
-        let hides_ports = self.host.is_record_beyond_port_limit(&record);
-        let new = RecordEntry::new(record, self.membership, validity, hides_ports, old.as_ref());
+        let hides_ports = self.host.is_over_port_limit(&record);
+        let new = RecordEntry::new(
+            record,
+            self.membership,
+            freshness,
+            hides_ports,
+            old.as_ref(),
+        );
         let deadline = new
-            .time_to_expiry_or_deletion(self.membership)
+            .time_to_deadline(self.membership)
             .map(|span| received + span);
         self.deadlines
             .set_deadline(&self.host.name, Some(&id), deadline);
@@ -53,7 +59,7 @@ impl HostRecordsUpdate<'_> {
         if let Some(old) = &old {
             self.unindex_tombstone(old);
         }
-        if new.record.is_tombstone() || validity == RecordFreshness::Overdue {
+        if new.record.is_tombstone() || freshness == RecordFreshness::Overdue {
             self.host.tombstones.insert_mut((updated, id.clone()));
         }
         self.store_entry(&id, old.as_ref(), new);
@@ -62,7 +68,7 @@ impl HostRecordsUpdate<'_> {
         {
             self.host.newest_dropped_tombstone =
                 self.host.newest_dropped_tombstone.max(Some(updated));
-            self.remove_record_without_tombstone(&id);
+            self.forget_record(&id);
         }
     }
 
@@ -78,7 +84,7 @@ impl HostRecordsUpdate<'_> {
             self.changed
                 .push((new.visible_record().clone(), visible.cloned()));
         }
-        self.update_counts_and_indexes(&new.record, old, Some(&new));
+        self.update_derived_state(&new.record, old, Some(&new));
         if old.is_none_or(|old| !old.ptr_eq(&new)) {
             RecordChangeLogNode::push(self.recent, &self.host.name, id, self.host.entries.size());
             self.host.entries.insert_mut(id.clone(), new);
@@ -91,7 +97,7 @@ impl HostRecordsUpdate<'_> {
     }
 
     /// Removes a record as if it had never been received.
-    pub(super) fn remove_record_without_tombstone(&mut self, id: &Arc<str>) {
+    pub(super) fn forget_record(&mut self, id: &Arc<str>) {
         let Some(old) = self.host.entries.get(id).cloned() else {
             return;
         };
@@ -100,7 +106,7 @@ impl HostRecordsUpdate<'_> {
             let tombstone = Arc::new(with_status(record, Status::Tombstone));
             self.changed.push((tombstone, Some(record.clone())));
         }
-        self.update_counts_and_indexes(&old.record, Some(&old), None);
+        self.update_derived_state(&old.record, Some(&old), None);
         self.deadlines.set_deadline(&self.host.name, Some(id), None);
         self.unindex_tombstone(&old);
         RecordChangeLogNode::push(self.recent, &self.host.name, id, self.host.entries.size());
@@ -116,27 +122,26 @@ impl HostRecordsUpdate<'_> {
     /// Updates everything that is derived from one changed record: the host's instance and port
     /// counts, the host's digest, the cluster-wide digest, and the index of which instances ask for
     /// which service port.
-    fn update_counts_and_indexes(
+    fn update_derived_state(
         &mut self,
-        record: &Service,
+        record: &InstanceRecord,
         old: Option<&RecordEntry>,
         new: Option<&RecordEntry>,
     ) {
         let [shown_before, shown] =
             [old, new].map(|entry| entry.map(|entry| &**entry.visible_record()));
-        self.claims
-            .replace_instance_port_claims(shown_before, shown);
-        self.host.update_instance_and_port_counts(old, new);
-        let identity = RecordKeyHash::new(&record.hostname, &record.id);
+        self.claims.replace_record(shown_before, shown);
+        self.host.update_load(old, new);
+        let key_hash = RecordKeyHash::new(&record.hostname, &record.id);
         let [was, is] = [old, new].map(|entry| entry.map(|entry| &entry.record));
         if !matches!((was, is), (Some(was), Some(is)) if Arc::ptr_eq(was, is)) {
             let (was, is) = (was.map(AsRef::as_ref), is.map(AsRef::as_ref));
-            self.host.digest.replace_record(identity, was, is);
+            self.host.digest.replace_record(key_hash, was, is);
         }
-        let before = old.map_or(0, |old| old.digest_hash(identity, self.before));
-        let now = new.map_or(0, |new| new.digest_hash(identity, self.membership));
+        let before = old.map_or(0, |old| old.digest_hash(key_hash, self.before));
+        let now = new.map_or(0, |new| new.digest_hash(key_hash, self.membership));
         if before != now {
-            Arc::make_mut(self.digest).replace_record_hash(identity, before, now);
+            Arc::make_mut(self.digest).replace_record_hash(key_hash, before, now);
         }
     }
 }

@@ -3,24 +3,20 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use super::{CatalogState, WallAndMonotonicTime};
-use crate::{HostDeathGraceStage, SILENT_HOST_GRACE_PERIOD, Service, SilentHost, Status};
+use super::{CatalogState, Moment};
+use crate::{HostDeathGraceStage, InstanceRecord, SILENT_HOST_GRACE_PERIOD, SilentHost, Status};
 
 impl CatalogState {
     /// Starts the grace period of a member that has stopped responding at `address`; see
     /// [`SilentHost`]. Must be called before [`CatalogState::mark_member_down`].
-    pub fn start_silent_host_grace_period(
-        &mut self,
-        name: &str,
-        address: SocketAddr,
-        now: WallAndMonotonicTime,
-    ) {
+    pub fn start_grace_period(&mut self, name: &str, address: SocketAddr, now: Moment) {
         let Some(host) = self.view.hosts.get(name) else {
             return;
         };
-        let serves =
-            |instance: &&Arc<Service>| matches!(instance.status, Status::Alive | Status::Draining);
-        let instances = Vec::from_iter(host.services().filter(serves).cloned());
+        let serves = |instance: &&Arc<InstanceRecord>| {
+            matches!(instance.status, Status::Alive | Status::Draining)
+        };
+        let instances = Vec::from_iter(host.instances().filter(serves).cloned());
         if instances.is_empty() {
             return;
         }
@@ -35,18 +31,18 @@ impl CatalogState {
 
     /// Stops waiting for a host that was just declared dead to return; see [`SilentHost`]. Does
     /// nothing if the host is not in that grace period.
-    pub fn end_silent_host_grace_period(&mut self, name: &str) {
+    pub fn end_grace_period(&mut self, name: &str) {
         if !self.view.silent.contains_key(name) {
             return;
         }
         Arc::make_mut(&mut self.view.silent).remove(name);
-        self.set_member_tunnel_endpoint(name, None);
+        self.set_tunnel_endpoint(name, None);
         self.view.version += 1;
     }
 
     /// Advances the grace period of hosts that were just declared dead: confirms a death that was
     /// not refuted in time, and drops hosts whose grace period has ended.
-    pub(super) fn advance_silent_host_grace_periods(&mut self, now: WallAndMonotonicTime) {
+    pub(super) fn advance_grace_periods(&mut self, now: Moment) {
         self.unmark_silent_hosts_where(|host| {
             host.since + SILENT_HOST_GRACE_PERIOD <= now.monotonic
         });
@@ -60,7 +56,7 @@ impl CatalogState {
     pub(super) fn unmark_silent_hosts_where(&mut self, is_over: impl Fn(&SilentHost) -> bool) {
         let silent = self.view.silent.clone();
         for (name, _) in silent.iter().filter(|(_, host)| is_over(host)) {
-            self.end_silent_host_grace_period(name);
+            self.end_grace_period(name);
         }
     }
 
@@ -70,7 +66,7 @@ impl CatalogState {
     ///
     /// Such records can still arrive: a peer that can reach the host may relay a failed health
     /// check.
-    pub(super) fn remove_from_silent_host_if_changed(&mut self, record: &Service) {
+    pub(super) fn update_silent_host(&mut self, record: &InstanceRecord) {
         if let Some(host) = Arc::make_mut(&mut self.view.silent).get_mut(&*record.hostname) {
             let instances = &mut Arc::make_mut(host).instances;
             instances

@@ -3,13 +3,13 @@ mod properties;
 
 use super::*;
 use crate::Status::{Alive, Draining, Tombstone, Unhealthy, Unknown};
-use crate::{BucketSet, recent::RecordChangeLogNode, service::tests::service};
+use crate::{BucketSet, recent::RecordChangeLogNode, record::tests::service};
 
-fn now(seconds: u64) -> WallAndMonotonicTime {
+fn now(seconds: u64) -> Moment {
     // A fixed base keeps every test in one monotonic frame.
     static BASE: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
     let base = *BASE.get_or_init(Instant::now);
-    WallAndMonotonicTime {
+    Moment {
         wall: Timestamp::EPOCH.plus(Duration::from_secs(seconds)),
         monotonic: base + Duration::from_secs(seconds),
     }
@@ -20,7 +20,7 @@ fn at(seconds: u64) -> i128 {
 }
 
 /// Applies a valid record of a peer.
-fn apply(state: &mut CatalogState, record: Service, now: WallAndMonotonicTime) -> MergeOutcome {
+fn apply(state: &mut CatalogState, record: InstanceRecord, now: Moment) -> MergeOutcome {
     state.merge_record(record, RecordAuthor::Peer, now).unwrap()
 }
 
@@ -65,7 +65,7 @@ fn newer_wins_at_nanosecond_precision() {
     else {
         panic!()
     };
-    assert_eq!((change.previous, change.service.status), (Alive, Unhealthy));
+    assert_eq!((change.previous, change.record.status), (Alive, Unhealthy));
     assert!(change.time > Timestamp::from_unix_nanos(at(5)));
 }
 
@@ -165,17 +165,17 @@ fn records_and_tombstones_expire_by_time_of_receipt() {
     let mut state = CatalogState::new("me", "c");
     // The origin's clock is 30 s behind; only the time since receipt counts.
     apply(&mut state, service("a", "1", at(70), Alive), now(100));
-    assert!(state.expire_records_and_tombstones(now(179)).is_empty());
+    assert!(state.expire_records(now(179)).is_empty());
     assert_eq!(state.next_expiry(), Some(now(180).monotonic));
-    assert_eq!(state.expire_records_and_tombstones(now(180)).len(), 1);
+    assert_eq!(state.expire_records(now(180)).len(), 1);
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
-    assert!(state.expire_records_and_tombstones(now(181)).is_empty());
+    assert!(state.expire_records(now(181)).is_empty());
     apply(&mut state, service("a", "1", at(175), Alive), now(182));
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
     apply(&mut state, service("a", "1", at(178), Tombstone), now(183));
-    state.expire_records_and_tombstones(now(183 + 3 * 3600 - 1));
+    state.expire_records(now(183 + 3 * 3600 - 1));
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
-    state.expire_records_and_tombstones(now(183 + 3 * 3600));
+    state.expire_records(now(183 + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
     assert!(state.snapshot().hosts.get("a").is_none());
 }
@@ -185,9 +185,9 @@ fn expired_record_is_forgotten_by_time_of_receipt() {
     let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 100);
     // A late call expires the record once; the tombstone still counts from the receipt.
-    assert_eq!(state.expire_records_and_tombstones(now(1000)).len(), 1);
+    assert_eq!(state.expire_records(now(1000)).len(), 1);
     assert_eq!(state.next_expiry(), Some(now(100 + 3 * 3600).monotonic));
-    state.expire_records_and_tombstones(now(100 + 3 * 3600));
+    state.expire_records(now(100 + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
 }
 
@@ -199,12 +199,12 @@ fn records_of_an_agent_are_valid_while_it_is_a_member() {
     // Longer ago than the lifespan of a tombstone: a short absence must not cost the records.
     state.mark_member_down("a", now(day));
     assert_eq!(state.next_expiry(), Some(now(day + 3 * 3600).monotonic));
-    state.expire_records_and_tombstones(now(day + 1));
+    state.expire_records(now(day + 1));
     let changes = state.mark_member_up("a", RecordExpiryPolicy::Membership, now(day + 2));
     assert_eq!(changes.len(), 1);
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
     state.mark_member_down("a", now(2 * day));
-    state.expire_records_and_tombstones(now(2 * day + 3 * 3600));
+    state.expire_records(now(2 * day + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
     assert!(state.snapshot().hosts.get("a").is_none());
     assert_eq!(state.next_expiry(), None);
@@ -215,8 +215,8 @@ fn records_of_an_agent_are_valid_while_it_is_a_member() {
 fn switch_to_refresh_upkeep_starts_the_lifespan() {
     let mut state = with_member();
     state.mark_member_up("a", RecordExpiryPolicy::Refresh, now(1000));
-    assert_eq!(state.expire_records_and_tombstones(now(1079)), []);
-    assert_eq!(state.expire_records_and_tombstones(now(1080)).len(), 1);
+    assert_eq!(state.expire_records(now(1079)), []);
+    assert_eq!(state.expire_records(now(1080)).len(), 1);
 }
 
 #[test]
@@ -224,13 +224,13 @@ fn down_state_of_a_host_without_records_expires() {
     let mut state = CatalogState::new("me", "c");
     state.mark_member_up("a", RecordExpiryPolicy::Membership, now(1));
     state.mark_member_down("a", now(5));
-    state.expire_records_and_tombstones(now(5 + 3 * 3600 - 1));
+    state.expire_records(now(5 + 3 * 3600 - 1));
     receive(&mut state, "a", "1", Alive, 3 * 3600);
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
-    state.expire_records_and_tombstones(now(6 * 3600 - 1));
+    state.expire_records(now(6 * 3600 - 1));
     assert!(state.snapshot().hosts.contains_key("a"));
     assert_eq!(state.host_membership("a"), HostMembership::Down);
-    state.expire_records_and_tombstones(now(6 * 3600));
+    state.expire_records(now(6 * 3600));
     assert!(!state.snapshot().hosts.contains_key("a"));
     assert_eq!(state.host_membership("a"), HostMembership::Unknown);
 }
@@ -276,8 +276,8 @@ fn digests_exclude_derived_tombstones() {
 fn draining_records_live_ten_minutes() {
     let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Draining, 5);
-    assert!(state.expire_records_and_tombstones(now(604)).is_empty());
-    assert_eq!(state.expire_records_and_tombstones(now(605)).len(), 1);
+    assert!(state.expire_records(now(604)).is_empty());
+    assert_eq!(state.expire_records(now(605)).len(), 1);
 }
 
 #[test]
@@ -322,7 +322,7 @@ fn forgotten_future_records_leave_no_trace() {
     let changes = state.forget_records_newer_than(now(499).wall, now(6));
     assert_eq!(changes.len(), 3);
     for (change, host) in changes.iter().zip(["a", "b", "c"]) {
-        let record = &change.service;
+        let record = &change.record;
         assert_eq!((&*record.hostname, &*record.id), (host, "2"));
         assert_eq!((change.previous, record.status), (Alive, Tombstone));
     }
@@ -330,7 +330,7 @@ fn forgotten_future_records_leave_no_trace() {
     assert!(changes.windows(2).all(|two| two[0].time < two[1].time));
     assert!(changes[0].time > last_changed);
     assert_eq!(changes[2].time, snapshot.last_changed);
-    assert_eq!(snapshot.services().count(), 2);
+    assert_eq!(snapshot.instances().count(), 2);
     assert!(!snapshot.hosts.contains_key("c"));
     // The timestamp in the future is forgotten, too.
     assert_eq!(snapshot.hosts["b"].last_updated, now(5).wall);
@@ -359,11 +359,11 @@ fn forget_others_keeps_own_records_and_membership() {
         }
     }
     state.mark_member_down("down", now(6));
-    let changes = state.remove_records_of_other_hosts("me", now(7));
+    let changes = state.forget_other_hosts("me", now(7));
     // The host that was down has no second change.
-    let changed = changes.iter().map(|change| &*change.service.hostname);
+    let changed = changes.iter().map(|change| &*change.record.hostname);
     assert_eq!(Vec::from_iter(changed), ["go", "peer", "stranger"]);
-    let left = state.snapshot().services().map(|record| &*record.hostname);
+    let left = state.snapshot().instances().map(|record| &*record.hostname);
     assert_eq!(Vec::from_iter(left), ["me", "me"]);
     let members = state.snapshot().members.keys().map(|name| &**name);
     assert_eq!(Vec::from_iter(members), ["go", "me", "peer"]);
@@ -381,7 +381,7 @@ fn forget_others_keeps_own_records_and_membership() {
 fn forget_others_keeps_the_own_down_state() {
     let mut state = CatalogState::new("me", "c");
     state.mark_member_down("me", now(1));
-    state.remove_records_of_other_hosts("me", now(2));
+    state.forget_other_hosts("me", now(2));
     assert_eq!(state.host_membership("me"), HostMembership::Down);
 }
 
@@ -418,7 +418,7 @@ fn dead_host_has_one_deadline_for_all_records() {
     state.mark_member_down("a", now(10));
     let forgotten = 10 + 3 * 3600;
     assert_eq!(state.next_expiry(), Some(now(forgotten).monotonic));
-    assert_eq!(state.expire_records_and_tombstones(now(forgotten)), []);
+    assert_eq!(state.expire_records(now(forgotten)), []);
     assert_eq!(state.next_expiry(), None);
     assert!(state.snapshot().hosts.is_empty());
 }
@@ -427,7 +427,7 @@ fn dead_host_has_one_deadline_for_all_records() {
 fn clone_for_another_host_shares_all_records() {
     let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 5);
-    let other = state.clone_with_local_hostname("you");
+    let other = state.clone_with_hostname("you");
     assert_eq!(&*other.snapshot().hostname, "you");
     assert_eq!(&*state.snapshot().hostname, "me");
     assert!(other.view.hosts.ptr_eq(&state.view.hosts));
@@ -447,7 +447,7 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
         ));
     }
     let host = &state.snapshot().hosts["a"];
-    assert_eq!(host.services().len(), TOMBSTONES_PER_HOST_MAX + 1);
+    assert_eq!(host.instances().len(), TOMBSTONES_PER_HOST_MAX + 1);
     assert_eq!(status_of(&state, "a", "old"), Some(Alive));
     let limit = Timestamp::from_unix_nanos(at(6) + 9);
     assert_eq!(state.snapshot().newest_dropped_tombstone("a"), Some(limit));
@@ -484,9 +484,9 @@ fn change_is_found_without_comparing_all_records() {
     let before = state.snapshot().clone();
     receive(&mut state, "a", "7", Unhealthy, 6);
     let after = state.snapshot();
-    let changed = RecordChangeLogNode::record_keys_changed_between(
-        before.recent.as_ref(),
-        after.recent.as_ref(),
+    let changed = RecordChangeLogNode::keys_changed_between(
+        before.change_log.as_ref(),
+        after.change_log.as_ref(),
     );
     assert_eq!(changed, Some([("a", "7")].into()));
     assert_eq!(after.changes_since(&before).len(), 1);

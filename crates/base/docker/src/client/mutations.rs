@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{DockerClient, container_api_path, image_api_path};
 use crate::{
     RestartPolicy,
-    error::EngineError,
+    error::DaemonError,
     response::Response,
     transport::RequestBody,
     types::{ExecCommand, IdResponse},
@@ -27,7 +27,7 @@ impl DockerClient {
         &self,
         name: &str,
         settings: Value,
-    ) -> Result<String, EngineError> {
+    ) -> Result<String, DaemonError> {
         let path = format!("/containers/create?name={}", percent_encoded(name));
         let response = self.post(&path, RequestBody::Json(settings)).await?;
         Ok(serde_json::from_slice::<IdResponse>(&response)?.id)
@@ -39,7 +39,7 @@ impl DockerClient {
         id: &str,
         network: &str,
         endpoint: &Value,
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), DaemonError> {
         let path = format!("/networks/{}/connect", percent_encoded(network));
         let connection = json!({ "Container": id, "EndpointConfig": endpoint });
         self.post(&path, RequestBody::Json(connection))
@@ -48,18 +48,18 @@ impl DockerClient {
     }
 
     /// Starts a container. Does nothing if it is already running.
-    pub async fn start_container(&self, id: &str) -> Result<(), EngineError> {
+    pub async fn start_container(&self, id: &str) -> Result<(), DaemonError> {
         self.request_start_or_stop(id, "/start").await
     }
 
     /// Stops a container with its own stop signal and grace period. Does nothing if it has already
     /// exited.
-    pub async fn stop_container(&self, id: &str) -> Result<(), EngineError> {
+    pub async fn stop_container(&self, id: &str) -> Result<(), DaemonError> {
         self.request_start_or_stop(id, "/stop").await
     }
 
     /// Gives a container another name, also in the DNS of its networks.
-    pub async fn rename_container(&self, id: &str, name: &str) -> Result<(), EngineError> {
+    pub async fn rename_container(&self, id: &str, name: &str) -> Result<(), DaemonError> {
         let path = container_api_path(id, &format!("/rename?name={}", percent_encoded(name)));
         self.post(&path, RequestBody::None).await.map(drop)
     }
@@ -69,7 +69,7 @@ impl DockerClient {
         &self,
         id: &str,
         policy: &RestartPolicy,
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), DaemonError> {
         let update = RequestBody::Json(json!({ "RestartPolicy": policy }));
         self.post(&container_api_path(id, "/update"), update)
             .await
@@ -77,21 +77,21 @@ impl DockerClient {
     }
 
     /// Removes a container if it exists, running or not. Its volumes stay.
-    pub async fn remove_container(&self, id: &str) -> Result<(), EngineError> {
+    pub async fn remove_container(&self, id: &str) -> Result<(), DaemonError> {
         self.delete_if_exists(&container_api_path(id, "?force=1"))
             .await
     }
 
     /// Like [`DockerClient::remove_container`], but also removes the container's anonymous volumes.
     /// Named volumes stay.
-    pub async fn remove_with_anonymous_volumes(&self, id: &str) -> Result<(), EngineError> {
+    pub async fn remove_with_anonymous_volumes(&self, id: &str) -> Result<(), DaemonError> {
         self.delete_if_exists(&container_api_path(id, "?force=1&v=1"))
             .await
     }
 
     /// Runs a command in a container, and waits for it to exit. Its output and exit code are
     /// discarded.
-    pub async fn exec_in_container(&self, id: &str, exec: &ExecCommand) -> Result<(), EngineError> {
+    pub async fn exec_in_container(&self, id: &str, exec: &ExecCommand) -> Result<(), DaemonError> {
         let response = self
             .post(
                 &container_api_path(id, "/exec"),
@@ -109,13 +109,13 @@ impl DockerClient {
     }
 
     /// Makes an image of a container's files, with one more label. The container is not paused.
-    pub async fn commit_container_to_image(
+    pub async fn commit_container(
         &self,
         id: &str,
         repository: &str,
         tag: &str,
         (label, value): (&str, &str),
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), DaemonError> {
         let [id, repository, tag] = [id, repository, tag].map(percent_encoded);
         let path = format!("/commit?container={id}&pause=false&repo={repository}&tag={tag}");
         let settings = json!({ "Labels": { label: value } });
@@ -130,7 +130,7 @@ impl DockerClient {
         name: &str,
         instruction: &str,
         archive: Vec<u8>,
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), DaemonError> {
         let [name, instruction] = [name, instruction].map(percent_encoded);
         let path = format!("/images/create?fromSrc=-&repo={name}&changes={instruction}");
         let progress = self.post(&path, RequestBody::Tar(archive)).await?;
@@ -139,7 +139,7 @@ impl DockerClient {
         for line in progress.split(|byte| *byte == b'\n') {
             let line: Value = serde_json::from_slice(line).unwrap_or_default();
             if let Some(message) = line["errorDetail"]["message"].as_str() {
-                return Err(EngineError::Import(message.to_owned()));
+                return Err(DaemonError::Import(message.to_owned()));
             }
         }
         Ok(())
@@ -151,20 +151,20 @@ impl DockerClient {
         image: &str,
         repository: &str,
         tag: &str,
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), DaemonError> {
         let [repository, tag] = [repository, tag].map(percent_encoded);
         let path = image_api_path(image, &format!("/tag?repo={repository}&tag={tag}"));
         self.post(&path, RequestBody::None).await.map(drop)
     }
 
     /// Untags an image if it exists. Its layers stay while a container uses them.
-    pub async fn remove_image(&self, name: &str) -> Result<(), EngineError> {
+    pub async fn remove_image(&self, name: &str) -> Result<(), DaemonError> {
         self.delete_if_exists(&image_api_path(name, "?force=1"))
             .await
     }
 
     /// Removes an image if it exists. Fails if a container or another image uses it.
-    pub async fn remove_unused_image(&self, id: &str) -> Result<(), EngineError> {
+    pub async fn remove_unused_image(&self, id: &str) -> Result<(), DaemonError> {
         self.delete_if_exists(&image_api_path(id, "")).await
     }
 
@@ -173,7 +173,7 @@ impl DockerClient {
         &self,
         name: &str,
         labels: &[(&str, &str)],
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), DaemonError> {
         let labels = Value::from_iter(labels.iter().copied());
         let settings = json!({ "Name": name, "Driver": "local", "Labels": labels });
         self.post("/volumes/create", RequestBody::Json(settings))
@@ -182,40 +182,40 @@ impl DockerClient {
     }
 
     /// Removes a volume if it exists. Fails if a container uses it.
-    pub async fn remove_volume(&self, name: &str) -> Result<(), EngineError> {
+    pub async fn remove_volume(&self, name: &str) -> Result<(), DaemonError> {
         self.delete_if_exists(&format!("/volumes/{}", percent_encoded(name)))
             .await
     }
 
     /// Removes a network if it exists. Fails if a running container is connected to it.
-    pub async fn remove_network(&self, name: &str) -> Result<(), EngineError> {
+    pub async fn remove_network(&self, name: &str) -> Result<(), DaemonError> {
         self.delete_if_exists(&format!("/networks/{}", percent_encoded(name)))
             .await
     }
 
-    async fn request_start_or_stop(&self, id: &str, action: &str) -> Result<(), EngineError> {
+    async fn request_start_or_stop(&self, id: &str, action: &str) -> Result<(), DaemonError> {
         match self
             .post(&container_api_path(id, action), RequestBody::None)
             .await
         {
-            Err(EngineError::Status { status, .. }) if status == StatusCode::NOT_MODIFIED => Ok(()),
+            Err(DaemonError::Status { status, .. }) if status == StatusCode::NOT_MODIFIED => Ok(()),
             outcome => outcome.map(drop),
         }
     }
 
-    async fn post(&self, path: &str, content: RequestBody) -> Result<Bytes, EngineError> {
+    async fn post(&self, path: &str, content: RequestBody) -> Result<Bytes, DaemonError> {
         let response = self
             .send_without_timeout(Method::POST, path, content)
             .await?;
         response.read_body(MUTATION_RESPONSE_BYTES_MAX).await
     }
 
-    async fn delete_if_exists(&self, path: &str) -> Result<(), EngineError> {
+    async fn delete_if_exists(&self, path: &str) -> Result<(), DaemonError> {
         match self
             .send_without_timeout(Method::DELETE, path, RequestBody::None)
             .await
         {
-            Err(EngineError::NotFound { .. }) => Ok(()),
+            Err(DaemonError::NotFound { .. }) => Ok(()),
             response => response?
                 .read_body(MUTATION_RESPONSE_BYTES_MAX)
                 .await
@@ -228,7 +228,7 @@ impl DockerClient {
         method: Method,
         path: &str,
         content: RequestBody,
-    ) -> Result<Response, EngineError> {
+    ) -> Result<Response, DaemonError> {
         let path = format!("{}{path}", self.version_prefix);
         self.transport
             .send(method, &path, content, Duration::MAX)

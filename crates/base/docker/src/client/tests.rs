@@ -50,7 +50,7 @@ async fn one_process_serves_all_clones_also_after_an_error() {
     let client = client(ENGINE);
     let first = process_of(&client).await;
     let error = client.inspect_container("gone").await.unwrap_err();
-    assert!(matches!(error, EngineError::NotFound { .. }), "{error}");
+    assert!(matches!(error, DaemonError::NotFound { .. }), "{error}");
     assert_eq!(process_of(&client.clone()).await, first);
 }
 
@@ -101,14 +101,7 @@ async fn slow_or_cancelled_request_delays_no_other() {
 
 #[tokio::test]
 async fn container_that_is_removed_after_the_listing_is_left_out() {
-    assert_eq!(
-        client(ENGINE)
-            .inspect_matching_containers(&[])
-            .await
-            .unwrap()
-            .len(),
-        1
-    );
+    assert_eq!(client(ENGINE).inspect_matching(&[]).await.unwrap().len(), 1);
 }
 
 #[tokio::test]

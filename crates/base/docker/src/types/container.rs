@@ -95,7 +95,7 @@ struct NetworkAttachment {
     #[serde(rename = "IPv6Gateway")]
     ipv6_gateway: Option<String>,
     #[serde(rename = "IPAMConfig")]
-    fixed: Option<StaticAddressConfig>,
+    static_addresses: Option<StaticAddressConfig>,
     #[serde(rename = "Aliases")]
     aliases: Option<Vec<String>>,
     #[serde(rename = "Links")]
@@ -350,7 +350,7 @@ impl Container {
     }
 
     /// The names of the container's networks, each with its address there, if it has one.
-    pub fn network_names_and_addresses(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+    pub fn addresses_by_network(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
         let networks = self.network_settings.iter();
         let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
         networks.map(|(name, attachment)| {
@@ -435,8 +435,10 @@ impl NetworkSettings {
 
     /// The static addresses that the container is configured with.
     pub fn static_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let fixed = self.attachments().flat_map(|attachment| &attachment.fixed);
-        let addresses = fixed.flat_map(|fixed| [&fixed.ipv4, &fixed.ipv6]);
+        let configured = self
+            .attachments()
+            .flat_map(|attachment| &attachment.static_addresses);
+        let addresses = configured.flat_map(|configured| [&configured.ipv4, &configured.ipv6]);
         addresses.filter_map(|address| address.as_ref()?.parse().ok())
     }
 
@@ -538,7 +540,7 @@ pub fn short_id(id: &str) -> &str {
 #[derive(Debug, Default)]
 pub struct ContainerListing {
     pub containers: Vec<Container>,
-    pub unreadable: Vec<UndecodableContainer>,
+    pub undecodable: Vec<UndecodableContainer>,
 }
 
 /// A listed container that could not be decoded.
@@ -569,7 +571,9 @@ pub fn parse_listing(bytes: &[u8]) -> Result<ContainerListing, serde_json::Error
         };
         let id = value["Id"].as_str().filter(|id| !id.is_empty());
         let id = id.map(str::to_owned);
-        listing.unreadable.push(UndecodableContainer { id, reason });
+        listing
+            .undecodable
+            .push(UndecodableContainer { id, reason });
     }
     Ok(listing)
 }

@@ -14,7 +14,7 @@ pub const PLACEMENT_VOLUME_PREFIX: &str = "sidecar-choice-";
 
 /// An event of the Docker daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EngineEvent {
+pub struct DaemonEvent {
     /// What the event means for service discovery.
     pub action: EventAction,
     /// Time of the event by the Docker daemon's clock, in nanoseconds since the epoch.
@@ -115,13 +115,13 @@ impl RawEventActor {
 }
 
 /// Parses one line of the event stream.
-pub(crate) fn parse_event(line: &[u8]) -> EngineEvent {
+pub(crate) fn parse_event(line: &[u8]) -> DaemonEvent {
     let (at, action) = match serde_json::from_slice::<RawEvent>(line) {
         Ok(event) => (event.at, classify_event(event)),
         Err(_) if line.iter().all(u8::is_ascii_whitespace) => (None, EventAction::Other),
         Err(error) => (None, EventAction::Unreadable(error.to_string())),
     };
-    EngineEvent { action, at }
+    DaemonEvent { action, at }
 }
 
 fn classify_event(event: RawEvent) -> EventAction {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::event::{EngineEvent, EventAction};
+use super::event::{DaemonEvent, EventAction};
 
 /// A container that exits sooner than this after its start is assumed to have done no work.
 const PRODUCTIVE_RUN_DURATION_MIN: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ pub struct ContainerRunTracker {
 
 impl ContainerRunTracker {
     /// Applies one of the container's events, and returns whether it ends a run.
-    pub fn apply_container_event(&mut self, event: &EngineEvent) -> bool {
+    pub fn apply_container_event(&mut self, event: &DaemonEvent) -> bool {
         match event.action {
             EventAction::Started(_) => {
                 *self = Self {
@@ -69,7 +69,7 @@ impl ContainerRunTracker {
 }
 
 impl LastContainerRun {
-    pub(crate) fn from_events(events: impl IntoIterator<Item = EngineEvent>) -> Self {
+    pub(crate) fn from_events(events: impl IntoIterator<Item = DaemonEvent>) -> Self {
         let mut tracker = ContainerRunTracker::default();
         for event in events {
             tracker.apply_container_event(&event);
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn only_the_last_exit_counts_and_an_immediate_one_is_not_clean() {
-        let event = |action, millis: i64| EngineEvent {
+        let event = |action, millis: i64| DaemonEvent {
             action,
             at: Some(millis * 1_000_000),
         };

@@ -22,7 +22,7 @@ pub struct Network {
     #[serde(default, rename = "Internal")]
     pub is_internal: bool,
     #[serde(rename = "IPAM")]
-    addresses: Option<IpamConfig>,
+    ipam: Option<IpamConfig>,
     containers: Option<HashMap<String, AttachedContainer>>,
     labels: Option<Labels>,
 }
@@ -84,10 +84,7 @@ impl Network {
     }
 
     pub fn ipam_pools(&self) -> impl Iterator<Item = &IpamPool> {
-        self.addresses
-            .iter()
-            .flat_map(|ipam| &ipam.config)
-            .flatten()
+        self.ipam.iter().flat_map(|ipam| &ipam.config).flatten()
     }
 
     /// The addresses of the containers in an inspected network, in no order.

@@ -20,9 +20,9 @@ fn malformed_container_hides_no_other() {
     .unwrap();
     let ids = parsed.containers.iter().map(|container| &*container.id);
     assert_eq!(Vec::from_iter(ids), ["aa", "cc"]);
-    let ids = parsed.unreadable.iter().map(|entry| entry.id.as_deref());
+    let ids = parsed.undecodable.iter().map(|entry| entry.id.as_deref());
     assert_eq!(Vec::from_iter(ids), [Some("bb"), None, None, Some("dd")]);
-    assert!(parsed.unreadable[0].reason.contains("yesterday"));
+    assert!(parsed.undecodable[0].reason.contains("yesterday"));
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn parses_podman_listing() {
              "Mounts":[],"Name":"","Config":null,"NetworkingConfig":null,"Platform":null}]"#,
     );
     let parsed = parsed.unwrap();
-    assert!(parsed.unreadable.is_empty(), "{parsed:?}");
+    assert!(parsed.undecodable.is_empty(), "{parsed:?}");
     let container = &parsed.containers[0];
     let ports = container.ports().iter();
     let ports: Vec<_> = ports.map(|port| (port.ip(), port.host_port())).collect();
@@ -260,7 +260,7 @@ fn parses_podman_listing() {
     assert_eq!(container.display_name(), "portx");
     assert_eq!(container.label("ServiceName"), Some("portx"));
     assert_eq!(container.healthcheck_result(), None);
-    let networks: Vec<_> = container.network_names_and_addresses().collect();
+    let networks: Vec<_> = container.addresses_by_network().collect();
     assert_eq!(networks, [("podman", Some("10.88.0.2"))]);
 }
 
@@ -282,7 +282,7 @@ fn infra_containers_of_podman_are_left_out() {
               "Command":"/usr/bin/python3 /server.py","Ports":[],"Labels":{"ServiceName":"rooted"},"State":"running"}]"#,
     );
     let parsed = parsed.unwrap();
-    assert!(parsed.unreadable.is_empty(), "{parsed:?}");
+    assert!(parsed.undecodable.is_empty(), "{parsed:?}");
     let names = parsed.containers.iter().map(Container::display_name);
     assert_eq!(Vec::from_iter(names), ["72fd10af0e6b-infra", "rooted"]);
 }

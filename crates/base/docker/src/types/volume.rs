@@ -28,7 +28,7 @@ pub struct Volume {
 impl Volume {
     /// Whether the volume uses the `local` driver without options. The files of such a volume are
     /// in its `mountpoint` even while no container uses it.
-    pub fn is_local_without_driver_options(&self) -> bool {
+    pub fn is_plain_local(&self) -> bool {
         self.driver.as_deref() == Some("local") && self.options.iter().all(Labels::is_empty)
     }
 

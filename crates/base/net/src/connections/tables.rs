@@ -38,7 +38,7 @@ pub(super) enum ConnectionSocketFilter {
 
 /// Result of scanning all visible processes.
 #[derive(Default)]
-struct ContainerAndListenerIndex {
+struct ProcessScan {
     /// One PID for each container with its own network namespace, keyed by short container ID.
     containers: HashMap<String, u32>,
     /// Addresses on which a process listens in this host's network namespace.
@@ -53,12 +53,12 @@ pub(super) fn socket_filters_for_ports(
     let scan = scan_processes();
     ports
         .iter()
-        .map(|port| scan.connection_filter_for_port(port))
+        .map(|port| scan.filter_for_port(port))
         .collect()
 }
 
-impl ContainerAndListenerIndex {
-    fn connection_filter_for_port(&self, port: &InstancePort) -> Option<ConnectionSocketFilter> {
+impl ProcessScan {
+    fn filter_for_port(&self, port: &InstancePort) -> Option<ConnectionSocketFilter> {
         let address = port.address;
         if port.is_reached_only_via_proxy {
             return Some(ConnectionSocketFilter::Outgoing(address));
@@ -75,14 +75,14 @@ impl ContainerAndListenerIndex {
     }
 }
 
-fn scan_processes() -> ContainerAndListenerIndex {
+fn scan_processes() -> ProcessScan {
     let sockets = read_sockets("self").unwrap_or_default().into_iter();
     let listening = sockets.filter(|socket| socket.state == STATE_LISTEN);
     let mut listening: HashMap<_, _> = listening
         .map(|socket| (socket.inode, socket.local))
         .collect();
     let own_network = network_namespace_id("self");
-    let mut scan = ContainerAndListenerIndex::default();
+    let mut scan = ProcessScan::default();
     for process in process_ids().take(SCANNED_PROCESSES_MAX) {
         let is_apart = network_namespace_id(&process.to_string())
             .is_some_and(|other| Some(other) != own_network);
@@ -132,7 +132,7 @@ fn network_namespace_id(process: &str) -> Option<u64> {
 ///
 /// The file descriptors of some processes cannot be read, for example if the binary has file
 /// capabilities. For such a process, all connections in the namespace are returned.
-pub fn connection_ports_of_process(process: u32) -> Vec<(u16, u16)> {
+pub fn connection_ports(process: u32) -> Vec<(u16, u16)> {
     let other = network_namespace_id(&process.to_string());
     if other.is_none() || other != network_namespace_id("self") {
         return Vec::new();

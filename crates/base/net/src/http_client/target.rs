@@ -73,8 +73,8 @@ impl HttpUrl {
             Some((userinfo, authority)) => (Some(userinfo.to_owned()), authority),
             None => (None, authority),
         };
-        let (host, port) = split_authority(authority)
-            .map_err(|reason| fail(redact_reason_if_url_has_secret(url, reason)))?;
+        let (host, port) =
+            split_authority(authority).map_err(|reason| fail(redact_reason(url, reason)))?;
         let authority = match (host.contains(':'), port) {
             (false, _) => authority.to_owned(),
             (true, Some(port)) => format!("[{host}]:{port}"),
@@ -187,7 +187,7 @@ pub fn without_credentials(url: &str) -> String {
 /// Returns `reason`, the explanation of why `url` was rejected, for use in an error message. If the
 /// URL may contain a password, returns a generic text instead, because `reason` could quote the
 /// password.
-pub fn redact_reason_if_url_has_secret(url: &str, reason: String) -> String {
+pub fn redact_reason(url: &str, reason: String) -> String {
     if url.contains('@') || without_credentials(url) != url {
         return "its host or port is invalid, or its password has characters that are not \
                 percent-encoded"

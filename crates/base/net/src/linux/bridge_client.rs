@@ -38,7 +38,7 @@ const RTPROT_STATIC: u8 = 4;
 
 /// Network settings of the temporary test client that is attached to a Docker bridge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BridgeProbeClientSettings {
+pub struct BridgeProbeSettings {
     /// Index of the bridge.
     pub bridge: u32,
     /// An unused address in the bridge's subnet, for the test client. `prefix_bits` is the subnet's
@@ -49,7 +49,7 @@ pub struct BridgeProbeClientSettings {
     pub gateway: Ipv4Addr,
 }
 
-impl BridgeProbeClientSettings {
+impl BridgeProbeSettings {
     /// Returns those of `targets` that accept a connection from the temporary test client on the
     /// bridge. Blocks for `limit`, which is how long the targets have to accept.
     ///
@@ -61,7 +61,7 @@ impl BridgeProbeClientSettings {
         limit: Duration,
     ) -> Result<Vec<SocketAddr>, NetlinkError> {
         let client = std::thread::spawn(move || {
-            self.enter_new_namespace_on_bridge()?;
+            self.enter_new_namespace()?;
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
@@ -73,7 +73,7 @@ impl BridgeProbeClientSettings {
     }
 
     /// Moves this thread into a new network namespace with an interface on the bridge.
-    fn enter_new_namespace_on_bridge(self) -> Result<(), NetlinkError> {
+    fn enter_new_namespace(self) -> Result<(), NetlinkError> {
         let host = netlink::connect(NETLINK_ROUTE)?;
         #[expect(
             deprecated,

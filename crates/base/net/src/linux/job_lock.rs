@@ -35,7 +35,7 @@ pub struct JobLockRequest {
 /// A request to the agent. It comes either from the container that holds a Compose job's lock, or
 /// from a stand-in (a placeholder container that carries a service's name).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum JobOrStandInRequest {
+pub enum ContainerRequest {
     Lock(JobLockRequest),
     /// A stand-in asks whether it may exit. Agents of version 0.5.0 do not know this query, and
     /// close the connection instead of replying.
@@ -69,7 +69,7 @@ impl JobLockRequest {
     }
 }
 
-impl JobOrStandInRequest {
+impl ContainerRequest {
     fn parse(text: &str) -> Option<Self> {
         let Some(rest) = text.strip_prefix("end ") else {
             return JobLockRequest::parse(text).map(Self::Lock);
@@ -102,7 +102,7 @@ impl JobOrStandInRequest {
     }
 }
 
-impl fmt::Display for JobOrStandInRequest {
+impl fmt::Display for ContainerRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lock(request) => request.fmt(f),
@@ -171,7 +171,7 @@ mod tests {
             assert_eq!(request.to_string(), text);
         }
         for text in ["lock shop/migrate", "end shop/db 1500"] {
-            assert_eq!(JobOrStandInRequest::parse(text).unwrap().to_string(), text);
+            assert_eq!(ContainerRequest::parse(text).unwrap().to_string(), text);
         }
         for text in ["granted a b", "held a b", "failed a b"] {
             assert_eq!(AgentReply::parse(text).unwrap().to_string(), text);

@@ -24,7 +24,7 @@ const INTERFACE_NAME: &str = "sidecar-dns";
 const DUMMY_INTERFACE_INDEX: u32 = 168_168_168;
 const RUNTIME_DIRECTORY: &str = "/run/systemd/resolve";
 
-fn resolved_link_state_directory() -> PathBuf {
+fn link_state_directory() -> PathBuf {
     Path::new(RUNTIME_DIRECTORY).join("netif")
 }
 
@@ -45,18 +45,14 @@ pub fn register_zone(zone: &str, server: SocketAddr) -> io::Result<()> {
     let settings = format!(
         "LLMNR=no\nMDNS=no\nDNSSEC=no\nDNSOVERTLS=no\nDEFAULT_ROUTE=no\nSERVERS={address}\nDOMAINS=~{zone}\n"
     );
-    let file = resolved_link_state_directory().join(DUMMY_INTERFACE_INDEX.to_string());
+    let file = link_state_directory().join(DUMMY_INTERFACE_INDEX.to_string());
     if fs::read_to_string(&file).ok().as_ref() != Some(&settings) {
         unregister_zone();
-        fs::create_dir_all(resolved_link_state_directory())?;
+        fs::create_dir_all(link_state_directory())?;
         // systemd-resolved must own the directory, because it stores the settings of other
         // interfaces there.
         let owner = fs::metadata(RUNTIME_DIRECTORY)?;
-        chown(
-            resolved_link_state_directory(),
-            Some(owner.uid()),
-            Some(owner.gid()),
-        )?;
+        chown(link_state_directory(), Some(owner.uid()), Some(owner.gid()))?;
         fs::write(&file, settings)?;
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
     }
@@ -71,7 +67,7 @@ pub fn unregister_zone() {
     }
     // If systemd-resolved is running, it soon deletes the settings file itself. Wait for that, so
     // that it does not delete the file of a later registration instead.
-    let file = resolved_link_state_directory().join(DUMMY_INTERFACE_INDEX.to_string());
+    let file = link_state_directory().join(DUMMY_INTERFACE_INDEX.to_string());
     for _ in (0..20).take_while(|_| file.exists()) {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }

@@ -82,7 +82,7 @@ pub fn interfaces() -> Result<Vec<Interface>, NetlinkError> {
         let Some(interface) = interfaces.get_mut(&address.interface) else {
             continue;
         };
-        interface.has_subnet |= address.has_multi_host_routable_subnet();
+        interface.has_subnet |= address.has_routable_subnet();
         if address.is_stable {
             interface.addresses.push(address.ip);
         }
@@ -180,7 +180,7 @@ struct InterfaceAddress {
 }
 
 impl InterfaceAddress {
-    fn has_multi_host_routable_subnet(&self) -> bool {
+    fn has_routable_subnet(&self) -> bool {
         let is_link_local = matches!(self.ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let (_, all_bits) = family_and_prefix_length(self.ip);
         self.prefix_bits < all_bits && !is_link_local
@@ -315,7 +315,7 @@ fn create_if_missing(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
 ///
 /// # Errors
 /// If the kernel denies the request.
-pub fn check_may_change_ip_addresses() -> Result<(), NetlinkError> {
+pub fn check_may_change_ips() -> Result<(), NetlinkError> {
     use io::ErrorKind::{PermissionDenied, Unsupported};
     let message = encode_address_header(IpAddr::from([127, 0, 0, 1]), 0, UNUSED_INTERFACE_INDEX);
     match send_change_request(RTM_DELADDR, 0, &message) {

@@ -68,7 +68,7 @@ const DOCKERD_PROCESS_NAME: &str = "dockerd";
 ///
 /// # Errors
 /// When the sock_diag query fails.
-pub fn addresses_no_process_listens_on(
+pub fn unserved_addresses(
     protocol: Protocol,
     mut addresses: BTreeSet<SocketAddr>,
 ) -> Result<BTreeSet<SocketAddr>, NetlinkError> {
@@ -204,7 +204,7 @@ pub(crate) fn is_udp_address_bound(address: SocketAddr) -> bool {
 
 /// Returns whether this host has a TCP connection with local port `to` and remote port `from`,
 /// established or half-open.
-pub(crate) fn has_tcp_connection_between_ports(from: u16, to: u16) -> bool {
+pub(crate) fn has_tcp_connection(from: u16, to: u16) -> bool {
     let ports = [to.to_be_bytes(), from.to_be_bytes()].concat();
     let mut is_seen = false;
     let listed = list_sockets(TCP_ESTABLISHED_OR_SYN_RECV, &[], |socket| {
@@ -372,7 +372,7 @@ mod tests {
             let port = listener.local_addr().unwrap().port();
             let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), port);
             let is_accepted = |ip| {
-                let left = addresses_no_process_listens_on(Protocol::Tcp, [at(ip)].into());
+                let left = unserved_addresses(Protocol::Tcp, [at(ip)].into());
                 left.unwrap().is_empty()
             };
             assert!(is_accepted(own));

@@ -35,13 +35,13 @@ pub const PORTS_PER_STAND_IN_MAX: usize = 256;
 pub const PORT_NOT_REQUESTED_REASON: &str = "it is not asked for";
 /// Word in a stand-in's hello message that announces support for [`Message::Close`]. Older proxies
 /// try to parse the word as a port, and skip it as invalid.
-const SUPPORTS_CLOSE_MESSAGE_FLAG: &str = "can-close";
+const SUPPORTS_CLOSE_FLAG: &str = "can-close";
 /// Prefix of a word that names a partner service, which is a service that shares a host name with
 /// the stand-in's service. Such words appear in hello messages and on a stand-in's command line.
-pub const PARTNER_SERVICE_ARGUMENT_PREFIX: &str = "partner=";
+pub const PARTNER_PREFIX: &str = "partner=";
 /// Maximum number of partner services that a stand-in lists in its first message. A partner is
 /// another service that containers reach under the same host name as the stand-in's service.
-pub const LISTED_PARTNER_SERVICES_MAX: usize = 8;
+pub const LISTED_PARTNERS_MAX: usize = 8;
 /// Maximum length of a message, in bytes. It fits a [`Message::Hello`] with the longest service
 /// name and all ports. That message ends with a list of the other services that share the
 /// stand-in's host name, and this list may be cut off.
@@ -93,9 +93,8 @@ pub fn format_port((protocol, number): (Protocol, u16)) -> String {
 }
 
 /// Parses a word such as `partner=shop/replica`.
-pub fn parse_partner_service_argument(word: &str) -> Option<String> {
-    word.strip_prefix(PARTNER_SERVICE_ARGUMENT_PREFIX)
-        .map(str::to_owned)
+pub fn parse_partner(word: &str) -> Option<String> {
+    word.strip_prefix(PARTNER_PREFIX).map(str::to_owned)
 }
 
 /// Makes a listening socket drop SYN packets, so that clients keep retransmitting them instead of
@@ -136,13 +135,11 @@ impl Message {
             "stand-in" => Self::Hello {
                 version: words.next()?.parse().ok()?,
                 service: words.next()?.to_owned(),
-                can_close: words
-                    .clone()
-                    .any(|word| word == SUPPORTS_CLOSE_MESSAGE_FLAG),
+                can_close: words.clone().any(|word| word == SUPPORTS_CLOSE_FLAG),
                 partners: words
                     .clone()
-                    .filter_map(parse_partner_service_argument)
-                    .take(LISTED_PARTNER_SERVICES_MAX)
+                    .filter_map(parse_partner)
+                    .take(LISTED_PARTNERS_MAX)
                     .collect(),
                 ports: words
                     .filter_map(parse_port)
@@ -172,14 +169,14 @@ impl fmt::Display for Message {
             } => {
                 write!(f, "stand-in {version} {service}")?;
                 if *can_close {
-                    write!(f, " {SUPPORTS_CLOSE_MESSAGE_FLAG}")?;
+                    write!(f, " {SUPPORTS_CLOSE_FLAG}")?;
                 }
                 for port in ports {
                     write!(f, " {}", format_port(*port))?;
                 }
-                partners.iter().try_for_each(|partner| {
-                    write!(f, " {PARTNER_SERVICE_ARGUMENT_PREFIX}{partner}")
-                })
+                partners
+                    .iter()
+                    .try_for_each(|partner| write!(f, " {PARTNER_PREFIX}{partner}"))
             }
             Self::Open(port) => write!(f, "open {}", format_port(*port)),
             Self::Close(port) => write!(f, "close {}", format_port(*port)),
@@ -264,7 +261,7 @@ impl StandInChannel {
     }
 
     /// Shuts down the write half, and waits until the peer has done the same.
-    pub async fn shut_down_and_wait_for_peer(&self) {
+    pub async fn shut_down_and_wait(&self) {
         // The shutdown fails only if the peer is already gone, so the error is ignored.
         let _ = SockRef::from(&self.0).shutdown(std::net::Shutdown::Write);
         while self.receive().await.is_ok() {}

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::settings::ResolvConf;
-use crate::interfaces::wildcard_bind_address_for;
+use crate::interfaces::wildcard_address_for;
 use sys::process::descriptors;
 
 /// Timeout per name server in the first round of queries. It is short, so that a dead first server
@@ -168,7 +168,7 @@ async fn query_server_over_udp(
     query: &Message,
     bytes: &[u8],
 ) -> io::Result<Message> {
-    let socket = UdpSocket::bind(wildcard_bind_address_for(server.ip())).await?;
+    let socket = UdpSocket::bind(wildcard_address_for(server.ip())).await?;
     socket.connect(server).await?;
     socket.send(bytes).await?;
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];

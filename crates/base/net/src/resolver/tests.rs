@@ -189,7 +189,7 @@ async fn tracked_name_keeps_its_address_while_only_the_other_family_is_answered(
     tracker.wait_for_lookup_change().await;
     assert!(
         tracker
-            .selected_address_per_name()
+            .selected_addresses()
             .eq([("db.lab".to_owned(), address)])
     );
     assert_eq!(tracker.failed_lookups().count(), 1);

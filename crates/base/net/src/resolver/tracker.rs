@@ -161,7 +161,7 @@ impl DnsNameTracker {
     }
 
     /// Returns each tracked name that has an address, with its selected address.
-    pub fn selected_address_per_name(&self) -> impl Iterator<Item = (String, IpAddr)> {
+    pub fn selected_addresses(&self) -> impl Iterator<Item = (String, IpAddr)> {
         let names = self.names.iter();
         names.filter_map(|(name, tracked)| Some((name.clone(), tracked.address?)))
     }
@@ -176,7 +176,7 @@ impl DnsNameTracker {
     /// Returns the name's other resolved addresses that have the same IP family as its selected
     /// address. They are in ascending order, starting after the selected address and wrapping
     /// around. A caller that keeps switching to the first alternative therefore visits them all.
-    pub fn other_addresses_of_same_family(&self, name: &str) -> Vec<IpAddr> {
+    pub fn alternate_addresses(&self, name: &str) -> Vec<IpAddr> {
         let tracked = self.names.get(name);
         let Some((tracked, current)) = tracked.and_then(|name| Some((name, name.address?))) else {
             return Vec::new();
@@ -188,7 +188,7 @@ impl DnsNameTracker {
     }
 
     /// Selects `address` as the address to use for `name`. It should be one of those that
-    /// [`Self::other_addresses_of_same_family`] returns.
+    /// [`Self::alternate_addresses`] returns.
     pub fn set_selected_address(&mut self, name: &str, address: IpAddr) {
         if let Some(tracked) = self.names.get_mut(name) {
             tracked.address = Some(address);
@@ -262,10 +262,7 @@ mod tests {
         tracker.start_tracking("not a name", Some(second));
         tracker.names.get_mut("not a name").unwrap().resolved = listed.into();
         for expected in [[third, first], [first, second], [second, third]] {
-            assert_eq!(
-                tracker.other_addresses_of_same_family("not a name"),
-                expected
-            );
+            assert_eq!(tracker.alternate_addresses("not a name"), expected);
             tracker.set_selected_address("not a name", expected[0]);
         }
     }
@@ -280,7 +277,7 @@ mod tests {
         assert_eq!(tracker.failed_lookups().count(), 1);
         assert!(
             tracker
-                .selected_address_per_name()
+                .selected_addresses()
                 .eq([("not a name".to_owned(), address)])
         );
 
@@ -288,7 +285,7 @@ mod tests {
         tracker.wait_for_first_results(minute).await;
         assert!(
             tracker
-                .selected_address_per_name()
+                .selected_addresses()
                 .eq([("10.0.0.7".to_owned(), address)])
         );
         assert!(

@@ -82,7 +82,7 @@ impl FileWatcher {
     }
 
     /// Makes the next poll count as a change, for example after a failed read.
-    pub fn force_change_on_next_poll(&mut self) {
+    pub fn force_change(&mut self) {
         self.seen = None;
     }
 }
@@ -105,7 +105,7 @@ mod tests {
         assert!(!watcher.changed().await);
         reload_tx.send_replace(1);
         assert!(watcher.changed().await);
-        watcher.force_change_on_next_poll();
+        watcher.force_change();
         assert!(!watcher.changed().await);
         let next = tokio::time::timeout(quiet, watcher.changed());
         assert!(next.await.is_err());

@@ -49,7 +49,7 @@ pub async fn watch_and_reload(
     {
         let text = read(&path).await;
         if text.is_err() {
-            watcher.force_change_on_next_poll();
+            watcher.force_change();
         }
         reporter.replace_problems(on_change(text).err());
     }

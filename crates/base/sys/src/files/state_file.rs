@@ -56,14 +56,14 @@ pub struct StateFile {
     /// Maximum number of bytes that are read.
     pub bytes_max: u64,
     /// How an outdated or corrupt copy of the file is treated.
-    pub kind: StaleOrCorruptFilePolicy,
+    pub recovery: RecoveryPolicy,
     /// Describes what is lost if the agent starts without the file. Used in warnings.
     pub consequence_if_lost: &'static str,
 }
 
 /// How an outdated or corrupt copy of a state file is treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum StaleOrCorruptFilePolicy {
+pub enum RecoveryPolicy {
     /// If a write fails, the outdated copy of the file stays on disk until it can be replaced.
     Plain,
     /// An outdated copy of the file is worse than no file. If a write fails, the old copy is
@@ -111,13 +111,13 @@ impl StateFile {
     /// If `document` is not a struct, or has a map whose keys JSON cannot represent.
     pub fn encode(self, document: &impl Serialize) -> Vec<u8> {
         #[derive(Serialize)]
-        struct DocumentWithFormatVersion<T> {
+        struct Versioned<T> {
             version: u32,
             #[serde(flatten)]
             document: T,
         }
         let version = self.version;
-        json::encode(&DocumentWithFormatVersion { version, document })
+        json::encode(&Versioned { version, document })
     }
 
     /// Replaces the file. If `backup` is set, the old file is kept with that suffix. Blocks.
@@ -127,7 +127,7 @@ impl StateFile {
     pub fn write(self, directory: &Path, content: &[u8], backup: Option<&str>) -> io::Result<()> {
         let path = directory.join(self.name);
         let beside = |suffix| directory.join(format!("{}.{suffix}", self.name));
-        let mode = if self.kind == StaleOrCorruptFilePolicy::Secret {
+        let mode = if self.recovery == RecoveryPolicy::Secret {
             0o600
         } else {
             DEFAULT_FILE_MODE
@@ -145,7 +145,7 @@ impl StateFile {
             // The disk may be full. Delete the outdated file and try again, as the freed space may
             // be enough for the new one.
             Err(_)
-                if self.kind == StaleOrCorruptFilePolicy::MustBeFresh
+                if self.recovery == RecoveryPolicy::MustBeFresh
                     && backup.is_none()
                     && fs::remove_file(&path).is_ok() =>
             {
@@ -278,7 +278,7 @@ impl StateDirectory {
         let error = match file.read(&shared.path, parse) {
             // The directory is not writable, so the previous agent probably could not update the
             // file either. Treat the file as out of date.
-            Ok(_) if !shared.was_writable && file.kind == StaleOrCorruptFilePolicy::MustBeFresh => {
+            Ok(_) if !shared.was_writable && file.recovery == RecoveryPolicy::MustBeFresh => {
                 return None;
             }
             Ok(stored) => return stored,
@@ -289,7 +289,7 @@ impl StateDirectory {
             Err(error) => {
                 let path = shared.path.join(file.name);
                 warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.consequence_if_lost);
-                if file.kind == StaleOrCorruptFilePolicy::Secret {
+                if file.recovery == RecoveryPolicy::Secret {
                     self.keep_backup_on_next_write(file, "unreadable");
                 }
             }
@@ -300,14 +300,10 @@ impl StateDirectory {
     /// Like [`StateDirectory::load`], for a file that contains a single JSON value.
     pub fn load_json<T: DeserializeOwned>(&self, file: StateFile) -> Option<T> {
         self.load(file, |content| {
-            serde_json::from_slice(content).map_err(|error| match file.kind {
+            serde_json::from_slice(content).map_err(|error| match file.recovery {
                 // The parser's message may quote a secret.
-                StaleOrCorruptFilePolicy::Secret => {
-                    io::Error::new(ErrorKind::InvalidData, "it is damaged")
-                }
-                StaleOrCorruptFilePolicy::Plain | StaleOrCorruptFilePolicy::MustBeFresh => {
-                    error.into()
-                }
+                RecoveryPolicy::Secret => io::Error::new(ErrorKind::InvalidData, "it is damaged"),
+                RecoveryPolicy::Plain | RecoveryPolicy::MustBeFresh => error.into(),
             })
         })
     }
@@ -464,12 +460,12 @@ mod tests {
 
     use super::*;
 
-    fn file(kind: StaleOrCorruptFilePolicy) -> StateFile {
+    fn file(kind: RecoveryPolicy) -> StateFile {
         StateFile {
             name: "file",
             version: 1,
             bytes_max: 100,
-            kind,
+            recovery: kind,
             consequence_if_lost: "it is lost",
         }
     }
@@ -494,7 +490,7 @@ mod tests {
         let path = parent.path().join("state");
         let (directory, secret) = (
             StateDirectory::open(&path, true),
-            file(StaleOrCorruptFilePolicy::Secret),
+            file(RecoveryPolicy::Secret),
         );
         assert_eq!(directory.load(secret, text), None);
         assert!(directory.save(secret, "one".into()) && directory.save(secret, "two".into()));
@@ -507,8 +503,8 @@ mod tests {
     #[test]
     fn outdated_file_is_removed_if_it_cannot_be_replaced() {
         for (kind, left) in [
-            (StaleOrCorruptFilePolicy::MustBeFresh, None),
-            (StaleOrCorruptFilePolicy::Plain, Some("old")),
+            (RecoveryPolicy::MustBeFresh, None),
+            (RecoveryPolicy::Plain, Some("old")),
         ] {
             let path = tempfile::tempdir().unwrap();
             let directory = StateDirectory::open(path.path(), true);
@@ -529,7 +525,7 @@ mod tests {
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
         let obstacle = path.path().join("file.new");
         fs::create_dir(&obstacle).unwrap();
-        directory.save(file(StaleOrCorruptFilePolicy::Plain), "one".into());
+        directory.save(file(RecoveryPolicy::Plain), "one".into());
         assert!(!directory.flush_and_check_writable());
         fs::remove_dir(obstacle).unwrap();
         assert!(directory.flush_and_check_writable());
@@ -542,7 +538,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let (directory, secret) = (
             StateDirectory::open(path.path(), true),
-            file(StaleOrCorruptFilePolicy::Secret),
+            file(RecoveryPolicy::Secret),
         );
         let path = |name| path.path().join(name);
         fs::write(path("file"), b"\xff").unwrap();
@@ -577,7 +573,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let (directory, plain) = (
             StateDirectory::open(path.path(), true),
-            file(StaleOrCorruptFilePolicy::Plain),
+            file(RecoveryPolicy::Plain),
         );
         assert!(directory.save_json(plain, &Document { port: 80 }).await);
         let saved = directory.load(plain, text).unwrap();
@@ -591,9 +587,9 @@ mod tests {
     #[test]
     fn files_of_a_later_version_are_kept_and_reported() {
         for kind in [
-            StaleOrCorruptFilePolicy::Plain,
-            StaleOrCorruptFilePolicy::MustBeFresh,
-            StaleOrCorruptFilePolicy::Secret,
+            RecoveryPolicy::Plain,
+            RecoveryPolicy::MustBeFresh,
+            RecoveryPolicy::Secret,
         ] {
             let path = tempfile::tempdir().unwrap();
             let downgrades = [
@@ -626,7 +622,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let (directory, current) = (
             StateDirectory::open(path.path(), true),
-            file(StaleOrCorruptFilePolicy::MustBeFresh),
+            file(RecoveryPolicy::MustBeFresh),
         );
         assert!(directory.save(current, "old".into()));
         directory.keep_backup_on_next_write(current, "version-2");
@@ -648,7 +644,7 @@ mod tests {
         let path = parent.path().join("state");
         let (directory, plain) = (
             StateDirectory::open(&path, true),
-            file(StaleOrCorruptFilePolicy::Plain),
+            file(RecoveryPolicy::Plain),
         );
         tokio::spawn(directory.clone().retry_failed_writes());
         fs::remove_dir(&path).unwrap();

@@ -69,7 +69,7 @@ pub enum TextDecodeError {
 
 /// Removes the quoted value, which may be a secret, from a serde error message. Keeps the "expected
 /// …" part that follows the value.
-pub fn redact_value_in_serde_error(message: &str) -> String {
+pub fn redact_serde_error(message: &str) -> String {
     let Some((unexpected, expected)) = message.rsplit_once(", expected ") else {
         return message.to_owned();
     };
@@ -166,7 +166,7 @@ mod tests {
             ),
             ("missing field `b`", "missing field `b`"),
         ] {
-            assert_eq!(redact_value_in_serde_error(message), expected);
+            assert_eq!(redact_serde_error(message), expected);
         }
     }
 

@@ -2,8 +2,7 @@
 
 /// Files that Docker and Podman mount into each container, from a directory named after the
 /// container's ID. A user may mount another file over any of them.
-const CONTAINER_RUNTIME_MOUNTED_FILES: [&str; 3] =
-    ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
+const RUNTIME_MOUNTED_FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 const CONTAINER_ID_DIGITS: usize = 64;
 
 /// Returns the ID of this process's container; `None` outside a Docker or Podman container.
@@ -17,7 +16,7 @@ pub fn id_from_mountinfo(mounts: &str) -> Option<&str> {
     let is_id = |part: &&str| {
         part.len() == CONTAINER_ID_DIGITS && part.bytes().all(|byte| byte.is_ascii_hexdigit())
     };
-    CONTAINER_RUNTIME_MOUNTED_FILES.iter().find_map(|file| {
+    RUNTIME_MOUNTED_FILES.iter().find_map(|file| {
         mounts.lines().find_map(|line| {
             let mut fields = line.split(' ').skip(3);
             let source = fields.next()?;

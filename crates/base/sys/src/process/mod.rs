@@ -32,7 +32,7 @@ pub fn raise_descriptor_limit() {
 }
 
 /// Returns a warning if the file descriptor limit is so low that clients may have to wait.
-pub fn low_descriptor_limit_warning() -> Option<Problem> {
+pub fn descriptor_limit_warning() -> Option<Problem> {
     let (limit, recommended) = (
         descriptors::open_files_limit(),
         descriptors::RECOMMENDED_OPEN_FILES_MIN,

@@ -21,7 +21,7 @@ use crate::subprocess::{oom_score, reaper::ProcessReaper};
 pub const SECRET_ENV_VARS: &[&str] = &["SIDECAR_JOIN", "SIDECAR_GOSSIP_KEY", "SIDECAR_API_TOKEN"];
 
 /// Maximum length of a program's output that is kept, in bytes; the rest is read and dropped.
-pub const CAPTURED_OUTPUT_BYTES_MAX: usize = 4 * 1024;
+pub const OUTPUT_BYTES_MAX: usize = 4 * 1024;
 
 /// Reason why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -167,7 +167,7 @@ impl Drop for ProcessGroup {
         {
             tracing::warn!(pid = %leader, %error, "cannot kill the process group of a command");
         }
-        self.orphans.reap_group_orphans_on_exit(leader);
+        self.orphans.watch_group(leader);
     }
 }
 
@@ -226,7 +226,7 @@ impl CommandOutput {
             match self.pipe.try_read(&mut buffer) {
                 Ok(0) => self.is_open = false,
                 Ok(count) => {
-                    let capacity_left = CAPTURED_OUTPUT_BYTES_MAX - self.kept.len();
+                    let capacity_left = OUTPUT_BYTES_MAX - self.kept.len();
                     self.kept
                         .extend_from_slice(&buffer[..count.min(capacity_left)]);
                     continue;
@@ -305,7 +305,7 @@ mod tests {
         let line = "/bin/sh -c 'head -c 1000000 /dev/zero | tr \"\\\\0\" x; exit 1'";
         let error = run_line(line.to_owned()).await.unwrap_err();
         assert!(matches!(error, CommandError::Failed { .. }), "{error}");
-        assert_eq!(error.output(), "x".repeat(CAPTURED_OUTPUT_BYTES_MAX));
+        assert_eq!(error.output(), "x".repeat(OUTPUT_BYTES_MAX));
     }
 
     #[tokio::test]

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of watched process groups; beyond it the oldest is evicted. Only reached if a
 /// command leaves a process behind on every run.
-const WATCHED_PROCESS_GROUPS_MAX: usize = 1024;
+const WATCHED_GROUPS_MAX: usize = 1024;
 
 /// Reaps orphans in the process groups of finished commands. Cheap to clone; clones share state.
 #[derive(Debug, Clone, Default)]
@@ -24,15 +24,15 @@ pub struct ProcessReaper(Arc<Mutex<Vec<Pid>>>);
 impl ProcessReaper {
     /// Watches a process group whose members this process may inherit as orphans, and reaps them
     /// when they exit. No other code may call `wait` on these processes.
-    pub fn reap_group_orphans_on_exit(&self, group: Pid) {
-        if reap_and_check_group_empty(group) {
+    pub fn watch_group(&self, group: Pid) {
+        if reap_group(group) {
             return;
         }
         let mut groups = crate::lock(&self.0);
         if groups.contains(&group) {
             return;
         }
-        if groups.len() == WATCHED_PROCESS_GROUPS_MAX {
+        if groups.len() == WATCHED_GROUPS_MAX {
             groups.remove(0);
             tracing::debug!("health check commands leave too many processes behind");
         }
@@ -50,7 +50,7 @@ impl ProcessReaper {
         };
         while let Some(Some(())) = shutdown.run_until_cancelled(ended.recv()).await {
             let mut groups = crate::lock(&self.0);
-            groups.retain(|group| !reap_and_check_group_empty(*group));
+            groups.retain(|group| !reap_group(*group));
         }
     }
 }
@@ -60,7 +60,7 @@ impl ProcessReaper {
 ///
 /// That result is final. The kernel reparents orphans to this process no later than when their
 /// parent is waited for, so no new child can appear in the group.
-fn reap_and_check_group_empty(group: Pid) -> bool {
+fn reap_group(group: Pid) -> bool {
     loop {
         match waitpgid(group, WaitOptions::NOHANG) {
             Ok(Some(_)) => {}

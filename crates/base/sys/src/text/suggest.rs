@@ -30,7 +30,7 @@ impl<'a> SpellingDictionary<'a> {
         if word.chars().count() > COMPARED_WORD_CHARS_MAX {
             return None;
         }
-        let word = lowercase_without_separators(word);
+        let word = normalize_word(word);
         let candidates = self.0.iter().filter(|(correct, _)| is_typo(&word, correct));
         candidates
             .min_by_key(|(correct, _)| distance(&word, correct))
@@ -43,7 +43,7 @@ impl<'a> FromIterator<&'a str> for SpellingDictionary<'a> {
         Self(
             words
                 .into_iter()
-                .map(|word| (lowercase_without_separators(word), word))
+                .map(|word| (normalize_word(word), word))
                 .collect(),
         )
     }
@@ -54,7 +54,7 @@ impl<'a> FromIterator<&'a str> for SpellingDictionary<'a> {
 pub fn closest_key<'a>(word: &str, keys: &[&'a str]) -> Option<&'a str> {
     let closest = SpellingDictionary::from_iter(keys.iter().copied()).closest(word);
     closest.or_else(|| {
-        let word = lowercase_without_separators(word);
+        let word = normalize_word(word);
         let mut short = keys.iter().copied().filter(|key| key.len() == 4);
         short.find(|key| word.len() <= 5 && distance(&word, &key.to_lowercase()) == 1)
     })
@@ -62,11 +62,11 @@ pub fn closest_key<'a>(word: &str, keys: &[&'a str]) -> Option<&'a str> {
 
 /// Returns the name most similar to `word`, however much it differs. The first one wins a tie.
 pub fn nearest_name<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
-    let word = lowercase_without_separators(&String::from_iter(
+    let word = normalize_word(&String::from_iter(
         word.chars().take(COMPARED_WORD_CHARS_MAX),
     ));
     let names = names.iter().map(String::as_str);
-    names.min_by_key(|name| distance(&word, &lowercase_without_separators(name)))
+    names.min_by_key(|name| distance(&word, &normalize_word(name)))
 }
 
 /// Returns the known names that are similar to the unknown `word`: up to a third of the letters may
@@ -111,7 +111,7 @@ fn sorted_name_parts(name: &str) -> Vec<&str> {
 }
 
 /// Normalises a word: removes separators and converts it to lower case.
-pub fn lowercase_without_separators(word: &str) -> String {
+pub fn normalize_word(word: &str) -> String {
     let separators = ['_', '-', '.', ' '];
     let kept = word.chars().filter(|char| !separators.contains(char));
     kept.flat_map(char::to_lowercase).collect()

@@ -96,11 +96,11 @@ proptest! {
     #[test]
     fn arbitrary_service_names_are_served(names in prop::collection::vec("(xn--)?.{0,70}", 1..4)) {
         let ports = [("tcp", 10080, 80), ("udp", 0, 53)];
-        let services: Vec<Service> = names
+        let records: Vec<InstanceRecord> = names
             .iter()
             .map(|name| instance(name, name, "10.0.0.1", &ports))
             .collect();
-        let zone = zone(&services);
+        let zone = zone(&records);
         for name in names.iter().filter_map(|name| crate::names::to_dns_label(name)) {
             let name = format!("_{name}").into_bytes();
             let labels: [&[u8]; 4] = [&name, b"_udp", b"service", b"sidecar"];

@@ -22,7 +22,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use catalog::{Protocol, ProxyMode, Service};
+use catalog::{InstanceRecord, Protocol, ProxyMode};
 use futures_util::future::{BoxFuture, OptionFuture};
 
 use routes::{InterceptionMode, PortKey, RoutingView};
@@ -48,7 +48,7 @@ const DELAY_TO_SCAN_TIME_RATIO: u32 = 50;
 const PER_CLIENT_COUNTERS_MAX: usize = 4096;
 /// How long a client IP address is assumed to belong to the same container. SYNs from one address
 /// within this time are attributed to one client.
-const CLIENT_IP_ATTRIBUTION_TTL: Duration = Duration::from_millis(100);
+const ATTRIBUTION_TTL: Duration = Duration::from_millis(100);
 
 /// Counter of refused connections.
 #[derive(Debug, Default)]
@@ -99,7 +99,7 @@ pub async fn run(mut planes: DataPlaneRunner, bind: IpAddr) {
         };
         match request {
             Some(Ok((client, port))) => {
-                if !is_port_handled_by_a_proxy(&planes, port) {
+                if !is_port_handled(&planes, port) {
                     let client = Some(client).filter(|ip| *ip != bind && !ip.is_loopback());
                     let served_routes = planes.reports.served_routes().routes;
                     lock(&closed.0).count_refused_connection(
@@ -141,7 +141,7 @@ pub async fn run(mut planes: DataPlaneRunner, bind: IpAddr) {
 /// Returns whether a data plane handles connections to the port: either the port has gained a route
 /// since the last catalog scan, or the built-in proxy still listens there to respond with 503. That
 /// data plane counts the connection, so this module must not count it again.
-fn is_port_handled_by_a_proxy(planes: &DataPlaneRunner, port: u16) -> bool {
+fn is_port_handled(planes: &DataPlaneRunner, port: u16) -> bool {
     let has_route = planes.views_rx.borrow().routes.by_port.contains_key(&port);
     let builtin = planes.reports.builtin_status().unwrap_or_default();
     let status = builtin.ports.get(&port);
@@ -153,8 +153,8 @@ fn find_ports_without_route(
     view: &RoutingView,
     bind: IpAddr,
 ) -> BTreeMap<PortKey, UnroutedServicePort> {
-    let mut owners = BTreeMap::<PortKey, &Service>::new();
-    for record in view.catalog.services().filter(|_| view.is_routing) {
+    let mut owners = BTreeMap::<PortKey, &InstanceRecord>::new();
+    for record in view.catalog.instances().filter(|_| view.is_routing) {
         for port in record.port_list() {
             let (Some(protocol), number @ 1..) = (port.protocol(), port.service_port) else {
                 continue;
@@ -236,7 +236,7 @@ impl RefusedConnectionLedger {
             .entry((port.service.clone(), client))
             .or_default();
         let is_same_client = entries.last().is_some_and(|last| match last.source {
-            CallSource::Address { connected, .. } => now < connected + CLIENT_IP_ATTRIBUTION_TTL,
+            CallSource::Address { connected, .. } => now < connected + ATTRIBUTION_TTL,
             _ => true,
         });
         if !is_same_client {

@@ -14,7 +14,7 @@ use proxy::plane::{
 use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
+    files::state_file::{RecoveryPolicy, StateDirectory, StateFile},
     task::run_blocking_work,
 };
 use tokio::{
@@ -45,7 +45,7 @@ const COMPANION_FILE: StateFile = StateFile {
     name: "companion.json",
     version: 1,
     bytes_max: 1 << 20,
-    kind: StaleOrCorruptFilePolicy::Plain,
+    recovery: RecoveryPolicy::Plain,
     consequence_if_lost: "a companion that is already gone is not reported",
 };
 
@@ -299,7 +299,7 @@ async fn serve(stream: UnixStream, connection_tx: &watch::Sender<Option<Connecti
         "haproxy",
         format!("the companion (`sidecar {COMPANION_NAME}`) hangs"),
     );
-    let (counters, mut requests_rx, replies) =
+    let (counters, mut requests_rx, samples_tx) =
         RemoteCallCounters::new("the companion", hang.with_remedy("restart it"));
     let (counters, (mut from, mut to)) = (Arc::new(counters), stream.into_split());
     let reading = async {
@@ -309,7 +309,7 @@ async fn serve(stream: UnixStream, connection_tx: &watch::Sender<Option<Connecti
                 connection_tx.send_replace(Some(Connection { report, counters }));
             }
             if let Some(calls) = calls {
-                replies.send_call_counts_sample(calls);
+                samples_tx.send_call_counts_sample(calls);
             }
         }
     };

@@ -18,7 +18,7 @@ use serde::Deserialize;
 
 use super::{
     names::{is_grpc_cluster, route_of_cluster},
-    outcomes::CallOutcomesSinceLastRead,
+    outcomes::RecentOutcomes,
 };
 use proxy::calls::{
     CallCountUnit, CallCountsFromClient, CallCountsSample, CounterDeltas, UndetectableErrorKinds,
@@ -88,7 +88,7 @@ impl StatsResponse {
     pub(super) fn calls_since_last_reading(
         self,
         last: &mut EnvoyCounterDeltaTracker,
-        outcomes: Option<CallOutcomesSinceLastRead>,
+        outcomes: Option<RecentOutcomes>,
         routes: &Routes,
     ) -> CallCountsSample {
         let (mut gauges, mut counters) = (Vec::new(), BTreeMap::new());
@@ -106,8 +106,8 @@ impl StatsResponse {
                 gauges.push(((stat.name, None), stat.value));
             }
         }
-        cap_protocol_error_counts(&mut counters);
-        count_cancelled_grpc_as_completed(&mut counters);
+        cap_protocol_errors(&mut counters);
+        count_cancelled_grpc(&mut counters);
         let mut grpc_retries = BTreeMap::new();
         let mut clusters = BTreeMap::<u16, [CallCountsFromClient; 2]>::new();
         for ((name, time), count) in last.update_and_diff(counters).into_iter().chain(gauges) {
@@ -117,7 +117,7 @@ impl StatsResponse {
             let Some((port, route)) = route_of_cluster(cluster, routes) else {
                 continue;
             };
-            let (total, errors, open) = match (request_or_connection_unit(route), stat) {
+            let (total, errors, open) = match (call_unit(route), stat) {
                 // Envoy counts an established connection of its TCP proxy as a request.
                 (CallCountUnit::Requests, "rq_completed")
                 | (CallCountUnit::Connections, "rq_total") => (count, 0, 0),
@@ -146,7 +146,7 @@ impl StatsResponse {
             }
         }
         let has_outcomes = outcomes.is_some();
-        let CallOutcomesSinceLastRead { by_port, instances } = outcomes.unwrap_or_default();
+        let RecentOutcomes { by_port, instances } = outcomes.unwrap_or_default();
         for (port, outcome) in by_port {
             let [plain, grpc] = clusters.entry(port).or_default();
             plain.total += outcome.abandoned;
@@ -162,7 +162,7 @@ impl StatsResponse {
             let Some(route) = routes.by_port.get(&port) else {
                 continue;
             };
-            let unit = request_or_connection_unit(route);
+            let unit = call_unit(route);
             let both = [
                 (plain, UndetectableErrorKinds::NONE),
                 (grpc, UndetectableErrorKinds::ENVOY_GRPC_ABORTS),
@@ -174,9 +174,7 @@ impl StatsResponse {
                 service: route.service.clone(),
                 unit,
                 unseen: match unit {
-                    CallCountUnit::Connections => {
-                        UndetectableErrorKinds::ENVOY_ESTABLISHED_CONNECTION_ERRORS
-                    }
+                    CallCountUnit::Connections => UndetectableErrorKinds::ENVOY_ESTABLISHED_ERRORS,
                     CallCountUnit::Requests if has_outcomes => unseen,
                     CallCountUnit::Requests => UndetectableErrorKinds::ENVOY_WITHOUT_CLUSTER_STATS,
                 },
@@ -190,7 +188,7 @@ impl StatsResponse {
 /// Caps each cluster's `cx_protocol_error` count at its number of 2xx responses. The cap avoids
 /// double counting: the only protocol errors that matter here are those that cut off the body of a
 /// successful response, as all others already count as 5xx.
-fn cap_protocol_error_counts(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
+fn cap_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     let mut limited = Vec::new();
     for (key, count) in &*counters {
         if let Some(prefix) = key.0.strip_suffix("cx_protocol_error") {
@@ -203,7 +201,7 @@ fn cap_protocol_error_counts(counters: &mut BTreeMap<(String, Option<Duration>),
 
 /// Adds the gRPC calls that were cancelled before their response to the completed calls. Otherwise
 /// they would not be counted at all, and a hung service would seem to have no callers.
-fn count_cancelled_grpc_as_completed(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
+fn count_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     // The sum of these counters is the number of started calls: those that were sent, those that
     // found no healthy endpoint, and those whose last connect failed.
     const STARTED_CALL_COUNTERS: [&str; 4] = [
@@ -228,7 +226,7 @@ fn count_cancelled_grpc_as_completed(counters: &mut BTreeMap<(String, Option<Dur
     }
 }
 
-fn request_or_connection_unit(route: &Route) -> CallCountUnit {
+fn call_unit(route: &Route) -> CallCountUnit {
     match route.mode {
         ProxyMode::Tcp => CallCountUnit::Connections,
         ProxyMode::Http | ProxyMode::Ws => CallCountUnit::Requests,
@@ -327,7 +325,7 @@ mod tests {
             {"name": "cluster.web_80_grpc.upstream_rq_total", "value": 10},
             {"name": "cluster.web_80_grpc.upstream_rq_retry", "value": 3},
         ]});
-        let mut outcomes = CallOutcomesSinceLastRead::default();
+        let mut outcomes = RecentOutcomes::default();
         outcomes.by_port.entry(80).or_default().grpc_errors = 4;
         let stats = StatsResponse::deserialize(stats).unwrap();
         let sample = stats.calls_since_last_reading(&mut last, Some(outcomes), &routes);

@@ -6,16 +6,16 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{Service, Snapshot, Status};
+use catalog::{InstanceRecord, Snapshot, Status};
 
-use super::names::PortAndServiceName;
+use super::names::ClusterKey;
 use routes::{self, Endpoint};
 
 /// The endpoints of the draining instances in the newest catalog snapshot, by service and port.
 #[derive(Debug, Default)]
 pub(super) struct DrainingEndpoints {
     seen: Option<Arc<Snapshot>>,
-    by_key: BTreeMap<PortAndServiceName, BTreeSet<Endpoint>>,
+    by_key: BTreeMap<ClusterKey, BTreeSet<Endpoint>>,
 }
 
 static NO_ENDPOINTS: BTreeSet<Endpoint> = BTreeSet::new();
@@ -26,14 +26,14 @@ impl DrainingEndpoints {
     pub(super) fn update_from_snapshot(
         &mut self,
         snapshot: &Arc<Snapshot>,
-    ) -> BTreeSet<PortAndServiceName> {
+    ) -> BTreeSet<ClusterKey> {
         let older = self.seen.replace(snapshot.clone());
         let older = older.unwrap_or_else(|| Arc::new(Snapshot::empty("", "")));
         let mut touched = BTreeSet::new();
         for difference in snapshot.changes_since(&older) {
-            let [before, after] = [difference.before, difference.after].map(|service| {
-                let service = service.filter(|service| service.status == Status::Draining);
-                service.map(endpoints_of_instance).unwrap_or_default()
+            let [before, after] = [difference.before, difference.after].map(|record| {
+                let record = record.filter(|record| record.status == Status::Draining);
+                record.map(endpoints_of_instance).unwrap_or_default()
             });
             if before == after {
                 continue;
@@ -56,11 +56,11 @@ impl DrainingEndpoints {
     }
 
     /// Returns the draining endpoints of a service at a port.
-    pub(super) fn get(&self, key: &PortAndServiceName) -> &BTreeSet<Endpoint> {
+    pub(super) fn get(&self, key: &ClusterKey) -> &BTreeSet<Endpoint> {
         self.by_key.get(key).unwrap_or(&NO_ENDPOINTS)
     }
 
-    pub(super) fn keys(&self) -> impl Iterator<Item = &PortAndServiceName> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = &ClusterKey> {
         self.by_key.keys()
     }
 
@@ -70,20 +70,20 @@ impl DrainingEndpoints {
     }
 }
 
-fn endpoints_of_instance(service: &Arc<Service>) -> Vec<(PortAndServiceName, Endpoint)> {
-    let addresses = routes::public_tcp_addresses(service).into_iter();
+fn endpoints_of_instance(record: &Arc<InstanceRecord>) -> Vec<(ClusterKey, Endpoint)> {
+    let addresses = routes::public_tcp_addresses(record).into_iter();
     addresses
         .map(|(port, address)| {
             let endpoint = Endpoint {
-                hostname: service.hostname.clone(),
-                id: service.id.clone(),
+                hostname: record.hostname.clone(),
+                id: record.id.clone(),
                 address,
-                weight: service.weight(),
+                weight: record.weight(),
                 is_watched: false,
                 tunnel: None,
-                residence: None,
+                address_ownership: None,
             };
-            ((port, service.name.clone()), endpoint)
+            ((port, record.name.clone()), endpoint)
         })
         .collect()
 }

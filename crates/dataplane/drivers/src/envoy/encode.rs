@@ -54,10 +54,10 @@ const CONNECT_ATTEMPTS_MAX: u32 = 5;
 const CONCURRENT_RETRIES_MAX: u32 = 1024;
 /// How often Envoy selects again to find an endpoint that a request has not tried. It then takes
 /// the last selection, so a sole endpoint is retried too.
-const ENDPOINT_RESELECTIONS_MAX: i64 = 3;
+const RESELECTIONS_MAX: i64 = 3;
 /// TCP keepalive: idle time before the first probe, probe interval, and number of probes. An idle
 /// connection to a lost host closes within 22 s.
-const TCP_KEEPALIVE_IDLE_INTERVAL_COUNT: (u32, u32, u32) = (10, 3, 4);
+const TCP_KEEPALIVE: (u32, u32, u32) = (10, 3, 4);
 /// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged. An instance that stops reading
 /// for this long is also treated as lost.
 const UNACKED_DATA_TIMEOUT: Duration = Duration::from_secs(25);
@@ -104,7 +104,7 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
 }
 
 fn keepalive_options() -> UpstreamConnectionOptions {
-    let (idle, interval, probes) = TCP_KEEPALIVE_IDLE_INTERVAL_COUNT;
+    let (idle, interval, probes) = TCP_KEEPALIVE;
     UpstreamConnectionOptions {
         tcp_keepalive: Some(TcpKeepalive {
             keepalive_probes: uint32_value(Some(probes)),
@@ -360,7 +360,7 @@ fn connect_retry_policy() -> RetryPolicy {
             name: "envoy.retry_host_predicates.previous_hosts".to_owned(),
             typed_config: Some(pack_as_any::<PreviousHostsPredicate>(Empty {})),
         }],
-        host_selection_retry_max_attempts: ENDPOINT_RESELECTIONS_MAX,
+        host_selection_retry_max_attempts: RESELECTIONS_MAX,
     }
 }
 

@@ -47,7 +47,7 @@ pub use proxy::plane::status::envoy::{EnvoyStatus, RejectedResourceStatus, XdsSt
 use proxy::plane::{DataPlane, NextCheckTime, PlaneReport, PlaneSpecificStatus};
 
 /// How long after startup Envoy may take to connect before a problem is reported.
-const ENVOY_CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Interval between lookups of a host name.
 const DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum time that new endpoints are held back for the first DNS lookup of their host's name.
@@ -80,7 +80,7 @@ pub struct EnvoyPlane {
     resource_builder: ResourceBuilder,
     /// Resolves the endpoints' host names if `ENVOY_USE_HOSTNAMES` is set. If a name does not
     /// resolve, its endpoints keep the addresses from the catalog.
-    hosts: Option<DnsNameTracker>,
+    dns_tracker: Option<DnsNameTracker>,
     lookup_reporter: ProblemReporter,
     settings_file: Option<ServiceSettingsFile>,
     is_main_plane: bool,
@@ -98,22 +98,22 @@ impl EnvoyPlane {
         Self {
             server: XdsServer::new((Ipv4Addr::LOCALHOST, settings.port).into(), settings.node),
             resource_builder: ResourceBuilder::new(settings.bind)
-                .with_builtin_proxy_fallback(settings.is_main_plane),
-            hosts: settings
+                .with_builtin_fallback(settings.is_main_plane),
+            dns_tracker: settings
                 .hostnames
                 .map(|resolver| DnsNameTracker::new(resolver, DNS_LOOKUP_INTERVAL)),
             lookup_reporter: ProblemReporter::default(),
             settings_file: settings.settings_file.map(ServiceSettingsFile::new),
             is_main_plane: settings.is_main_plane,
             published: None,
-            connect_deadline: Instant::now() + ENVOY_CONNECT_GRACE_PERIOD,
+            connect_deadline: Instant::now() + CONNECT_GRACE_PERIOD,
             reporter: ProblemReporter::default(),
         }
     }
 
     /// Reloads the per-service settings if their file has changed. Returns whether any xDS resource
     /// changed.
-    async fn reload_settings_if_changed(&mut self) -> bool {
+    async fn reload_settings(&mut self) -> bool {
         let Some(file) = &mut self.settings_file else {
             return false;
         };
@@ -128,13 +128,13 @@ impl EnvoyPlane {
     ///
     /// If another data plane is the main one, Envoy is optional. The function then only returns a
     /// warning if the xDS port could not be opened.
-    fn envoy_not_connected_problem(&self) -> Option<Problem> {
+    fn not_connected_problem(&self) -> Option<Problem> {
         if !self.is_main_plane {
             return self.server.problem.clone().map(Problem::into_warning);
         }
         let (address, is_absent) = (
             self.server.address,
-            self.server.status.routes_applied_by_all_envoys().is_absent,
+            self.server.status.applied_routes().is_absent,
         );
         (is_absent && self.connect_deadline <= Instant::now()).then(|| {
             Problem::failed("envoy", format!("no Envoy has connected to {address}"))
@@ -145,11 +145,11 @@ impl EnvoyPlane {
     }
 
     fn publish_resources(&mut self, routes_version: u64) {
-        if let Some(hosts) = &mut self.hosts {
-            hosts.set_names(&self.resource_builder.instance_hostnames());
+        if let Some(dns_tracker) = &mut self.dns_tracker {
+            dns_tracker.set_names(&self.resource_builder.instance_hostnames());
             self.resource_builder
-                .set_host_addresses(Arc::new(hosts.selected_address_per_name().collect()));
-            let problems = hosts
+                .set_host_addresses(Arc::new(dns_tracker.selected_addresses().collect()));
+            let problems = dns_tracker
                 .failed_lookups()
                 .map(|(name, reason)| dns_lookup_problem(name, reason));
             self.lookup_reporter.replace_problems(problems);
@@ -158,12 +158,12 @@ impl EnvoyPlane {
             .status
             .set_resource_counts(|kind| self.resource_builder.count(kind));
         self.published = Some(routes_version);
-        self.send_resources_to_xds_server(routes_version);
+        self.send_resources(routes_version);
     }
 
     /// Passes the resources to the xDS server. To save work, the resources are not encoded as
     /// protobuf until the first Envoy connects.
-    fn send_resources_to_xds_server(&mut self, routes_version: u64) {
+    fn send_resources(&mut self, routes_version: u64) {
         if self.server.status.has_streams() {
             self.resource_builder.enable_protobuf_encoding();
         }
@@ -185,7 +185,7 @@ impl DataPlane for EnvoyPlane {
 
     async fn apply_routing_view(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         if self.published.is_none() {
-            self.reload_settings_if_changed().await;
+            self.reload_settings().await;
         }
         // If another data plane is the main one, no ports are set aside for the built-in proxy, so
         // Envoy gets the routes of all ports. Endpoints that need a tunnel (an encrypted connection
@@ -195,9 +195,11 @@ impl DataPlane for EnvoyPlane {
             false => Arc::new(view.routes.without_tunnels()),
         };
         self.resource_builder.update_routes(routes, &view.catalog);
-        if let Some(hosts) = &mut self.hosts {
-            hosts.set_names(&self.resource_builder.instance_hostnames());
-            hosts.wait_for_first_results(FIRST_DNS_LOOKUP_TIMEOUT).await;
+        if let Some(dns_tracker) = &mut self.dns_tracker {
+            dns_tracker.set_names(&self.resource_builder.instance_hostnames());
+            dns_tracker
+                .wait_for_first_results(FIRST_DNS_LOOKUP_TIMEOUT)
+                .await;
         }
         self.publish_resources(routes.number);
         None
@@ -205,10 +207,9 @@ impl DataPlane for EnvoyPlane {
 
     async fn repair_route_drift(&mut self) -> NextCheckTime {
         self.server.listen().await;
-        self.reporter
-            .replace_problems(self.envoy_not_connected_problem());
+        self.reporter.replace_problems(self.not_connected_problem());
         let routes = self.published?;
-        if self.reload_settings_if_changed().await {
+        if self.reload_settings().await {
             self.publish_resources(routes);
         }
         None
@@ -222,9 +223,7 @@ impl DataPlane for EnvoyPlane {
     fn report(&self) -> PlaneReport {
         let status = &self.server.status;
         PlaneReport {
-            served: self
-                .is_main_plane
-                .then(|| status.routes_applied_by_all_envoys()),
+            served: self.is_main_plane.then(|| status.applied_routes()),
             error: self.server.problem.clone().filter(|_| self.is_main_plane),
             detail: PlaneSpecificStatus::Envoy(Arc::new(status.current_status())),
         }
@@ -232,12 +231,12 @@ impl DataPlane for EnvoyPlane {
 
     async fn wait_for_event(&mut self) -> NextCheckTime {
         let lookup = OptionFuture::from(
-            self.hosts
+            self.dns_tracker
                 .as_mut()
                 .map(DnsNameTracker::wait_for_lookup_change),
         );
         tokio::select! {
-            () = self.server.status.progress.notified() => self.send_resources_to_xds_server(self.published?),
+            () = self.server.status.progress.notified() => self.send_resources(self.published?),
             Some(()) = lookup => self.publish_resources(self.published?),
         }
         None

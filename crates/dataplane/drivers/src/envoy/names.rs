@@ -5,7 +5,7 @@ use std::sync::Arc;
 use routes::{Route, Routes};
 
 /// A service port and the name of a service that uses it.
-pub(super) type PortAndServiceName = (u16, String);
+pub(super) type ClusterKey = (u16, String);
 
 /// Name suffix of the xDS resources for gRPC requests. All other names end with a service port.
 const GRPC_SUFFIX: &str = ":grpc";
@@ -16,17 +16,13 @@ pub(super) fn grpc_cluster_name(listener: &str) -> Arc<str> {
 }
 
 /// Returns the name of the listener that uses a cluster.
-pub(super) fn listener_name_for_cluster(cluster: &str) -> &str {
+pub(super) fn listener_of_cluster(cluster: &str) -> &str {
     cluster.strip_suffix(GRPC_SUFFIX).unwrap_or(cluster)
 }
 
 /// Returns the service port in a resource's name.
 pub(super) fn port_from_resource_name(name: &str) -> Option<u16> {
-    listener_name_for_cluster(name)
-        .rsplit_once(':')?
-        .1
-        .parse()
-        .ok()
+    listener_of_cluster(name).rsplit_once(':')?.1.parse().ok()
 }
 
 /// Returns whether one of the agent's clusters is for gRPC requests. All other cluster names end

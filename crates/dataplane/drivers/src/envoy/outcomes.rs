@@ -37,22 +37,22 @@ pub(super) type CountsByEndpoint = HashMap<(String, SocketAddr), EndpointCounts>
 
 /// Call results since Envoy's endpoint counters were last read, by port and by instance.
 #[derive(Debug, Default)]
-pub(super) struct CallOutcomesSinceLastRead {
-    pub(super) by_port: BTreeMap<u16, AbandonedAndGrpcErrorCounts>,
+pub(super) struct RecentOutcomes {
+    pub(super) by_port: BTreeMap<u16, DerivedFailures>,
     pub(super) instances: Vec<InstanceCallCounts>,
 }
 
 /// Numbers of failed calls to one service port that are derived from Envoy's per-endpoint counters,
 /// because its cluster statistics do not show these failures.
 #[derive(Debug, Default)]
-pub(super) struct AbandonedAndGrpcErrorCounts {
+pub(super) struct DerivedFailures {
     pub(super) abandoned: u64,
     pub(super) grpc_errors: u64,
 }
 
 /// Envoy's per-endpoint counters at the last read, from which the increases are computed.
 #[derive(Debug, Default)]
-pub(super) struct EndpointCounterDeltaTracker {
+pub(super) struct OutcomeTracker {
     /// Each endpoint's counters, and how many abandoned requests were already reported. `None`
     /// before the first reading.
     counts: Option<HashMap<(String, SocketAddr), (EndpointCounts, u64)>>,
@@ -66,13 +66,13 @@ impl EndpointCounts {
     }
 }
 
-impl EndpointCounterDeltaTracker {
-    pub(super) fn outcomes_since_last_reading(
+impl OutcomeTracker {
+    pub(super) fn recent_outcomes(
         &mut self,
         endpoints: CountsByEndpoint,
         routes: &Routes,
-    ) -> CallOutcomesSinceLastRead {
-        let (mut outcomes, mut kept) = (CallOutcomesSinceLastRead::default(), HashMap::new());
+    ) -> RecentOutcomes {
+        let (mut outcomes, mut kept) = (RecentOutcomes::default(), HashMap::new());
         for (key, now) in endpoints {
             let (earlier, reported) = match &self.counts {
                 // The counts in the first reading may be arbitrarily old, so do not report them.
@@ -143,7 +143,7 @@ mod tests {
         routes
             .by_port
             .insert(80, route("web", ProxyMode::Http, &[address]).into());
-        let mut last = EndpointCounterDeltaTracker::default();
+        let mut last = OutcomeTracker::default();
         for (case, [requests, active, successes], given_up) in [
             ("before the agent, with a stream", [9, 1, 5], 0),
             ("the stream ends", [9, 0, 5], 0),
@@ -159,10 +159,8 @@ mod tests {
                 successes,
                 ..EndpointCounts::default()
             };
-            let outcomes = last.outcomes_since_last_reading(
-                [(("web:80".to_owned(), address), counts)].into(),
-                &routes,
-            );
+            let outcomes =
+                last.recent_outcomes([(("web:80".to_owned(), address), counts)].into(), &routes);
             assert_eq!(outcomes.by_port[&80].abandoned, given_up, "{case}");
             let errors: u64 = outcomes.instances.iter().map(|calls| calls.errors).sum();
             assert_eq!(errors, given_up, "{case}");

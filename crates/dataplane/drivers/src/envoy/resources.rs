@@ -33,7 +33,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     draining::DrainingEndpoints,
     encode::{self, EndpointLbSettings, ListenerEncodingVersion},
-    names::{PortAndServiceName, grpc_cluster_name},
+    names::{ClusterKey, grpc_cluster_name},
     service_settings::SettingsByService,
 };
 use proxy::is_own_listener;
@@ -181,7 +181,7 @@ impl Resources {
     }
 
     /// Adds, replaces or removes resources. Returns whether anything has changed.
-    pub(super) fn upsert_or_remove_resources(
+    pub(super) fn apply_changes(
         &mut self,
         changes: impl IntoIterator<Item = (ResourceType, Arc<str>, Option<Resource>)>,
     ) -> bool {
@@ -244,7 +244,7 @@ pub struct ResourceBuilder {
     hosts: Arc<HashMap<String, IpAddr>>,
     /// Records which xDS resources exist for each service and port. Those without any resource have
     /// no entry.
-    resource_sets: HashMap<PortAndServiceName, ServiceResourcePresence>,
+    resource_sets: HashMap<ClusterKey, ServiceResourcePresence>,
     /// Total number of resources of each type.
     counts: [usize; 3],
     /// The encoded resources; `None` until [`Self::enable_protobuf_encoding`].
@@ -270,7 +270,7 @@ impl ResourceBuilder {
     /// Sets whether the built-in proxy runs alongside Envoy and serves the ports that Envoy cannot:
     /// see [`Route::needs_builtin_proxy`].
     #[must_use]
-    pub fn with_builtin_proxy_fallback(self, has_fallback: bool) -> Self {
+    pub fn with_builtin_fallback(self, has_fallback: bool) -> Self {
         Self {
             has_fallback,
             ..self
@@ -327,7 +327,7 @@ impl ResourceBuilder {
         };
         let routed = self.routes.by_port.iter();
         let routed = routed.filter(|(_, route)| route.instances().any(differs));
-        let mut touched: BTreeSet<PortAndServiceName> = routed
+        let mut touched: BTreeSet<ClusterKey> = routed
             .map(|(port, route)| (*port, route.service.clone()))
             .collect();
         touched.extend(self.draining.keys().cloned());
@@ -338,41 +338,37 @@ impl ResourceBuilder {
     /// Returns the host names of all instances.
     pub(super) fn instance_hostnames(&self) -> BTreeSet<&str> {
         let routed = self.routes.by_port.values();
-        let routed = routed.filter(|route| !self.is_served_by_builtin_proxy(route));
+        let routed = routed.filter(|route| !self.is_served_by_builtin(route));
         let routed = routed.flat_map(|route| route.instances());
         let all = routed.chain(self.draining.endpoints());
         all.map(|endpoint| endpoint.hostname.as_str()).collect()
     }
 
-    fn is_served_by_builtin_proxy(&self, route: &Route) -> bool {
+    fn is_served_by_builtin(&self, route: &Route) -> bool {
         self.has_fallback && route.needs_builtin_proxy()
     }
 
-    fn all_service_keys(&self) -> BTreeSet<PortAndServiceName> {
+    fn all_service_keys(&self) -> BTreeSet<ClusterKey> {
         let routed = self.routes.by_port.iter();
         let routed = routed.map(|(port, route)| (*port, route.service.clone()));
         routed.chain(self.draining.keys().cloned()).collect()
     }
 
-    fn rebuild_services(&mut self, keys: BTreeSet<PortAndServiceName>) -> bool {
+    fn rebuild_services(&mut self, keys: BTreeSet<ClusterKey>) -> bool {
         let mut changes = Vec::new();
         for key in keys {
-            let (resource_set, endpoints) = self.decide_resources_and_endpoints(&key);
+            let (resource_set, endpoints) = self.decide_resources(&key);
             if self.resources.is_some() {
                 changes.extend(self.encode_service_resources(&key, resource_set, &endpoints));
             }
-            self.record_which_resources_exist(key, resource_set);
+            self.record_existing(key, resource_set);
         }
         let resources = self.resources.as_mut();
-        resources.is_some_and(|resources| resources.upsert_or_remove_resources(changes))
+        resources.is_some_and(|resources| resources.apply_changes(changes))
     }
 
     /// Stores which resources a service has at a port, and updates the totals.
-    fn record_which_resources_exist(
-        &mut self,
-        key: PortAndServiceName,
-        resource_set: ServiceResourcePresence,
-    ) {
+    fn record_existing(&mut self, key: ClusterKey, resource_set: ServiceResourcePresence) {
         let before = self.resource_sets.remove(&key).unwrap_or_default();
         for kind in ResourceType::ALL {
             self.counts[kind.index()] += resource_set.count(kind);
@@ -385,9 +381,9 @@ impl ResourceBuilder {
 
     /// Decides which xDS resources should exist for one service at one port. Also returns the
     /// service's endpoints at that port.
-    fn decide_resources_and_endpoints(
+    fn decide_resources(
         &self,
-        key: &PortAndServiceName,
+        key: &ClusterKey,
     ) -> (
         ServiceResourcePresence,
         BTreeMap<SocketAddr, EndpointLbSettings>,
@@ -395,10 +391,10 @@ impl ResourceBuilder {
         let (port, service) = key;
         let route = self.routes.by_port.get(port);
         let route = route.filter(|route| route.service == *service);
-        let builtin_route = route.filter(|route| self.is_served_by_builtin_proxy(route));
+        let builtin_route = route.filter(|route| self.is_served_by_builtin(route));
         let own_route = route.filter(|_| builtin_route.is_none());
         let endpoints = match builtin_route {
-            Some(route) => self.endpoints_forwarding_to_builtin_proxy(*port, route),
+            Some(route) => self.fallback_endpoints(*port, route),
             None => self.endpoint_lb_settings(*port, route, self.draining.get(key)),
         };
         let has_cluster =
@@ -432,7 +428,7 @@ impl ResourceBuilder {
     /// returned as `None`, which removes it.
     fn encode_service_resources(
         &self,
-        (port, service): &PortAndServiceName,
+        (port, service): &ClusterKey,
         resource_set: ServiceResourcePresence,
         endpoints: &BTreeMap<SocketAddr, EndpointLbSettings>,
     ) -> [(ResourceType, Arc<str>, Option<Resource>); 5] {
@@ -474,7 +470,7 @@ impl ResourceBuilder {
     ///
     /// In `tcp` mode the result is empty, since an established TCP connection never selects an
     /// endpoint again.
-    fn endpoints_forwarding_to_builtin_proxy(
+    fn fallback_endpoints(
         &self,
         port: u16,
         route: &Route,

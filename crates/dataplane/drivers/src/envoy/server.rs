@@ -119,10 +119,7 @@ impl XdsServer {
     /// Publishes `resources` to all xDS streams. `routes_version` is the version of the routes from
     /// which they were built.
     pub(super) fn publish(&self, routes_version: u64, resources: &Resources) {
-        if self
-            .status
-            .set_routes_and_resource_versions(routes_version, resources)
-        {
+        if self.status.set_versions(routes_version, resources) {
             debug!(number = resources.version, "resources for Envoy");
             let resources = Arc::new(resources.clone());
             self.resources_tx.send_replace(Some(resources));
@@ -175,7 +172,7 @@ impl XdsService {
             number,
             node: self.node.clone(),
             status: self.status.clone(),
-            subscription: XdsClientSession::new(Q::PROTOCOL),
+            session: XdsClientSession::new(Q::PROTOCOL),
             resources_rx: self.resources_rx.clone(),
         };
         sys::task::spawn(stream.run(requests, responses_tx));
@@ -189,7 +186,7 @@ struct XdsStream {
     /// Name of this agent's host.
     node: String,
     status: Arc<SharedXdsStatus>,
-    subscription: XdsClientSession,
+    session: XdsClientSession,
     resources_rx: ResourcesReceiver,
 }
 
@@ -207,20 +204,16 @@ impl XdsStream {
     ) {
         self.resources_rx.mark_changed();
         loop {
-            while let Some(response) = self.subscription.poll_response(Instant::now().into_std()) {
+            while let Some(response) = self.session.poll_response(Instant::now().into_std()) {
                 self.status
-                    .increment_resource_type_counter(response.kind, |status| &mut status.responses);
+                    .increment_counter(response.kind, |status| &mut status.responses);
                 let response = Q::encode_response(response, &self.node);
                 if responses_tx.try_send(Ok(response)).is_err() {
                     return;
                 }
             }
-            self.status
-                .update_stream_status(self.number, &self.subscription);
-            let deadline = self
-                .subscription
-                .next_delayed_send_time()
-                .map(Instant::from_std);
+            self.status.update_stream_status(self.number, &self.session);
+            let deadline = self.session.next_delayed_send_time().map(Instant::from_std);
             tokio::select! {
                 () = responses_tx.closed() => return,
                 changed = self.resources_rx.changed() => {
@@ -229,7 +222,7 @@ impl XdsStream {
                     }
                     let newest = self.resources_rx.borrow_and_update().clone();
                     if let Some(newest) = newest {
-                        self.subscription.set_resources(&newest);
+                        self.session.set_resources(&newest);
                     }
                 }
                 request = requests.message() => match request {
@@ -260,16 +253,13 @@ impl XdsStream {
             return;
         };
         let now = Instant::now().into_std();
-        match self
-            .subscription
-            .process_discovery_request(kind, request, now)
-        {
+        match self.session.process_request(kind, request, now) {
             Some(true) => self
                 .status
-                .increment_resource_type_counter(kind, |status| &mut status.acks),
+                .increment_counter(kind, |status| &mut status.acks),
             Some(false) => self
                 .status
-                .increment_resource_type_counter(kind, |status| &mut status.nacks),
+                .increment_counter(kind, |status| &mut status.nacks),
             None => {}
         }
     }

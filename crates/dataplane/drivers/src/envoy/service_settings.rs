@@ -96,7 +96,7 @@ impl SettingsByService {
         invisible::reject_outside_comments(text)
             .map_err(|(line, invisible)| format!("line {line}: {invisible}"))?;
         let service_settings: Self = sys::json::decode(text)
-            .map_err(|error| user_file::redact_value_in_serde_error(&error.to_string()))?;
+            .map_err(|error| user_file::redact_serde_error(&error.to_string()))?;
         for (service, settings) in &service_settings.0 {
             let detection = settings.outlier_detection.clone().unwrap_or_default();
             if detection

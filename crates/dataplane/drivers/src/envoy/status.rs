@@ -60,7 +60,7 @@ impl SharedXdsStatus {
 
     /// Returns the latest routes version that all connected Envoys have applied, with the ports
     /// that they rejected.
-    pub(super) fn routes_applied_by_all_envoys(&self) -> ServedRoutes {
+    pub(super) fn applied_routes(&self) -> ServedRoutes {
         let content = &mut *self.lock();
         let (served, streams) = (&mut content.served, content.streams.values());
         served.is_absent = content.streams.is_empty();
@@ -126,11 +126,7 @@ impl SharedXdsStatus {
 
     /// Records the version numbers of the newest routes and of the resources built from them.
     /// Returns whether the resources changed.
-    pub(super) fn set_routes_and_resource_versions(
-        &self,
-        routes_version: u64,
-        resources: &Resources,
-    ) -> bool {
+    pub(super) fn set_versions(&self, routes_version: u64, resources: &Resources) -> bool {
         let before = self
             .lock()
             .newest
@@ -176,7 +172,7 @@ impl SharedXdsStatus {
     }
 
     /// Increments the count for resource type `kind` in the status counter that `counter` selects.
-    pub(super) fn increment_resource_type_counter(
+    pub(super) fn increment_counter(
         &self,
         kind: ResourceType,
         counter: fn(&mut EnvoyStatus) -> &mut CountsByResourceType,
@@ -185,14 +181,11 @@ impl SharedXdsStatus {
         *counter(status).entry(kind.as_str()).or_default() += 1;
     }
 
-    pub(super) fn update_stream_status(&self, number: u64, subscription: &XdsClientSession) {
-        let settled = subscription.is_all_sent_and_answered();
-        let settled_at = subscription.last_fully_answered_version();
-        let counts = map_by_resource_type(|kind| subscription.known_client_state_count(kind));
-        let rejected = subscription
-            .rejections()
-            .take(LISTED_REJECTIONS_MAX)
-            .collect();
+    pub(super) fn update_stream_status(&self, number: u64, session: &XdsClientSession) {
+        let settled = session.is_all_sent_and_answered();
+        let settled_at = session.fully_answered_version();
+        let counts = map_by_resource_type(|kind| session.known_client_state_count(kind));
+        let rejected = session.rejections().take(LISTED_REJECTIONS_MAX).collect();
         let mut content = self.lock();
         if let Some(stream) = content.streams.get_mut(&number) {
             (stream.status.settled, stream.status.held) = (settled, counts);

@@ -31,7 +31,7 @@ use xxhash_rust::xxh3::Xxh3;
 use self::type_state::{PerTypeSubscriptionState, ResourceChange, ResourceHeldByClient};
 use super::{
     encode::ListenerEncodingVersion,
-    names::{grpc_cluster_name, listener_name_for_cluster, port_from_resource_name},
+    names::{grpc_cluster_name, listener_of_cluster, port_from_resource_name},
     resources::{Resource, ResourceType, Resources},
 };
 
@@ -148,7 +148,7 @@ impl XdsClientSession {
     /// Returns the [`Resources::version`] of the current resources if the client has accepted or
     /// rejected all of them. Returns `None` while changes are outstanding, or before the client has
     /// subscribed.
-    pub fn last_fully_answered_version(&self) -> Option<u64> {
+    pub fn fully_answered_version(&self) -> Option<u64> {
         let resources = self.resources.as_ref()?;
         let is_subscribed = |kind: ResourceType| self.kinds[kind.index()].is_subscribed;
         let is_complete =
@@ -184,13 +184,13 @@ impl XdsClientSession {
             return;
         }
         for state in &mut self.kinds {
-            state.mark_all_resources_outdated(resources);
+            state.mark_all_outdated(resources);
         }
     }
 
     /// Processes a request for a resource type. Returns `Some(true)` if it ACKs the outstanding
     /// response, `Some(false)` if it NACKs it, and otherwise `None`.
-    pub fn process_discovery_request(
+    pub fn process_request(
         &mut self,
         kind: ResourceType,
         request: Request,
@@ -232,13 +232,13 @@ impl XdsClientSession {
         let kinds = self.kinds.iter();
         // Skip deadlines that had already passed at the last poll. Their resources could not be
         // sent then, so only a new event can unblock them.
-        let deadlines = kinds.flat_map(PerTypeSubscriptionState::delayed_resource_send_times);
+        let deadlines = kinds.flat_map(PerTypeSubscriptionState::due_times);
         deadlines.filter(|due| Some(*due) > self.polled).min()
     }
 
     fn next_response(&mut self, kind: ResourceType, now: Instant) -> Option<Response> {
         let resources = self.resources.clone()?;
-        self.kinds[kind.index()].schedule_due_nack_retries(now);
+        self.kinds[kind.index()].schedule_due_retries(now);
         loop {
             let state = &mut self.kinds[kind.index()];
             if !state.is_subscribed || state.pending.is_some() {
@@ -247,7 +247,7 @@ impl XdsClientSession {
             let retry_batch = state.retry_batches.pop_front();
             let is_retry = retry_batch.is_some();
             let (changes, some_wait) =
-                self.changes_with_dependencies_met(kind, &resources, retry_batch.as_ref(), now);
+                self.sendable_changes(kind, &resources, retry_batch.as_ref(), now);
             let state = &mut self.kinds[kind.index()];
             if changes.is_empty() && is_retry {
                 continue;
@@ -271,7 +271,7 @@ impl XdsClientSession {
                 state.waiting.remove(name);
             }
             if kind == ResourceType::Cluster {
-                self.mark_endpoints_for_resend(&changes);
+                self.resend_endpoints(&changes);
             }
             return Some(self.build_response(kind, changes));
         }
@@ -279,7 +279,7 @@ impl XdsClientSession {
 
     /// Marks the endpoints of the clusters in `changes` for resending. After a cluster update,
     /// Envoy waits for that cluster's endpoints even if they have not changed.
-    fn mark_endpoints_for_resend(&mut self, changes: &[ResourceChange]) {
+    fn resend_endpoints(&mut self, changes: &[ResourceChange]) {
         let [clusters, endpoints, _] = &mut self.kinds;
         for (name, resource) in changes {
             if resource.is_none() {
@@ -313,7 +313,7 @@ impl XdsClientSession {
     ///
     /// `retry_batch` is a subset of a rejected response that is being retried. If it is set, only
     /// the resources in that batch and all removals are considered.
-    fn changes_with_dependencies_met(
+    fn sendable_changes(
         &mut self,
         kind: ResourceType,
         resources: &Resources,
@@ -334,7 +334,7 @@ impl XdsClientSession {
         {
             ListenerEncodingVersion::V0_3
         } else {
-            encoding_for_new_listeners(state)
+            new_listener_encoding(state)
         };
         for name in candidates {
             let client = state.client.get(name);
@@ -365,13 +365,11 @@ impl XdsClientSession {
                     if retry_batch.is_some_and(|retry_batch| !retry_batch.contains(name)) {
                         continue;
                     }
-                    match self.decide_when_to_send_upsert(kind, name, resources) {
+                    match self.upsert_permission(kind, name, resources) {
                         ChangeSendPermission::Allowed => {
                             due.push((name.clone(), Some(resource.clone())));
                         }
-                        ChangeSendPermission::Wait
-                            if state.is_dependency_wait_expired(name, now) =>
-                        {
+                        ChangeSendPermission::Wait if state.is_wait_expired(name, now) => {
                             due.push((name.clone(), Some(resource.clone())));
                         }
                         ChangeSendPermission::Wait => {
@@ -391,10 +389,8 @@ impl XdsClientSession {
                         settled.push(name.clone());
                         continue;
                     }
-                    match self.decide_when_to_send_removal(kind, name) {
-                        ChangeSendPermission::Wait
-                            if !state.is_dependency_wait_expired(name, now) =>
-                        {
+                    match self.removal_permission(kind, name) {
+                        ChangeSendPermission::Wait if !state.is_wait_expired(name, now) => {
                             later.push(name.clone());
                         }
                         _ => due.push((name.clone(), None)),
@@ -432,7 +428,7 @@ impl XdsClientSession {
         (due, some_wait)
     }
 
-    fn decide_when_to_send_upsert(
+    fn upsert_permission(
         &self,
         kind: ResourceType,
         name: &str,
@@ -448,8 +444,7 @@ impl XdsClientSession {
         if clusters.rejected.contains_key(name) || endpoints.rejected.contains_key(name) {
             return ChangeSendPermission::Blocked;
         }
-        let is_ready =
-            |name: &str| clusters.client_has_and_keeps_resource(name) && endpoints.client_has(name);
+        let is_ready = |name: &str| clusters.client_keeps(name) && endpoints.client_has(name);
         // A rejected gRPC cluster only delays the listener instead of blocking it: the listener is
         // sent anyway after `DEPENDENCY_ACK_WAIT_MAX`.
         let grpc = grpc_cluster_name(name);
@@ -461,10 +456,10 @@ impl XdsClientSession {
         }
     }
 
-    fn decide_when_to_send_removal(&self, kind: ResourceType, name: &str) -> ChangeSendPermission {
+    fn removal_permission(&self, kind: ResourceType, name: &str) -> ChangeSendPermission {
         let [clusters, _, listeners] = &self.kinds;
         let (before, name) = match kind {
-            ResourceType::Cluster => (listeners, listener_name_for_cluster(name)),
+            ResourceType::Cluster => (listeners, listener_of_cluster(name)),
             ResourceType::Endpoints => (clusters, name),
             ResourceType::Listener => return ChangeSendPermission::Allowed,
         };
@@ -503,7 +498,7 @@ impl XdsClientSession {
                 }
                 let mut version = hash_resource_versions(all.values());
                 if kind == ResourceType::Listener {
-                    version.push_str(version_suffix(encoding_for_new_listeners(state)));
+                    version.push_str(version_suffix(new_listener_encoding(state)));
                 }
                 // Envoy keeps endpoints that a response omits, but removes omitted clusters and
                 // listeners.
@@ -558,7 +553,7 @@ fn version_suffix(encoding: ListenerEncodingVersion) -> &'static str {
 ///
 /// A state-of-the-world client that first reported a version of an earlier release gets that
 /// release's encoding. All other clients get the current encoding.
-fn encoding_for_new_listeners(state: &PerTypeSubscriptionState) -> ListenerEncodingVersion {
+fn new_listener_encoding(state: &PerTypeSubscriptionState) -> ListenerEncodingVersion {
     let suffix = state.first_version.get(VERSION_HASH_DIGITS..);
     ListenerEncodingVersion::LEGACY
         .into_iter()

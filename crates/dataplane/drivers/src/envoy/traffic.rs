@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::{
     calls::{self, EnvoyCounterDeltaTracker, StatsResponse},
     names::route_of_cluster,
-    outcomes::{CountsByEndpoint, EndpointCounterDeltaTracker, EndpointCounts},
+    outcomes::{CountsByEndpoint, EndpointCounts, OutcomeTracker},
 };
 use proxy::{
     calls::{CallCounterReadContext, CallCountsSample},
@@ -45,7 +45,7 @@ pub struct EnvoyAdminClient {
     address: Option<String>,
     client: HttpClient,
     last_stats: Mutex<EnvoyCounterDeltaTracker>,
-    last_endpoints: Mutex<EndpointCounterDeltaTracker>,
+    last_endpoints: Mutex<OutcomeTracker>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -128,7 +128,7 @@ impl PlaneCounters for EnvoyAdminClient {
             // of `/stats`, and the statistics are useful even without it.
             let endpoints = clusters.ok().map(|clusters| clusters.counts_by_endpoint());
             let outcomes = endpoints.map(|endpoints| {
-                lock(&self.last_endpoints).outcomes_since_last_reading(endpoints, reading.routes)
+                lock(&self.last_endpoints).recent_outcomes(endpoints, reading.routes)
             });
             Ok(stats.calls_since_last_reading(
                 &mut lock(&self.last_stats),
@@ -244,7 +244,7 @@ impl ClustersResponse {
             let hosts = cluster.host_statuses.iter();
             let port = traffic.port_entry(number);
             for endpoint in hosts.filter_map(|host| endpoint_traffic(host, is_tcp)) {
-                port.add_endpoint_and_update_totals(endpoint, is_tcp);
+                port.add_endpoint(endpoint, is_tcp);
             }
             // Envoy replaces colons in the names of statistics.
             if !is_tcp && let Some(sum_ms) = times.get(&cluster.name.replace(':', "_")) {

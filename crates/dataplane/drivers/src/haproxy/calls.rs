@@ -40,21 +40,21 @@ pub(super) struct CallDeltaTracker {
     pub(super) pools: HashMap<String, u16>,
     /// The counters from the last reading, keyed by backend name. A port without a backend is keyed
     /// by the name of its frontend.
-    proxies: HashMap<String, BackendOrFrontendCounters>,
-    /// Calls not yet returned by [`CallDeltaTracker::take_unreported_call_counts`], by service.
+    proxies: HashMap<String, SectionCounters>,
+    /// Calls not yet returned by [`CallDeltaTracker::take_unreported`], by service.
     untaken: BTreeMap<String, CallCountsFromClient>,
     /// Total and error counts not yet returned by
-    /// [`CallDeltaTracker::take_unreported_call_counts`], by instance.
+    /// [`CallDeltaTracker::take_unreported`], by instance.
     untaken_instances: BTreeMap<InstanceIdentifier, (u64, u64)>,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct BackendOrFrontendCounters {
+pub(super) struct SectionCounters {
     service: Option<String>,
     unit: CallCountUnit,
-    unseen: UndetectableErrorKinds,
+    undetectable: UndetectableErrorKinds,
     open: u64,
-    stats: HaproxyCallCounters,
+    counters: HaproxyCallCounters,
     /// Each server's instance and counters, keyed by server name.
     servers: HashMap<String, (Option<InstanceIdentifier>, HaproxyCallCounters)>,
 }
@@ -115,7 +115,7 @@ impl HaproxyCallCounters {
     }
 }
 
-impl BackendOrFrontendCounters {
+impl SectionCounters {
     /// Returns the numbers of calls and errors since the `earlier` counts. Also adds each server's
     /// share to its entry in `instances`.
     fn calls_and_errors_since(
@@ -130,7 +130,7 @@ impl BackendOrFrontendCounters {
                 stats.increase_since(before),
             )
         }));
-        let all = self.stats.increase_since(earlier.stats);
+        let all = self.counters.increase_since(earlier.counters);
         let sent_4xx = servers.iter().map(|(_, server)| server.status_4xx).sum();
         let sent_5xx = servers.iter().map(|(_, server)| server.status_5xx).sum();
         let given_up = all
@@ -186,7 +186,7 @@ impl CallDeltaTracker {
         &mut self,
         process: (u32, Duration),
         began: Instant,
-        proxies: HashMap<String, BackendOrFrontendCounters>,
+        proxies: HashMap<String, SectionCounters>,
         is_partial: bool,
     ) {
         let is_same = self.is_same_process(process);
@@ -217,7 +217,7 @@ impl CallDeltaTracker {
             calls.total += total;
             calls.errors += errors;
             if total > 0 || counts.open > 0 {
-                calls.unseen.add(counts.unseen);
+                calls.unseen.add(counts.undetectable);
             }
             calls.open += counts.open;
             calls.unit = calls.unit.max(counts.unit);
@@ -230,7 +230,7 @@ impl CallDeltaTracker {
             .retain(|_, calls| calls.total > 0 || calls.errors > 0 || calls.open > 0);
     }
 
-    pub(super) fn take_unreported_call_counts(&mut self) -> CallCountsSample {
+    pub(super) fn take_unreported(&mut self) -> CallCountsSample {
         let calls = std::mem::take(&mut self.untaken).into_iter();
         let instances = std::mem::take(&mut self.untaken_instances).into_iter();
         let instances = instances.map(|(name, (total, errors))| InstanceCallCounts {
@@ -265,7 +265,7 @@ pub(super) fn lacks_grpc_reuse(table: &str, version: (u32, u32)) -> bool {
 }
 
 /// Returns the kinds of errors that this HAProxy version cannot observe in a backend.
-fn error_kinds_haproxy_cannot_count(
+fn undetectable_errors(
     backend: &str,
     unit: CallCountUnit,
     version: (u32, u32),
@@ -273,7 +273,7 @@ fn error_kinds_haproxy_cannot_count(
     match unit {
         CallCountUnit::Connections => UndetectableErrorKinds::HAPROXY_IN_CONNECTION_ERRORS,
         _ if is_grpc_pool(backend) || backend.starts_with("grpc-") => {
-            UndetectableErrorKinds::HAPROXY_GRPC_ERROR_STATUSES
+            UndetectableErrorKinds::HAPROXY_GRPC_STATUSES
         }
         _ if version < ABORT_ON_CLOSE_MIN_VERSION => UndetectableErrorKinds::HAPROXY_CLIENT_ABORTS,
         CallCountUnit::Requests => UndetectableErrorKinds::NONE,
@@ -286,8 +286,8 @@ pub(super) fn parse_proxy_counts<'a>(
     table: &str,
     version: (u32, u32),
     route_of: &dyn Fn(&str) -> Option<&'a Route>,
-) -> HashMap<String, BackendOrFrontendCounters> {
-    let mut proxies = HashMap::<_, BackendOrFrontendCounters>::new();
+) -> HashMap<String, SectionCounters> {
+    let mut proxies = HashMap::<_, SectionCounters>::new();
     for row in StatTable::new(table).rows() {
         let (name, part) = (row.text("pxname"), row.text("svname"));
         let (route, stats) = (route_of(name), HaproxyCallCounters::from_row(&row));
@@ -302,13 +302,13 @@ pub(super) fn parse_proxy_counts<'a>(
             continue;
         }
         counts.service = route.map(|route| route.service.clone());
-        counts.stats = stats;
+        counts.counters = stats;
         if row.text("mode") == "http" {
             counts.unit = CallCountUnit::Requests;
         }
         if part == "BACKEND" {
             counts.open = row.number("scur");
-            counts.unseen = error_kinds_haproxy_cannot_count(name, counts.unit, version);
+            counts.undetectable = undetectable_errors(name, counts.unit, version);
         }
     }
     let with_backend = proxies.keys().filter(|(is_backend, _)| *is_backend);
@@ -346,7 +346,7 @@ mod tests {
             parse_proxy_counts(&format!("{HEAD}{rows}"), (2, 6), &|proxy| routes.get(proxy));
         let process = (pid, Duration::from_secs(uptime_secs));
         ledger.record_reading(process, Instant::now(), proxies, false);
-        let calls = ledger.take_unreported_call_counts().calls.into_iter();
+        let calls = ledger.take_unreported().calls.into_iter();
         let line = |calls: CallCountsFromClient| {
             format!(
                 "{} {} {} {}",
@@ -396,7 +396,7 @@ stats,BACKEND,0,9,0,http,0,9,";
             parse_proxy_counts(table, (3, 4), &|_| Some(&web)),
         );
         ledger.record_reading((1, Duration::ZERO), Instant::now(), proxies, false);
-        let calls = ledger.take_unreported_call_counts().calls;
+        let calls = ledger.take_unreported().calls;
         assert_eq!((calls[0].total, calls[0].errors), (2, 2));
     }
 
@@ -427,7 +427,7 @@ stats,BACKEND,0,9,0,http,0,9,";
                 parse_proxy_counts(&table, (3, 4), &|_| Some(&web)),
             );
             ledger.record_reading((1, Duration::ZERO), Instant::now(), proxies, false);
-            let CallCountsSample { calls, instances } = ledger.take_unreported_call_counts();
+            let CallCountsSample { calls, instances } = ledger.take_unreported();
             assert_eq!((calls[0].total, calls[0].errors), (1, errors), "{case}");
             assert_eq!(
                 (instances[0].total, instances[0].errors),

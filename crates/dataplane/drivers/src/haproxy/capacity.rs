@@ -9,7 +9,7 @@ use rustix::process::{Pid, Resource, getrlimit};
 pub(super) const MAXCONN_AUTOMATIC: u64 = 0;
 /// Fixed number of file descriptors that HAProxy needs besides those for listeners and connections.
 /// It also needs `DESCRIPTORS_PER_THREAD` for each thread.
-const FIXED_DESCRIPTOR_OVERHEAD: u64 = 256;
+const DESCRIPTOR_OVERHEAD: u64 = 256;
 const DESCRIPTORS_PER_THREAD: u64 = 3;
 /// The most threads that HAProxy supports. `THREAD_GROUPS_MAX` is its limit for thread groups.
 const HAPROXY_THREADS_MAX: u64 = 1024;
@@ -20,7 +20,7 @@ const THREADS_PER_GROUP_MAX: u64 = 16;
 
 /// Connection and thread limits that fit within HAProxy's file descriptor limit.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct MaxconnAndThreadLimits {
+pub(super) struct HaproxyCapacity {
     /// Maximum number of concurrent connections, or [`MAXCONN_AUTOMATIC`].
     pub(super) connections: u64,
     /// Number of threads; `None` lets HAProxy choose.
@@ -29,14 +29,14 @@ pub(super) struct MaxconnAndThreadLimits {
 
 /// Limits of the process that runs HAProxy.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct DescriptorAndCpuLimits {
+pub(super) struct ProcessLimits {
     /// Maximum number of open file descriptors.
     pub(super) descriptors: u64,
     /// Number of processors.
     pub(super) processors: u64,
 }
 
-impl DescriptorAndCpuLimits {
+impl ProcessLimits {
     /// Returns the limits that the next HAProxy worker will have. If a `master` process is running,
     /// the worker gets the master's descriptor limit, because a reload does not change it.
     /// Otherwise HAProxy will inherit this agent's limit.
@@ -63,20 +63,16 @@ impl DescriptorAndCpuLimits {
     /// listeners. It opens every port once per thread group. The agent cannot know the number of
     /// threads and groups, which depend on HAProxy's version and on the operator's settings. So an
     /// explicit `maxconn` is set only if the descriptors suffice even in the worst case.
-    pub(super) fn maxconn_and_threads_that_fit(
-        self,
-        ports: u64,
-        connections: u64,
-    ) -> MaxconnAndThreadLimits {
+    pub(super) fn fit_capacity(self, ports: u64, connections: u64) -> HaproxyCapacity {
         let needed = |threads: u64| {
             ports * threads.min(THREAD_GROUPS_MAX) + DESCRIPTORS_PER_THREAD * threads
         };
-        let always_fits = FIXED_DESCRIPTOR_OVERHEAD + needed(HAPROXY_THREADS_MAX) + 2 * connections
-            <= self.descriptors;
+        let always_fits =
+            DESCRIPTOR_OVERHEAD + needed(HAPROXY_THREADS_MAX) + 2 * connections <= self.descriptors;
         // Limit HAProxy to one thread group if its listeners and threads could otherwise take more
         // than half of the descriptors. The rest is needed for connections.
         let needs_one_group = needed(self.processors) > self.descriptors / 2;
-        MaxconnAndThreadLimits {
+        HaproxyCapacity {
             connections: if always_fits {
                 connections
             } else {
@@ -119,11 +115,11 @@ mod tests {
             (40_000, 2, 16_384, None),
             (1 << 20, 128, 16_384, None),
         ] {
-            let limits = DescriptorAndCpuLimits {
+            let limits = ProcessLimits {
                 descriptors,
                 processors,
             };
-            let capacity = limits.maxconn_and_threads_that_fit(100, 16_384);
+            let capacity = limits.fit_capacity(100, 16_384);
             let seen = (capacity.connections, capacity.threads);
             assert_eq!(seen, (connections, threads), "{descriptors} {processors}");
         }
@@ -134,8 +130,8 @@ mod tests {
     fn limit_of_a_running_process_is_read() {
         let own = Pid::from_raw(std::process::id().cast_signed());
         let (read, own_limits) = (
-            DescriptorAndCpuLimits::for_next_worker(own),
-            DescriptorAndCpuLimits::for_next_worker(None),
+            ProcessLimits::for_next_worker(own),
+            ProcessLimits::for_next_worker(None),
         );
         assert_eq!(read.descriptors, own_limits.descriptors);
         let limit = getrlimit(Resource::Nofile).maximum;

@@ -27,22 +27,22 @@ use tracing::{debug, info};
 
 use super::{
     HaproxyConfig,
-    capacity::{DescriptorAndCpuLimits, MaxconnAndThreadLimits},
+    capacity::{HaproxyCapacity, ProcessLimits},
     config_file::ConfigFile,
     error::HaproxyError,
     instances::{TemplateCatalog, TemplateOmissionReason},
     process::HaproxyProcess,
-    reconciliation::{HaproxyProcessAndStatus, ReconcileScope},
+    reconciliation::{ManagedHaproxy, ReconcileScope},
     routes_haproxy_can_serve,
     template::{self, TemplateSettings},
 };
 
-/// The `maxconn` that the built-in template prefers. `STATS_PAGE_LISTENER_COUNT` is the number of
+/// The `maxconn` that the built-in template prefers. `STATS_LISTENER_COUNT` is the number of
 /// ports that the template opens for HAProxy's statistics page.
-const BUILT_IN_TEMPLATE_MAXCONN: u64 = 4096;
-const STATS_PAGE_LISTENER_COUNT: usize = 1;
+const TEMPLATE_MAXCONN: u64 = 4096;
+const STATS_LISTENER_COUNT: usize = 1;
 /// Oldest HAProxy version that can configure TCP keepalive times.
-const TCP_KEEPALIVE_MIN_VERSION: (u32, u32) = (2, 3);
+const KEEPALIVE_MIN_VERSION: (u32, u32) = (2, 3);
 
 /// Controls HAProxy in classic mode: renders a configuration file and reloads HAProxy on each
 /// change.
@@ -65,7 +65,7 @@ impl ClassicMode {
     /// Makes HAProxy run the configuration of `view`.
     pub(super) async fn reconcile(
         &mut self,
-        haproxy: &mut HaproxyProcessAndStatus,
+        haproxy: &mut ManagedHaproxy,
         view: &RoutingView,
         scope: ReconcileScope,
     ) -> Result<(), HaproxyError> {
@@ -113,14 +113,14 @@ impl ClassicMode {
         // verify command may run a different binary.
         if config.reload_command.is_none() && config.verify_command.is_none() {
             let version = process.version().await.map(|(number, _)| number);
-            self.has_keepalive_times = version >= Some(TCP_KEEPALIVE_MIN_VERSION);
+            self.has_keepalive_times = version >= Some(KEEPALIVE_MIN_VERSION);
         }
     }
 
     /// Renders the configuration, and reloads HAProxy unless it already runs that configuration.
     async fn render_and_reload(
         &mut self,
-        haproxy: &mut HaproxyProcessAndStatus,
+        haproxy: &mut ManagedHaproxy,
         catalog: &TemplateCatalog,
         routes: &Routes,
     ) -> Result<(), HaproxyError> {
@@ -132,7 +132,7 @@ impl ClassicMode {
             group: &config.group,
             use_hostnames: config.use_hostnames,
             stats_socket: &config.admin_socket(),
-            capacity: compute_connection_capacity(config, catalog),
+            capacity: compute_capacity(config, catalog),
             has_keepalive_times: self.has_keepalive_times,
             has_syslog: haproxy.has_syslog,
         };
@@ -151,8 +151,8 @@ impl ClassicMode {
             content.push('\n');
         }
         let file = ConfigFile::new(&config.config_file);
-        let collect = haproxy.counters.save_counts_before_reload(routes);
-        if let Err(error) = install_config_and_reload(process, &file, &content, collect).await {
+        let collect = haproxy.counters.save_before_reload(routes);
+        if let Err(error) = install_and_reload(process, &file, &content, collect).await {
             file.restore_backup();
             return Err(error);
         }
@@ -188,14 +188,14 @@ fn error_mapper_for_step<E: Display>(step: &'static str) -> impl Fn(E) -> Haprox
 }
 
 /// Verifies and installs a configuration, and reloads HAProxy.
-async fn install_config_and_reload(
+async fn install_and_reload(
     process: &HaproxyProcess,
     file: &ConfigFile,
     content: &str,
     before_reload: impl Future<Output = ()>,
 ) -> Result<(), HaproxyError> {
     let config = &process.config;
-    let socket = find_listener_handover_socket(&file.text());
+    let socket = find_handover_socket(&file.text());
     let draft = block_in_place(|| file.write_draft(content))?;
     let verify = async || {
         process
@@ -235,20 +235,16 @@ async fn install_config_and_reload(
 
 /// Returns the connection and thread limits. They are computed only if this agent starts HAProxy;
 /// with a custom reload command the process limits are unknown.
-fn compute_connection_capacity(
-    config: &HaproxyConfig,
-    catalog: &TemplateCatalog,
-) -> MaxconnAndThreadLimits {
+fn compute_capacity(config: &HaproxyConfig, catalog: &TemplateCatalog) -> HaproxyCapacity {
     if config.reload_command.is_some() {
-        return MaxconnAndThreadLimits {
-            connections: BUILT_IN_TEMPLATE_MAXCONN,
+        return HaproxyCapacity {
+            connections: TEMPLATE_MAXCONN,
             threads: None,
         };
     }
     let ports = catalog.services.values().map(|service| service.ports.len());
-    let ports = ports.sum::<usize>() + catalog.vacant.len() + STATS_PAGE_LISTENER_COUNT;
-    DescriptorAndCpuLimits::for_next_worker(None)
-        .maxconn_and_threads_that_fit(ports as u64, BUILT_IN_TEMPLATE_MAXCONN)
+    let ports = ports.sum::<usize>() + catalog.vacant.len() + STATS_LISTENER_COUNT;
+    ProcessLimits::for_next_worker(None).fit_capacity(ports as u64, TEMPLATE_MAXCONN)
 }
 
 /// Returns the template's name and source.
@@ -269,7 +265,7 @@ fn read_template(config: &HaproxyConfig) -> Result<(String, String), String> {
 
 /// Returns the socket over which a HAProxy with this configuration passes its listeners to a
 /// successor.
-fn find_listener_handover_socket(text: &str) -> Option<String> {
+fn find_handover_socket(text: &str) -> Option<String> {
     let mut sockets = text.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let ["stats", "socket", path, options @ ..] = &words[..] else {
@@ -297,7 +293,7 @@ mod tests {
     use crate::haproxy::test_script::{classic_mode_test_config, plane_for_test};
     use proxy::{
         plane::DataPlane as _,
-        test_data::{now, service},
+        test_data::{instance_record, now},
     };
 
     #[tokio::test(flavor = "multi_thread")]
@@ -320,7 +316,7 @@ mod tests {
         let mut catalog = Catalog::new("here", "lab");
         for host in ["here", "far"] {
             catalog.mark_member_up(host, RecordExpiryPolicy::Membership, now());
-            let mut instance = service(host, "1", "web", &[(10_000, 8001)]);
+            let mut instance = instance_record(host, "1", "web", &[(10_000, 8001)]);
             instance.locality = Some(LocalityPolicy::Zone);
             catalog
                 .merge_record(instance, RecordAuthor::Own, now())
@@ -333,8 +329,7 @@ mod tests {
                 let (zone, region) = (zone.to_owned(), String::new());
                 catalog.set_locality(host, Some(Locality { zone, region }));
             }
-            let routes = deriver
-                .derive_routes_and_report_problems(catalog.snapshot(), &LocalHost::default());
+            let routes = deriver.derive(catalog.snapshot(), &LocalHost::default());
             let number = routes.number;
             let view = Arc::new(RoutingView {
                 catalog: Arc::new(catalog.snapshot().clone()),

@@ -60,10 +60,7 @@ impl HaproxyProcess {
 
     /// Runs a command with its output redirected to a log file. A pipe would not do, because
     /// HAProxy's master process keeps writing after the agent has exited.
-    pub(super) async fn run_with_output_to_log_file(
-        &self,
-        line: &[String],
-    ) -> Result<(), HaproxyError> {
+    pub(super) async fn run_with_log_file(&self, line: &[String]) -> Result<(), HaproxyError> {
         let exit = async {
             let path = self.config.dir.join(LOG_FILE);
             let log = fs::File::create(&path).map_err(|error| {

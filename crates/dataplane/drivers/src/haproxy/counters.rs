@@ -24,7 +24,7 @@ use super::{
     runtime::{read_service_ports_by_pool, read_worker_identity},
     socket::{AdminSession, SocketError},
     stat::RoutesByProxyName,
-    traffic::{self, ResponseTimeTotalsByServer},
+    traffic::{self, ResponseTimeTotals},
 };
 use proxy::{
     calls::{CallCounterReadContext, CallCountsSample},
@@ -34,11 +34,11 @@ use proxy::{
 
 /// Timeout for a regular reading of HAProxy's counters. The reading just before a reload uses the
 /// shorter `PRE_RELOAD_READ_TIMEOUT`, because it delays the reload.
-const STATS_COUNTER_READ_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const PRE_RELOAD_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of pools (pre-allocated backends) to query one by one. HAProxy 2.6 needs 0.16 ms
 /// for one pool, and 12 ms to list all of the default 1,536, used or not.
-const SEPARATELY_QUERIED_POOLS_MAX: usize = 64;
+const POOL_QUERIES_MAX: usize = 64;
 /// HAProxy command that lists the frontends, backends and servers (types 1, 2 and 4) of all
 /// proxies.
 const SHOW_PROXY_STATS: &str = "show stat -1 7 -1";
@@ -51,7 +51,7 @@ pub(super) struct HaproxyCounterReader {
     socket: PathBuf,
     has_pools: bool,
     call_tracker: Mutex<CallDeltaTracker>,
-    sums: Mutex<ResponseTimeTotalsByServer>,
+    sums: Mutex<ResponseTimeTotals>,
     has_warned_of_grpc: AtomicBool,
 }
 
@@ -75,20 +75,18 @@ impl PlaneCounters for HaproxyCounterReader {
         Box::pin(async move {
             let tracker = &mut *self.call_tracker.lock().await;
             match timeout(
-                STATS_COUNTER_READ_TIMEOUT,
+                READ_TIMEOUT,
                 self.read_call_counters(tracker, reading.routes),
             )
             .await
             {
-                Ok(Ok(())) => Ok(tracker.take_unreported_call_counts()),
+                Ok(Ok(())) => Ok(tracker.take_unreported()),
                 Ok(Err(error)) if error.is_not_listening() && !self.has_pools => Err(format!(
                     "HAProxy does not run, or its configuration has no admin socket: stats socket {}",
                     self.socket.display()
                 )),
                 Ok(Err(error)) => Err(error.to_string()),
-                Err(_) => Err(format!(
-                    "HAProxy has not answered within {STATS_COUNTER_READ_TIMEOUT:?}"
-                )),
+                Err(_) => Err(format!("HAProxy has not answered within {READ_TIMEOUT:?}")),
             }
         })
     }
@@ -105,7 +103,7 @@ impl HaproxyCounterReader {
 
     /// Reads and keeps the call counts of the HAProxy process that a reload is about to replace, so
     /// that they are not lost. Does nothing if the agent has never been asked for call counts.
-    pub(super) async fn save_counts_before_reload(&self, routes: &Routes) {
+    pub(super) async fn save_before_reload(&self, routes: &Routes) {
         let collecting = async {
             let tracker = &mut *self.call_tracker.lock().await;
             if tracker.has_previous_reading() {
@@ -149,7 +147,7 @@ impl HaproxyCounterReader {
         let worker = read_worker_identity(&mut session).await?;
         let process = (worker.pid, worker.uptime);
         let routes = self.read_routes_by_proxy_name(&mut session, routes).await?;
-        let is_few = self.has_pools && routes.pools.len() <= SEPARATELY_QUERIED_POOLS_MAX;
+        let is_few = self.has_pools && routes.pools.len() <= POOL_QUERIES_MAX;
         let is_partial =
             is_few && tracker.is_same_process(process) && tracker.pools == routes.pools;
         let mut tables = Vec::new();

@@ -99,13 +99,13 @@ impl HaproxyError {
         );
         let problem = problem.with_cause(self);
         match self {
-            Self::Spawn(name, _) => with_missing_binary_remedy(problem, name),
+            Self::Spawn(name, _) => with_binary_remedy(problem, name),
             Self::UnsupportedVersion(..) => problem
                 .with_remedy("install a newer HAProxy, or use classic mode")
                 .with_command("SIDECAR_HAPROXY_MODE=classic"),
             Self::Address(ip, _) => problem
                 .with_remedy("add the address to a network interface")
-                .with_command(bind_address::missing_bind_address_problem(*ip).command),
+                .with_command(bind_address::missing_address_problem(*ip).command),
             Self::Locked(_) | Self::Unmanaged(..) | Self::Files(..) | Self::StartFilesOutdated(_) => problem
                 .with_remedy("set SIDECAR_HAPROXY_DIR to a writable directory that only this agent uses"),
             Self::PortsUnavailable(_) => problem.with_remedy("stop that program, or use other ServicePorts"),
@@ -135,7 +135,7 @@ impl HaproxyError {
 }
 
 /// Adds the remedy for a HAProxy binary `name` that cannot be executed.
-pub fn with_missing_binary_remedy(problem: Problem, name: &str) -> Problem {
+pub fn with_binary_remedy(problem: Problem, name: &str) -> Problem {
     match name {
         "haproxy" => problem
             .with_remedy("set SIDECAR_HAPROXY_BINARY to HAProxy's path, or install HAProxy")

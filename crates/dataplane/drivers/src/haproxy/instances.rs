@@ -22,7 +22,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{ProxyMode, Service, Snapshot};
+use catalog::{InstanceRecord, ProxyMode, Snapshot};
 
 use routes::Routes;
 
@@ -54,7 +54,7 @@ pub(super) struct TemplateService {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TemplateInstance {
     /// The instance's catalog record, with its text fields sanitized for HAProxy's configuration.
-    pub(super) record: Service,
+    pub(super) record: InstanceRecord,
     /// Addresses of the instance, by service port.
     pub(super) routed: BTreeMap<u16, SocketAddr>,
 }
@@ -111,7 +111,7 @@ impl fmt::Display for TemplateOmissionReason {
 
 /// The addresses and weight that an instance has in the routes.
 #[derive(Debug, Default)]
-struct InstanceAddressesAndWeight {
+struct InstanceRouting {
     /// The first address for each service port.
     addresses: BTreeMap<u16, SocketAddr>,
     /// The instance's weight in the first route that sends it requests; `None` if it is only a
@@ -120,7 +120,7 @@ struct InstanceAddressesAndWeight {
 }
 
 /// Routed instances by host and ID.
-type RoutingByHostAndInstanceId<'a> = BTreeMap<(&'a str, &'a str), InstanceAddressesAndWeight>;
+type RoutedInstances<'a> = BTreeMap<(&'a str, &'a str), InstanceRouting>;
 
 impl TemplateCatalog {
     /// Builds the catalog for templates from a catalog snapshot and the routes that were computed
@@ -137,15 +137,15 @@ impl TemplateCatalog {
                 .collect(),
             ..Self::default()
         };
-        let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
-        let is_routed = |record: &Service| {
+        let mut names: BTreeMap<&str, Vec<&Arc<InstanceRecord>>> = BTreeMap::new();
+        let is_routed = |record: &InstanceRecord| {
             !addresses_and_weight_of(&routed, record)
                 .addresses
                 .is_empty()
         };
         let silent = snapshot.instances_of_silent_hosts();
         for service in snapshot
-            .services()
+            .instances()
             .chain(silent.filter(|record| is_routed(record)))
         {
             let is_listed = service.is_alive() || (service.is_late() && is_routed(service));
@@ -172,12 +172,12 @@ impl TemplateCatalog {
 
     fn build_template_service(
         &mut self,
-        records: &[&Arc<Service>],
-        routed: &RoutingByHostAndInstanceId<'_>,
+        records: &[&Arc<InstanceRecord>],
+        routed: &RoutedInstances<'_>,
     ) -> Option<TemplateService> {
         // A template sees one set of ports per service. Take that set from the oldest instance that
         // appears in a route, or from the oldest instance of all if none does.
-        let seniority = |record: &Arc<Service>| {
+        let seniority = |record: &Arc<InstanceRecord>| {
             let key = (record.hostname.clone(), record.id.clone());
             let is_unrouted = addresses_and_weight_of(routed, record).addresses.is_empty();
             (is_unrouted, record.created, key)
@@ -212,7 +212,7 @@ impl TemplateCatalog {
         let mut names = BTreeSet::new();
         for (record, routed) in fitting {
             let instance = TemplateInstance {
-                record: Service {
+                record: InstanceRecord {
                     weight: routed.weight.or(record.weight),
                     ..sanitized_record(record)
                 },
@@ -235,7 +235,7 @@ impl TemplateCatalog {
         })
     }
 
-    fn record_omitted_instance(&mut self, record: &Service, reason: TemplateOmissionReason) {
+    fn record_omitted_instance(&mut self, record: &InstanceRecord, reason: TemplateOmissionReason) {
         self.omitted.push(OmittedInstance {
             service: record.name.clone(),
             hostname: record.hostname.clone(),
@@ -245,12 +245,12 @@ impl TemplateCatalog {
     }
 }
 
-fn index_routed_instances(routes: &Routes) -> RoutingByHostAndInstanceId<'_> {
-    let mut routed = RoutingByHostAndInstanceId::new();
+fn index_routed_instances(routes: &Routes) -> RoutedInstances<'_> {
+    let mut routed = RoutedInstances::new();
     for (port, route) in &routes.by_port {
         for (number, endpoint) in route.instances().enumerate() {
             let instance = (endpoint.hostname.as_str(), endpoint.id.as_str());
-            let instance: &mut InstanceAddressesAndWeight = routed.entry(instance).or_default();
+            let instance: &mut InstanceRouting = routed.entry(instance).or_default();
             let addresses = &mut instance.addresses;
             addresses.entry(*port).or_insert(endpoint.address);
             if number < route.endpoints.len() {
@@ -262,10 +262,10 @@ fn index_routed_instances(routes: &Routes) -> RoutingByHostAndInstanceId<'_> {
 }
 
 fn addresses_and_weight_of<'r>(
-    routed: &'r RoutingByHostAndInstanceId<'r>,
-    record: &'r Service,
-) -> &'r InstanceAddressesAndWeight {
-    static UNROUTED_INSTANCE: InstanceAddressesAndWeight = InstanceAddressesAndWeight {
+    routed: &'r RoutedInstances<'r>,
+    record: &'r InstanceRecord,
+) -> &'r InstanceRouting {
+    static UNROUTED_INSTANCE: InstanceRouting = InstanceRouting {
         addresses: BTreeMap::new(),
         weight: None,
     };
@@ -275,7 +275,7 @@ fn addresses_and_weight_of<'r>(
 
 /// Returns the record with each text field sanitized, so that it stays a single token anywhere in a
 /// template.
-fn sanitized_record(record: &Service) -> Service {
+fn sanitized_record(record: &InstanceRecord) -> InstanceRecord {
     let mut record = record.clone();
     record.name = sanitize_config_token(&record.name);
     record.image = sanitize_config_token(&record.image);
@@ -286,7 +286,7 @@ fn sanitized_record(record: &Service) -> Service {
     }
     for port in record.ports.iter_mut().flatten() {
         port.kind = sanitize_server_name(&port.kind);
-        if Service::port_ip_address(port).is_none() {
+        if InstanceRecord::port_ip_address(port).is_none() {
             port.ip.clear();
         }
     }

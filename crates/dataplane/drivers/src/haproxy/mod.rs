@@ -48,9 +48,9 @@ use std::{
 };
 
 pub use self::{
-    error::with_missing_binary_remedy,
+    error::with_binary_remedy,
     plane::HaproxyPlane,
-    settings::{HaproxyConfig, HaproxyMode, PreallocatedBackendCounts},
+    settings::{HaproxyConfig, HaproxyMode, HaproxyPoolCounts},
 };
 use proxy::is_own_listener;
 pub use proxy::plane::status::haproxy::{HaproxyConfigState, HaproxyStatus};
@@ -95,7 +95,7 @@ mod tests {
             weight: 1,
             is_watched: false,
             tunnel: None,
-            residence: None,
+            address_ownership: None,
         };
         let route = |addresses: &[&str]| Route {
             service: "web".to_owned(),

@@ -12,7 +12,7 @@ use super::{
     counters::HaproxyCounterReader,
     error::HaproxyError,
     process::HaproxyProcess,
-    reconciliation::{HaproxyProcessAndStatus, ReconcileScope},
+    reconciliation::{ManagedHaproxy, ReconcileScope},
     runtime::{RuntimeMode, ports_reserved_for_containers},
     signals, syslog,
 };
@@ -23,10 +23,10 @@ use proxy::plane::{
 use sys::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
-const SYSLOG_RECEIVER_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const SYSLOG_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum backoff before a failed step of classic mode is retried. It is long because each attempt
 /// runs external commands.
-const CLASSIC_MODE_RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
+const CLASSIC_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// How long HAProxy's connections may take to finish when its container stops. The built-in proxy
 /// uses the same limit.
 const CONNECTION_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,8 +35,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The HAProxy data plane.
 #[derive(Debug)]
 pub struct HaproxyPlane {
-    haproxy: HaproxyProcessAndStatus,
-    mode: ClassicOrRuntimeMode,
+    haproxy: ManagedHaproxy,
+    mode: ActiveMode,
     view: Option<Arc<RoutingView>>,
     syslog_due: Instant,
     _missing_capability: ProblemReporter,
@@ -44,7 +44,7 @@ pub struct HaproxyPlane {
 }
 
 #[derive(Debug)]
-enum ClassicOrRuntimeMode {
+enum ActiveMode {
     Classic(Box<ClassicMode>),
     Runtime(Box<RuntimeMode>),
 }
@@ -66,7 +66,7 @@ impl HaproxyPlane {
             process.orphans.clone().run(planes.shutdown.clone()),
         );
         let (name, mode) = match config.mode {
-            HaproxyMode::Classic => ("classic", ClassicOrRuntimeMode::Classic(Box::default())),
+            HaproxyMode::Classic => ("classic", ActiveMode::Classic(Box::default())),
             HaproxyMode::Runtime => {
                 let mode = RuntimeMode::new(config, bind, reserved);
                 sys::task::spawn_in_join_set(
@@ -75,7 +75,7 @@ impl HaproxyPlane {
                         .clone()
                         .close_ports_containers_need(bind, planes.views_rx.clone()),
                 );
-                ("runtime", ClassicOrRuntimeMode::Runtime(Box::new(mode)))
+                ("runtime", ActiveMode::Runtime(Box::new(mode)))
             }
         };
         let status = HaproxyStatus {
@@ -83,10 +83,10 @@ impl HaproxyPlane {
             ..HaproxyStatus::default()
         };
         let mut missing_capability = ProblemReporter::default();
-        missing_capability.replace_problems(signals::missing_kill_capability_warning(config));
+        missing_capability.replace_problems(signals::missing_cap_kill_warning(config));
         let counters = Arc::new(HaproxyCounterReader::new(config));
         Self {
-            haproxy: HaproxyProcessAndStatus {
+            haproxy: ManagedHaproxy {
                 process,
                 bind,
                 has_syslog: true,
@@ -105,7 +105,7 @@ impl HaproxyPlane {
     async fn reconcile(&mut self, mut scope: ReconcileScope) -> NextCheckTime {
         let (view, haproxy) = (self.view.as_ref()?, &mut self.haproxy);
         if self.syslog_due <= Instant::now() {
-            self.syslog_due = Instant::now() + SYSLOG_RECEIVER_PROBE_INTERVAL;
+            self.syslog_due = Instant::now() + SYSLOG_PROBE_INTERVAL;
             let search = sys::task::spawn_blocking(syslog::is_syslog_listening);
             let has_syslog = search.await.unwrap_or(true);
             if std::mem::replace(&mut haproxy.has_syslog, has_syslog) != has_syslog {
@@ -113,8 +113,8 @@ impl HaproxyPlane {
             }
         }
         let outcome = match &mut self.mode {
-            ClassicOrRuntimeMode::Classic(mode) => mode.reconcile(haproxy, view, scope).await,
-            ClassicOrRuntimeMode::Runtime(mode) => mode.reconcile(haproxy, view, scope).await,
+            ActiveMode::Classic(mode) => mode.reconcile(haproxy, view, scope).await,
+            ActiveMode::Runtime(mode) => mode.reconcile(haproxy, view, scope).await,
         };
         let status = &mut haproxy.status;
         status.state = match &outcome {
@@ -139,8 +139,8 @@ impl DataPlane for HaproxyPlane {
             _ if !Arc::ptr_eq(&old.routes, &view.routes) => false,
             // Templates can also read the catalog's records, so in classic mode any catalog change
             // may alter the configuration.
-            ClassicOrRuntimeMode::Classic(_) => old.catalog.changes == view.catalog.changes,
-            ClassicOrRuntimeMode::Runtime(_) => {
+            ActiveMode::Classic(_) => old.catalog.changes == view.catalog.changes,
+            ActiveMode::Runtime(_) => {
                 ports_reserved_for_containers(&old) == ports_reserved_for_containers(view)
             }
         };
@@ -163,11 +163,11 @@ impl DataPlane for HaproxyPlane {
         let is_last_chance =
             leaving && std::process::id() == 1 && process.config.reload_command.is_none();
         match self.mode {
-            ClassicOrRuntimeMode::Runtime(mut mode) => mode.stop_managing_haproxy(process, leaving),
-            ClassicOrRuntimeMode::Classic(_) if is_last_chance => {
+            ActiveMode::Runtime(mut mode) => mode.stop_managing_haproxy(process, leaving),
+            ActiveMode::Classic(_) if is_last_chance => {
                 process.pids().into_iter().for_each(signals::soft_stop);
             }
-            ClassicOrRuntimeMode::Classic(_) => {}
+            ActiveMode::Classic(_) => {}
         }
         let deadline = Instant::now() + CONNECTION_DRAIN_TIMEOUT;
         while is_last_chance && !process.pids().is_empty() && Instant::now() < deadline {
@@ -189,8 +189,8 @@ impl DataPlane for HaproxyPlane {
 
     fn check_schedule(&self) -> DriftRepairSchedule {
         let mut schedule = DriftRepairSchedule::default();
-        if let ClassicOrRuntimeMode::Classic(_) = self.mode {
-            schedule.retries = Backoff::new(schedule.interval, CLASSIC_MODE_RETRY_BACKOFF_MAX);
+        if let ActiveMode::Classic(_) = self.mode {
+            schedule.retries = Backoff::new(schedule.interval, CLASSIC_BACKOFF_MAX);
             // In classic mode HAProxy keeps serving after the agent has exited. So stop applying
             // route updates once the agent starts to leave the cluster, as they would remove this
             // host's instances from HAProxy.

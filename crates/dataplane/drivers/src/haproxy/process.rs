@@ -67,7 +67,7 @@ impl HaproxyProcess {
                 // If the agent is PID 1 of a container, it inherits every HAProxy daemon and has to
                 // reap it. The daemon's PID is also the ID of the process group that contains its
                 // workers.
-                self.orphans.reap_group_orphans_on_exit(pid);
+                self.orphans.watch_group(pid);
             }
             running.extend(is_ours.then_some(pid));
         }
@@ -133,7 +133,7 @@ impl HaproxyProcess {
         let replaced = UnsignallableWorkers::find(&running);
         match config.mode {
             HaproxyMode::Classic => self.run_command(&line).await?,
-            HaproxyMode::Runtime => self.run_with_output_to_log_file(&line).await?,
+            HaproxyMode::Runtime => self.run_with_log_file(&line).await?,
         }
         replaced.soft_stop();
         Ok(())

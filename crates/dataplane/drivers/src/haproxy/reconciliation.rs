@@ -8,7 +8,7 @@ use proxy::plane::ServedRoutes;
 
 /// The HAProxy process handle, status and counters, which both classic and runtime mode use.
 #[derive(Debug)]
-pub(super) struct HaproxyProcessAndStatus {
+pub(super) struct ManagedHaproxy {
     pub(super) process: HaproxyProcess,
     pub(super) bind: IpAddr,
     pub(super) has_syslog: bool,

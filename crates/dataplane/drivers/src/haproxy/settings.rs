@@ -13,7 +13,7 @@ pub enum HaproxyMode {
 
 /// Numbers of pools (empty backends) that HAProxy pre-allocates in runtime mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PreallocatedBackendCounts {
+pub struct HaproxyPoolCounts {
     /// Number of pools for services in `http` or `ws` mode.
     pub http: u16,
     /// Number of pools for services in `tcp` mode.
@@ -56,10 +56,10 @@ pub struct HaproxyConfig {
     /// order given.
     pub ports: Vec<RangeInclusive<u16>>,
     /// Initial numbers of pre-allocated backends in runtime mode (`SIDECAR_HAPROXY_POOLS`).
-    pub pools: PreallocatedBackendCounts,
+    pub pools: HaproxyPoolCounts,
 }
 
-impl PreallocatedBackendCounts {
+impl HaproxyPoolCounts {
     /// Maximum number of pre-allocated backends of one kind (HTTP or TCP). Each uses memory as soon
     /// as HAProxy starts, even while it is empty.
     pub const MAX: u16 = 8192;

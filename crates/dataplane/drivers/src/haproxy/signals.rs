@@ -31,7 +31,7 @@ fn warn_signal_failed(pid: Pid, error: &io::Error) {
 }
 
 /// Returns a warning if a HAProxy that this process starts cannot signal its workers.
-pub(super) fn missing_kill_capability_warning(config: &HaproxyConfig) -> Option<Problem> {
+pub(super) fn missing_cap_kill_warning(config: &HaproxyConfig) -> Option<Problem> {
     let changes_user = config.reload_command.is_none() && !["", "root"].contains(&&*config.user);
     (changes_user && system::is_root_without_cap_kill()).then(|| {
         Problem::warning("haproxy", "HAProxy cannot stop its own workers")

@@ -75,7 +75,7 @@ impl AdminSession {
     /// When the response is incomplete. The session cannot be used any more then.
     pub(super) async fn send(&mut self, command: &str) -> Result<String, SocketError> {
         debug_assert!(!command.contains(['\n', ';']), "{command:?} is one command");
-        send_command_and_read_response(&mut self.stream, command, true, RESPONSE_TIMEOUT).await
+        round_trip(&mut self.stream, command, true, RESPONSE_TIMEOUT).await
     }
 }
 
@@ -89,7 +89,7 @@ pub(super) async fn send_to_master(
     limit: Duration,
 ) -> Result<String, SocketError> {
     let mut stream = connect(path).await?;
-    send_command_and_read_response(&mut stream, &format!("{command}\nquit"), false, limit).await
+    round_trip(&mut stream, &format!("{command}\nquit"), false, limit).await
 }
 
 async fn connect(path: &Path) -> Result<UnixStream, SocketError> {
@@ -102,7 +102,7 @@ async fn connect(path: &Path) -> Result<UnixStream, SocketError> {
 
 /// Sends a command, and reads until the prompt or, outside an interactive session, to the end of
 /// the connection.
-async fn send_command_and_read_response(
+async fn round_trip(
     stream: &mut UnixStream,
     command: &str,
     is_interactive: bool,

@@ -11,13 +11,13 @@ use std::{fs, net::Ipv4Addr};
 /// Whether a UDP socket receives datagrams for 127.0.0.1:514; true if the system does not list its
 /// sockets.
 pub(super) fn is_syslog_listening() -> bool {
-    let has = |table| fs::read_to_string(table).map(|table| udp_table_has_syslog_socket(&table));
+    let has = |table| fs::read_to_string(table).map(|table| has_syslog_socket(&table));
     has("/proc/net/udp").unwrap_or(true) || has("/proc/net/udp6").unwrap_or(false)
 }
 
 /// Whether a `/proc/net/udp` table has a socket on port 514 of the loopback or wildcard address.
 /// The second column is the local address and port, in hexadecimal words of the host's byte order.
-fn udp_table_has_syslog_socket(table: &str) -> bool {
+fn has_syslog_socket(table: &str) -> bool {
     let loopback = format!("{:08X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets()));
     table
         .lines()
@@ -41,7 +41,7 @@ mod tests {
             ("0100007F:9C40", false),
         ] {
             let table = format!("sl local_address rem_address\n 12: {local} 0100007F:0202 07");
-            assert_eq!(udp_table_has_syslog_socket(&table), receives, "{local}");
+            assert_eq!(has_syslog_socket(&table), receives, "{local}");
         }
     }
 }

@@ -16,7 +16,7 @@ use gotemplate::{Functions, ParameterType, PlainStruct, Template, Value};
 use problem::shell_quote;
 use sys::platform::Platform;
 
-use super::{capacity::MaxconnAndThreadLimits, instances::TemplateCatalog};
+use super::{capacity::HaproxyCapacity, instances::TemplateCatalog};
 use catalog::template_context::{GO_TYPE_NAME, TemplateInstance, timestamp_to_value};
 
 /// Default template.
@@ -47,7 +47,7 @@ pub(super) struct TemplateSettings<'a> {
     /// Result of the template function `statsSocket`.
     pub(super) stats_socket: &'a Path,
     /// Results of the template functions `maxConnections` and `maxThreads`.
-    pub(super) capacity: MaxconnAndThreadLimits,
+    pub(super) capacity: HaproxyCapacity,
     /// Result of the template function `hasKeepAliveTimes`.
     pub(super) has_keepalive_times: bool,
     /// Result of the template function `hasSyslog`.
@@ -144,13 +144,13 @@ fn template_functions<'a>(
             }
         })
         .with_function("ipFor", &of_instance, move |arguments| {
-            if parse_service_port_argument(arguments).is_none() {
+            if service_port_argument(arguments).is_none() {
                 return Ok("-1".into());
             }
             let Some(instance) = arguments[1].downcast::<TemplateInstance>() else {
                 return Ok("-1".into());
             };
-            let hostname = instance.service().hostname.as_str();
+            let hostname = instance.record().hostname.as_str();
             let (ip, _) = places.find_ip_and_port(arguments);
             Ok(match ip {
                 Some(ip) if net::api_alias::is_api_alias(ip) => ip.to_string().into(),
@@ -165,20 +165,17 @@ fn template_functions<'a>(
             &[ParameterType::Object(GO_TYPE_NAME)],
             |arguments| {
                 let instance = arguments[0].downcast::<TemplateInstance>();
-                let weight = instance.map(|instance| instance.service().weight());
+                let weight = instance.map(|instance| instance.record().weight());
                 Ok(weight.unwrap_or(catalog::DEFAULT_WEIGHT).to_string().into())
             },
         )
         .with_function("sanitizeName", &[ParameterType::String], |arguments| {
-            Ok(
-                replace_invalid_chars_with_hyphens(arguments[0].as_str().unwrap_or_default())
-                    .into(),
-            )
+            Ok(sanitize_name(arguments[0].as_str().unwrap_or_default()).into())
         })
 }
 
 /// Parses a template function's first argument, the service port, as Go's `ParseInt` does.
-fn parse_service_port_argument(arguments: &[Value]) -> Option<i64> {
+fn service_port_argument(arguments: &[Value]) -> Option<i64> {
     arguments[0].as_str()?.parse().ok()
 }
 
@@ -201,20 +198,19 @@ impl<'a> InstanceAddresses<'a> {
     /// port and an instance. The address comes from that port's route. If the instance is not in
     /// the route, it comes from the first matching port of the instance's record.
     fn find_ip_and_port(&self, arguments: &[Value]) -> (Option<IpAddr>, Option<u16>) {
-        let wanted =
-            parse_service_port_argument(arguments).and_then(|port| u16::try_from(port).ok());
+        let wanted = service_port_argument(arguments).and_then(|port| u16::try_from(port).ok());
         let (Some(wanted), Some(instance)) = (wanted, arguments[1].downcast::<TemplateInstance>())
         else {
             return (None, None);
         };
-        let record = instance.service();
+        let record = instance.record();
         let key = (&*record.name, &*record.hostname, &*record.id);
         if let Some(at) = self.0.get(&key).and_then(|routed| routed.get(&wanted)) {
             return (Some(at.ip()), Some(at.port()));
         }
         let mut ports = record.port_list().iter();
         let port = ports.find(|port| port.service_port == wanted);
-        let ip = port.and_then(catalog::Service::port_ip_address);
+        let ip = port.and_then(catalog::InstanceRecord::port_ip_address);
         (ip, port.map(|port| port.port))
     }
 }
@@ -232,7 +228,7 @@ fn is_valid_hostname(text: &str) -> bool {
 }
 
 /// Replaces all characters except lower case letters, digits and hyphens with a hyphen.
-pub(super) fn replace_invalid_chars_with_hyphens(name: &str) -> String {
+pub(super) fn sanitize_name(name: &str) -> String {
     let is_kept = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     name.replace(|c| !is_kept(c), "-")
 }

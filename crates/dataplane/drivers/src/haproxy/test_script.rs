@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use super::{HaproxyConfig, HaproxyMode, HaproxyPlane, PreallocatedBackendCounts};
+use super::{HaproxyConfig, HaproxyMode, HaproxyPlane, HaproxyPoolCounts};
 use proxy::plane::DataPlaneRunner;
 
 /// Creates an executable script `haproxy` with this `text` in `dir`, and returns its path.
@@ -41,7 +41,7 @@ pub(super) fn classic_mode_test_config(dir: &Path) -> HaproxyConfig {
         hold_down: Duration::ZERO,
         dir: dir.to_owned(),
         ports: Vec::new(),
-        pools: PreallocatedBackendCounts { http: 1, tcp: 1 },
+        pools: HaproxyPoolCounts { http: 1, tcp: 1 },
     }
 }
 

@@ -10,14 +10,14 @@ use proxy::{
 
 /// Number and total milliseconds of responses, by backend and server. HAProxy reports only the mean
 /// time of the last 1,024 responses, so the times are accumulated here.
-pub(super) type ResponseTimeTotalsByServer = HashMap<String, (u64, f64)>;
+pub(super) type ResponseTimeTotals = HashMap<String, (u64, f64)>;
 
 /// Adds the counters of each server in HAProxy's `show stat` table to `traffic`. Skips servers
 /// without an address or a service port.
 pub(super) fn add_server_traffic(
     table: &str,
     port_of: impl Fn(&str) -> Option<u16>,
-    sums: &mut ResponseTimeTotalsByServer,
+    sums: &mut ResponseTimeTotals,
     traffic: &mut Traffic,
 ) {
     let earlier = std::mem::take(sums);
@@ -40,9 +40,7 @@ pub(super) fn add_server_traffic(
             sum_ms: is_http.then_some(sum_ms),
             avoided: field("status").starts_with("DOWN"),
         };
-        traffic
-            .port_entry(port)
-            .add_endpoint_and_update_totals(endpoint, !is_http);
+        traffic.port_entry(port).add_endpoint(endpoint, !is_http);
     }
 }
 
@@ -66,7 +64,7 @@ stats,here,0,9,0,0,UP,0,http,,
         add_server_traffic(
             TABLE,
             port_from_proxy_name,
-            &mut ResponseTimeTotalsByServer::new(),
+            &mut ResponseTimeTotals::new(),
             &mut traffic,
         );
         assert_eq!(traffic.ports.len(), 2);
@@ -85,7 +83,7 @@ stats,here,0,9,0,0,UP,0,http,,
 
     #[test]
     fn times_add_up_over_readings_and_restarts() {
-        let mut sums = ResponseTimeTotalsByServer::new();
+        let mut sums = ResponseTimeTotals::new();
         let mut read = |sessions, mean_ms| {
             let table = format!(
                 "# pxname,stot,rtime,mode,addr\nweb-8080,{sessions},{mean_ms},http,10.0.0.1:80"

@@ -22,9 +22,7 @@ use aya::{
     programs::{CgroupAttachMode, CgroupSockAddr, Program, links::FdLink},
 };
 use problem::Problem;
-use proxy::bpf::{
-    KernelError, ip_to_ipv6_bytes, memlock_limit_kib_if_relevant, raise_memlock_limit,
-};
+use proxy::bpf::{KernelError, ip_to_ipv6_bytes, raise_memlock_limit, relevant_memlock_kib};
 use rustix::{
     fs::{Access, access, statfs},
     io::Errno,
@@ -35,7 +33,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     KernelPlaneSettings, eligibility, masquerade,
-    tables::{MAP_CAPACITIES, REDIRECTED_SOCKETS_MAP_NAME},
+    tables::{MAP_CAPACITIES, SOCKETS_MAP_NAME},
 };
 
 /// The compiled BPF programs, built from `program.c` by `crates/dataplane/proxy/build-bpf`.
@@ -55,10 +53,10 @@ const PROGRAM_NAMES: [&str; 9] = [
 ];
 /// Minimum `RLIMIT_MEMLOCK` for full-size BPF maps, in KiB. The maps take 25 MiB, and twice that
 /// during an upgrade.
-const MEMLOCK_KIB_FOR_FULL_SIZE_MAPS: u64 = 64 * 1024;
+const FULL_SIZE_MEMLOCK_KIB: u64 = 64 * 1024;
 /// Factor by which the BPF maps shrink if `RLIMIT_MEMLOCK` is below
-/// `MEMLOCK_KIB_FOR_FULL_SIZE_MAPS`. The maps of two versions then fit into 8 MiB.
-const LOW_MEMLOCK_MAP_SHRINK_FACTOR: u32 = 8;
+/// `FULL_SIZE_MEMLOCK_KIB`. The maps of two versions then fit into 8 MiB.
+const MAP_SHRINK_FACTOR: u32 = 8;
 const BPF_FS_PATH: &str = "/sys/fs/bpf";
 /// File system type numbers of bpffs and cgroup v2, from `linux/magic.h`.
 const BPF_FS_MAGIC: u32 = 0xcafe_4a11;
@@ -97,23 +95,21 @@ impl BpfAttachment {
         let version = format!("{:016x}", xxh3_64(&version));
         let directory = pin_base_directory(settings.gossip_port)?.join(version);
         if !has_all_pinned_objects(&directory) {
-            let earlier = pin_directories_of_all_versions(&directory)
-                .find_map(|other| MapData::from_pin(other.join(REDIRECTED_SOCKETS_MAP_NAME)).ok());
+            let earlier = all_pin_directories(&directory)
+                .find_map(|other| MapData::from_pin(other.join(SOCKETS_MAP_NAME)).ok());
             // Remove any leftovers from an interrupted start.
             remove_directory(&directory)?;
             fs::create_dir_all(&directory).map_err(KernelError::from_bpffs_error)?;
             if let Some(sockets) = sockets.or(earlier.as_ref()) {
-                sockets.pin(directory.join(REDIRECTED_SOCKETS_MAP_NAME))?;
+                sockets.pin(directory.join(SOCKETS_MAP_NAME))?;
             }
-            load_and_attach_to_cgroup(&directory, &group, settings.bind).inspect_err(|_| {
+            load_and_attach(&directory, &group, settings.bind).inspect_err(|_| {
                 // Ignore a cleanup failure, since the loader's error is more useful.
                 let _ = remove_directory(&directory);
             })?;
         }
         Ok(Self {
-            sockets: Arc::new(MapData::from_pin(
-                directory.join(REDIRECTED_SOCKETS_MAP_NAME),
-            )?),
+            sockets: Arc::new(MapData::from_pin(directory.join(SOCKETS_MAP_NAME))?),
             directory,
             group: (path, id),
         })
@@ -121,7 +117,7 @@ impl BpfAttachment {
 
     /// Whether all BPF programs are still attached. Another process may have removed them, or their
     /// cgroup.
-    pub(super) fn are_programs_still_attached(&self) -> bool {
+    pub(super) fn is_attached(&self) -> bool {
         let (path, id) = &self.group;
         has_all_pinned_objects(&self.directory)
             && fs::metadata(path).is_ok_and(|group| group.ino() == *id)
@@ -129,10 +125,8 @@ impl BpfAttachment {
 
     /// Detaches all other versions of the BPF programs, such as the one that was attached before an
     /// upgrade.
-    pub(super) fn detach_other_program_versions(&self) {
-        for other in pin_directories_of_all_versions(&self.directory)
-            .filter(|other| *other != self.directory)
-        {
+    pub(super) fn detach_other_versions(&self) {
+        for other in all_pin_directories(&self.directory).filter(|other| *other != self.directory) {
             if let Err(error) = remove_directory(&other) {
                 debug!(%error, path = %other.display(), "cannot remove former BPF programs");
             }
@@ -144,7 +138,7 @@ impl BpfAttachment {
 ///
 /// # Errors
 /// The first missing requirement.
-pub fn check_can_attach_bpf_programs(settings: &KernelPlaneSettings) -> Result<(), KernelError> {
+pub fn check_can_attach(settings: &KernelPlaneSettings) -> Result<(), KernelError> {
     target_cgroup(settings)?;
     // If the BPF file system is not mounted, the agent will mount it, so there is nothing to check.
     if has_filesystem_type(Path::new(BPF_FS_PATH), BPF_FS_MAGIC) {
@@ -154,7 +148,7 @@ pub fn check_can_attach_bpf_programs(settings: &KernelPlaneSettings) -> Result<(
 }
 
 /// Detaches the programs of all versions, and logs a failure.
-pub fn detach_bpf_programs_or_log(gossip_port: u16) {
+pub fn detach_or_log(gossip_port: u16) {
     if let Err(problem) = try_detach_bpf_programs(gossip_port) {
         warn!(
             cause = problem.cause,
@@ -234,17 +228,13 @@ fn has_all_pinned_objects(directory: &Path) -> bool {
 }
 
 /// Lists the pin directories of all versions, which are siblings of `directory`.
-fn pin_directories_of_all_versions(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn all_pin_directories(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = directory.parent().and_then(|base| fs::read_dir(base).ok());
     let entries = entries.into_iter().flatten().flatten();
     entries.map(|entry| entry.path())
 }
 
-fn load_and_attach_to_cgroup(
-    directory: &Path,
-    group: &File,
-    bind: IpAddr,
-) -> Result<(), KernelError> {
+fn load_and_attach(directory: &Path, group: &File, bind: IpAddr) -> Result<(), KernelError> {
     for (name, program) in load_programs(bind, Some(directory))?.programs_mut() {
         // Despite its name, `Single` only means that no flags are passed. A BPF link is always
         // attached alongside the cgroup's other programs.
@@ -266,13 +256,8 @@ fn load_and_attach_to_cgroup(
 /// there is reused.
 fn load_programs(bind: IpAddr, directory: Option<&Path>) -> Result<Ebpf, KernelError> {
     raise_memlock_limit();
-    let is_small =
-        memlock_limit_kib_if_relevant().is_some_and(|limit| limit < MEMLOCK_KIB_FOR_FULL_SIZE_MAPS);
-    let divisor = if is_small {
-        LOW_MEMLOCK_MAP_SHRINK_FACTOR
-    } else {
-        1
-    };
+    let is_small = relevant_memlock_kib().is_some_and(|limit| limit < FULL_SIZE_MEMLOCK_KIB);
+    let divisor = if is_small { MAP_SHRINK_FACTOR } else { 1 };
     let ip = ip_to_ipv6_bytes(bind);
     let mut loader = EbpfLoader::new();
     loader.override_global("bind_ip", &ip, true);

@@ -73,13 +73,13 @@ impl KernelBalancer {
     ) -> Result<Self, KernelError> {
         let attachment = BpfAttachment::new(&settings, sockets)?;
         let tables = BpfMaps::open(&attachment.directory)?;
-        let mut endpoints = closing::endpoints_with_open_connections(&attachment.sockets);
+        let mut endpoints = closing::connected_endpoints(&attachment.sockets);
         endpoints.extend(tables.active_endpoints());
         // Treat all existing endpoints as removed; the first update restores those that still have
         // a route.
         let mut removed_endpoints = RemovedEndpoints::default();
         removed_endpoints.record_local_addresses(&view.host);
-        removed_endpoints.track_inherited_endpoints(endpoints, &view.catalog, Instant::now());
+        removed_endpoints.track_inherited(endpoints, &view.catalog, Instant::now());
         Ok(Self {
             calls: Arc::new(CallCounters::open(&attachment.directory)?),
             masquerade: MasqueradeTable::new(settings.bind, settings.gossip_port),
@@ -113,18 +113,14 @@ impl KernelBalancer {
             let ports: Vec<PortKey> = ports.copied().collect();
             let without_acceptor = self.local_endpoints_not_accepting(protocol, &ports);
             for port in ports {
-                let service =
-                    self.build_service_if_eligible(port, &without_acceptor, &snapshot.hostname);
+                let service = self.build_if_eligible(port, &without_acceptor, &snapshot.hostname);
                 self.replace_port_route(port, service);
             }
         }
         if !self.pending.is_empty() {
             self.update_masquerade_rules();
         }
-        let (mut changes, mut outcome) = (
-            0,
-            self.maps.remove_expired_round_robin_slots(Instant::now()),
-        );
+        let (mut changes, mut outcome) = (0, self.maps.remove_expired_slots(Instant::now()));
         for port in std::mem::take(&mut self.pending) {
             let service = self.services.get(&port);
             let order = service.map_or(&[][..], |service| &service.schedule.order);
@@ -141,7 +137,7 @@ impl KernelBalancer {
     }
 
     /// Rechecks the host's state: its addresses, its listening processes and nf_tables.
-    pub(super) fn refresh_host_network_state(&mut self) {
+    pub(super) fn refresh_host_state(&mut self) {
         if let Some(own) = host_ip_addresses() {
             self.local_addresses = own;
         }
@@ -149,13 +145,12 @@ impl KernelBalancer {
         let without_acceptor =
             ineligible.filter(|(_, reason)| **reason == KernelRouteIneligibility::NoAcceptor);
         self.pending.extend(without_acceptor.map(|(port, _)| *port));
-        self.removed_endpoints
-            .forget_old_dead_endpoints(Instant::now());
+        self.removed_endpoints.prune_dead(Instant::now());
         self.update_masquerade_rules();
     }
 
     /// Returns the TCP ports that the kernel leaves to the built-in proxy, each with the reason.
-    pub(super) fn ineligibility_reasons_by_port(&self) -> BTreeMap<u16, String> {
+    pub(super) fn ineligible_ports(&self) -> BTreeMap<u16, String> {
         let ineligible = self.ineligible.iter();
         let tcp = ineligible.filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
         tcp.map(|((_, port), reason)| (*port, reason.to_string()))
@@ -210,7 +205,7 @@ impl KernelBalancer {
                 }),
             );
         }
-        sock_diag::addresses_no_process_listens_on(protocol, new).unwrap_or_else(|error| {
+        sock_diag::unserved_addresses(protocol, new).unwrap_or_else(|error| {
             debug!(%error, "cannot list sockets; assuming that all endpoints accept connections");
             BTreeSet::new()
         })
@@ -218,7 +213,7 @@ impl KernelBalancer {
 
     /// Builds the round-robin schedule for a port if the kernel can serve it. Otherwise returns
     /// `None`, and records why a `tcp`-mode route is ineligible.
-    fn build_service_if_eligible(
+    fn build_if_eligible(
         &mut self,
         port: PortKey,
         without_acceptor: &BTreeSet<SocketAddr>,
@@ -227,13 +222,8 @@ impl KernelBalancer {
         self.ineligible.remove(&port);
         let route = self.tcp_mode_route(port)?.clone();
         let (bind, reserved) = (self.settings.bind, &self.settings.reserved_ports);
-        let weights = eligibility::endpoint_weights_if_eligible(
-            bind,
-            port.1,
-            reserved,
-            without_acceptor,
-            &route,
-        );
+        let weights =
+            eligibility::eligible_weights(bind, port.1, reserved, without_acceptor, &route);
         let weights = weights.map_err(|reason| self.ineligible.insert(port, reason));
         let schedule = RoundRobinCycle::new(&weights.ok()?);
         let is_host_only = route.endpoints.iter().any(|endpoint| {
@@ -280,7 +270,7 @@ impl KernelBalancer {
     fn update_masquerade_rules(&mut self) {
         let services = self.services.values();
         let serving = services.flat_map(|service| service.schedule.addresses());
-        let endpoints = serving.chain(self.removed_endpoints.removed_but_kept_open_addresses());
+        let endpoints = serving.chain(self.removed_endpoints.kept_open_addresses());
         let remote = endpoints.filter(|address| !self.local_addresses.contains(&address.ip()));
         self.masquerade.update(remote);
     }

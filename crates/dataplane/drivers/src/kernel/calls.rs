@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use routes::{PortKey, Routes};
 
 use super::tables::{
-    BpfMap, CALL_COUNTS_MAP_NAME, ENDPOINTS_MAP, EndpointKey, OVERFLOW_CALL_COUNTS_MAP_NAME,
+    BpfMap, CALL_COUNTS_MAP_NAME, ENDPOINTS_MAP, EndpointKey, OVERFLOW_CALLS_MAP_NAME,
     decode_endpoint, decode_service_key, open,
 };
 use proxy::{
@@ -59,7 +59,7 @@ impl CallCounters {
         let mut reader = CallMapReader {
             maps: [
                 Box::new(open(directory.join(CALL_COUNTS_MAP_NAME))?),
-                Box::new(open(directory.join(OVERFLOW_CALL_COUNTS_MAP_NAME))?),
+                Box::new(open(directory.join(OVERFLOW_CALLS_MAP_NAME))?),
             ],
             endpoints: Box::new(open(directory.join(ENDPOINTS_MAP))?),
             endpoint_totals: CounterDeltas::default(),
@@ -88,7 +88,7 @@ impl PlaneCounters for CallCounters {
 
 impl CallMapReader {
     fn read(&mut self, routes: Routes) -> Result<CallCountsSample, MapError> {
-        let instances = self.read_instance_call_counts(&routes)?;
+        let instances = self.read_instance_counts(&routes)?;
         let keys = [self.maps[0].keys()?, self.maps[1].keys()?];
         let earlier_totals = std::mem::take(&mut self.totals);
         let earlier_routes = std::mem::replace(&mut self.routes, routes);
@@ -128,7 +128,7 @@ impl CallMapReader {
         Ok(CallCountsSample { calls, instances })
     }
 
-    fn read_instance_call_counts(
+    fn read_instance_counts(
         &mut self,
         routes: &Routes,
     ) -> Result<Vec<InstanceCallCounts>, MapError> {

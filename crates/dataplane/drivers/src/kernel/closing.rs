@@ -46,23 +46,20 @@ pub(super) fn can_destroy_sockets() -> bool {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         sock_diag::destroy_listener(listener.local_addr()?)
     };
-    !is_socket_destroy_unsupported(&close_own())
+    !is_destroy_unsupported(&close_own())
 }
 
 /// Whether the result of a `SOCK_DESTROY` request shows that the kernel does not support it.
 /// `NotFound` shows that too, because a kernel without `CONFIG_INET_DIAG` finds no socket at all.
-fn is_socket_destroy_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
+fn is_destroy_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
     use io::ErrorKind::{NotFound, Unsupported};
     matches!(outcome, Err(NetlinkError::Refused(error)) if matches!(error.kind(), Unsupported | NotFound))
 }
 
 /// Closes the connections to these endpoints. Blocks for some milliseconds.
-pub(super) fn close_connections_to_dead_endpoints(
-    dead: &BTreeSet<ServiceEndpoint>,
-    sockets: &MapData,
-) {
+pub(super) fn close_connections_to(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapData) {
     let mut closed = 0;
-    let outcome = run_in_each_network_namespace(|| {
+    let outcome = run_in_each_namespace(|| {
         let mut to_close = Vec::new();
         list_redirected_sockets(sockets, |endpoint, socket| {
             if dead.contains(&endpoint) {
@@ -82,9 +79,9 @@ pub(super) fn close_connections_to_dead_endpoints(
 }
 
 /// Returns the endpoints with open connections. Blocks for some milliseconds.
-pub(super) fn endpoints_with_open_connections(sockets: &MapData) -> BTreeSet<ServiceEndpoint> {
+pub(super) fn connected_endpoints(sockets: &MapData) -> BTreeSet<ServiceEndpoint> {
     let mut endpoints = BTreeSet::new();
-    let outcome = run_in_each_network_namespace(|| {
+    let outcome = run_in_each_namespace(|| {
         list_redirected_sockets(sockets, |endpoint, _| {
             endpoints.insert(endpoint);
         })
@@ -99,7 +96,7 @@ pub(super) fn endpoints_with_open_connections(sockets: &MapData) -> BTreeSet<Ser
 ///
 /// # Errors
 /// Only if `act` fails in this namespace; other failures are logged.
-fn run_in_each_network_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+fn run_in_each_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let outcome = act();
     let inode = |process: &str| Some(fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino());
     let mut seen = BTreeSet::from_iter(inode("thread-self"));
@@ -116,13 +113,13 @@ fn run_in_each_network_namespace(mut act: impl FnMut() -> io::Result<()>) -> io:
 }
 
 /// A socket's address family and its `inet_diag_sockid`, which together identify it to the kernel.
-type FamilyAndSocketId = (u8, SocketId);
+type SocketIdentity = (u8, SocketId);
 
 /// Calls `on_socket` for each socket in this network namespace that the BPF programs have
 /// redirected. It passes the endpoint that the socket is connected to, and the socket's identity.
 fn list_redirected_sockets(
     sockets: &MapData,
-    mut on_socket: impl FnMut(ServiceEndpoint, FamilyAndSocketId),
+    mut on_socket: impl FnMut(ServiceEndpoint, SocketIdentity),
 ) -> io::Result<()> {
     let mut attributes = Vec::new();
     let map = sockets.fd().as_fd().as_raw_fd();
@@ -139,7 +136,7 @@ fn list_redirected_sockets(
 
 /// Parses an `inet_diag_msg` into the socket's endpoint and identity. Returns `None` unless the BPF
 /// programs have redirected the socket.
-fn parse_redirected_socket(message: &[u8]) -> Option<(ServiceEndpoint, FamilyAndSocketId)> {
+fn parse_redirected_socket(message: &[u8]) -> Option<(ServiceEndpoint, SocketIdentity)> {
     let (peer, attributes) = (
         sock_diag::read_peer_address(message)?,
         sock_diag::read_attributes(message)?,
@@ -162,8 +159,8 @@ mod tests {
     #[test]
     fn missing_kernel_option_differs_from_a_missing_privilege() {
         let refusal = |number: Errno| Err(NetlinkError::Refused(number.into()));
-        assert!(is_socket_destroy_unsupported(&refusal(Errno::OPNOTSUPP)));
-        assert!(is_socket_destroy_unsupported(&refusal(Errno::NOENT)));
-        assert!(!is_socket_destroy_unsupported(&refusal(Errno::PERM)));
+        assert!(is_destroy_unsupported(&refusal(Errno::OPNOTSUPP)));
+        assert!(is_destroy_unsupported(&refusal(Errno::NOENT)));
+        assert!(!is_destroy_unsupported(&refusal(Errno::PERM)));
     }
 }

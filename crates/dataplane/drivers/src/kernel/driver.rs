@@ -16,8 +16,7 @@ use tracing::{info, warn};
 
 use super::{
     KernelPlaneSettings, KernelRedirectMechanism, KernelStatus, KernelSyncState,
-    attachment::detach_bpf_programs_or_log, balancer::KernelBalancer, closing,
-    host_probe::unreachable_hosts,
+    attachment::detach_or_log, balancer::KernelBalancer, closing, host_probe::unreachable_hosts,
 };
 use proxy::{
     bpf::KernelError,
@@ -29,7 +28,7 @@ use proxy::{
 use routes::RoutingView;
 
 /// Interval between counter reads.
-const BPF_COUNTER_READ_INTERVAL: Duration = Duration::from_secs(5);
+const COUNTER_READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before loading the BPF programs again after the kernel has rejected them. If attaching
 /// failed for any other reason, it is retried at every periodic check, because those reasons are
 /// cheap to test.
@@ -89,7 +88,7 @@ impl KernelPlane {
         self.status.cannot_close = !closing::can_destroy_sockets();
         self.update_bpf_maps(view);
         if let Some(balancer) = &self.balancer {
-            balancer.attachment.detach_other_program_versions();
+            balancer.attachment.detach_other_versions();
         }
     }
 
@@ -100,7 +99,7 @@ impl KernelPlane {
         }
         if self.status.state != KernelSyncState::Unusable {
             // Detach the programs of an earlier agent, which would keep using their last endpoints.
-            detach_bpf_programs_or_log(self.settings.gossip_port);
+            detach_or_log(self.settings.gossip_port);
         }
         self.problem = Some(error.problem());
         self.status = KernelStatus {
@@ -138,7 +137,7 @@ impl KernelPlane {
                 (KernelSyncState::Failed, Some(problem.cause.clone()));
         }
         status.services = balancer.maps.service_count();
-        status.left_to_builtin = Arc::new(balancer.ineligibility_reasons_by_port());
+        status.left_to_builtin = Arc::new(balancer.ineligible_ports());
 
         let lost = self.host_probe.try_join_next().and_then(Result::ok);
         let removed_endpoints = &mut balancer.removed_endpoints;
@@ -150,7 +149,7 @@ impl KernelPlane {
             if !dead.is_empty() && !status.cannot_close {
                 let sockets = balancer.attachment.sockets.clone();
                 self.closing = Some(sys::task::spawn_blocking(move || {
-                    closing::close_connections_to_dead_endpoints(&dead, &sockets);
+                    closing::close_connections_to(&dead, &sockets);
                 }));
             }
         }
@@ -170,8 +169,7 @@ impl DataPlane for KernelPlane {
 
     async fn repair_route_drift(&mut self) -> NextCheckTime {
         let (view, now) = (self.view.clone()?, Instant::now());
-        let is_lost =
-            |balancer: &mut KernelBalancer| !balancer.attachment.are_programs_still_attached();
+        let is_lost = |balancer: &mut KernelBalancer| !balancer.attachment.is_attached();
         if let Some(lost) = self.balancer.take_if(is_lost) {
             warn!(
                 "the kernel's BPF programs or their control group were removed, attaching them again"
@@ -183,9 +181,9 @@ impl DataPlane for KernelPlane {
             self.attach_bpf_programs(&view).await;
         }
         let balancer = self.balancer.as_mut()?;
-        balancer.refresh_host_network_state();
+        balancer.refresh_host_state();
         if self.count_due <= now {
-            self.count_due = now + BPF_COUNTER_READ_INTERVAL;
+            self.count_due = now + COUNTER_READ_INTERVAL;
             self.status.ports = Arc::new(balancer.port_statuses(Protocol::Tcp));
             self.status.udp_ports = Arc::new(balancer.port_statuses(Protocol::Udp));
         }
@@ -202,7 +200,7 @@ impl DataPlane for KernelPlane {
 
     async fn shut_down(self, leaving: bool) {
         if leaving {
-            detach_bpf_programs_or_log(self.settings.gossip_port);
+            detach_or_log(self.settings.gossip_port);
         }
     }
 

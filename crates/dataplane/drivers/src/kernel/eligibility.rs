@@ -61,7 +61,7 @@ pub(super) fn unusable_bind_reason(bind: IpAddr) -> Option<&'static str> {
 ///
 /// # Errors
 /// The reason why the kernel cannot serve the route.
-pub(super) fn endpoint_weights_if_eligible(
+pub(super) fn eligible_weights(
     bind: IpAddr,
     port: u16,
     reserved: &[u16],
@@ -132,14 +132,7 @@ mod tests {
     fn decide(bind: &str, addresses: &[(&str, u8)]) -> Result<usize, KernelRouteIneligibility> {
         let without_acceptor = BTreeSet::from(["10.0.0.9:80".parse().unwrap()]);
         let bind = bind.parse().unwrap();
-        Ok(endpoint_weights_if_eligible(
-            bind,
-            10_000,
-            &[7777],
-            &without_acceptor,
-            &route(addresses),
-        )?
-        .len())
+        Ok(eligible_weights(bind, 10_000, &[7777], &without_acceptor, &route(addresses))?.len())
     }
 
     #[test]
@@ -178,7 +171,7 @@ mod tests {
         }
         let none = BTreeSet::new();
         let fine = route(&[("10.0.0.1:80", 1)]);
-        let own = endpoint_weights_if_eligible(v4.parse().unwrap(), 7777, &[7777], &none, &fine);
+        let own = eligible_weights(v4.parse().unwrap(), 7777, &[7777], &none, &fine);
         assert_eq!(own, Err(KernelRouteIneligibility::Reserved));
     }
 

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use futures_util::future::join_all;
 
-use proxy::lost_host_signs::probe_host_is_unresponsive;
+use proxy::lost_host_signs::is_host_unresponsive;
 
 /// Timeout for probing a host. It leaves time for two lost SYN packets, whose retransmissions take
 /// 3 s.
@@ -18,7 +18,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Returns the hosts that do not respond to a probe of their gossip port.
 pub async fn unreachable_hosts(hosts: BTreeSet<IpAddr>, gossip_port: u16) -> BTreeSet<IpAddr> {
     let tests = hosts.into_iter().map(|host| async move {
-        let is_silent = probe_host_is_unresponsive((host, gossip_port).into(), PROBE_TIMEOUT).await;
+        let is_silent = is_host_unresponsive((host, gossip_port).into(), PROBE_TIMEOUT).await;
         is_silent.then_some(host)
     });
     join_all(tests).await.into_iter().flatten().collect()

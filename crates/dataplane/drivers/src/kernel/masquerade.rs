@@ -25,7 +25,7 @@ use net::linux::nft::{
     },
     managed_table::ReconciledNftTable,
     socket::NftConnection,
-    table::{TableNameAndBindIp, encode_socket_address, read_rules, remove_table},
+    table::{TableSpec, encode_socket_address, read_rules, remove_table},
 };
 use proxy::nft::table_names::table_name;
 
@@ -51,7 +51,7 @@ impl MasqueradeTable {
         let table = masquerade_table_name(gossip_port);
         Self {
             table: ReconciledNftTable::new(
-                TableNameAndBindIp { table, bind },
+                TableSpec { table, bind },
                 ENDPOINT_SET_NAME,
                 write_rules,
             ),
@@ -67,14 +67,14 @@ impl MasqueradeTable {
         }
         let elements = endpoints.map(|endpoint| (encode_socket_address(endpoint), Vec::new()));
         let updated = self.table.set_elements(Some(elements.collect()));
-        if let Err(error) = updated.and_then(|()| self.table.rebuild_if_changed_externally()) {
+        if let Err(error) = updated.and_then(|()| self.table.rebuild_if_changed()) {
             debug!(%error, "cannot translate the source of connections from other networks");
         }
     }
 }
 
 /// Writes the rules of the table.
-fn write_rules(ruleset: &TableNameAndBindIp, batch: &mut Batch) {
+fn write_rules(ruleset: &TableSpec, batch: &mut Batch) {
     ruleset.add_chain(batch, CHAIN_NAME, "nat", 4, 90);
     ruleset.add_set(
         batch,
@@ -82,7 +82,7 @@ fn write_rules(ruleset: &TableNameAndBindIp, batch: &mut Batch) {
         ruleset.socket_address_type(),
         None,
     );
-    let (offset, length) = ruleset.destination_offset_and_length();
+    let (offset, length) = ruleset.destination_field();
     for kind in CONTAINER_INTERFACE_KINDS {
         ruleset.add_rule(batch, CHAIN_NAME, RULE_COMMENT, &|rule| {
             // Match on the kind of the input interface. Packets that this host sends itself have no

@@ -49,8 +49,8 @@ use std::{net::IpAddr, path::PathBuf};
 #[cfg(target_os = "linux")]
 pub use self::{
     attachment::{
-        can_detach_programs, check_can_attach_bpf_programs, detach_bpf_programs_or_log,
-        leftover_programs_warning, try_detach_bpf_programs,
+        can_detach_programs, check_can_attach, detach_or_log, leftover_programs_warning,
+        try_detach_bpf_programs,
     },
     driver::KernelPlane,
 };

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{LocalHost, Service, Snapshot, Status};
+use catalog::{InstanceRecord, LocalHost, Snapshot, Status};
 
 use routes::PortKey;
 
@@ -18,10 +18,10 @@ use routes::PortKey;
 /// address.
 const DEAD_ENDPOINT_TTL: Duration = Duration::from_secs(23 * 3600);
 /// Maximum number of dead endpoints that are remembered. The oldest is evicted first.
-const REMEMBERED_DEAD_ENDPOINTS_MAX: usize = 8192;
+const DEAD_ENDPOINTS_MAX: usize = 8192;
 /// Number of passes that close the connections to a dead endpoint. The second pass catches
 /// connections that were still being opened during the first.
-const CLOSE_ATTEMPTS_PER_DEAD_ENDPOINT: u8 = 2;
+const CLOSE_ATTEMPTS: u8 = 2;
 
 /// Identifies an endpoint: the protocol and service port of its route, and its address.
 pub type ServiceEndpoint = (PortKey, SocketAddr);
@@ -58,10 +58,7 @@ impl RemovedEndpoints {
 
     /// Returns the addresses under which an endpoint may appear in the catalog: `address` itself
     /// and, for an endpoint on this host, the same port at the host's advertised IP address.
-    fn possible_catalog_addresses(
-        &self,
-        address: SocketAddr,
-    ) -> impl Iterator<Item = SocketAddr> + use<> {
+    fn catalog_addresses(&self, address: SocketAddr) -> impl Iterator<Item = SocketAddr> + use<> {
         let advertised = self.advertised.get(&address.ip());
         let advertised = advertised.map(|ip| SocketAddr::new(*ip, address.port()));
         [address].into_iter().chain(advertised)
@@ -79,7 +76,7 @@ impl RemovedEndpoints {
 
     /// Starts tracking the endpoints that an earlier agent left in the BPF maps. The maps do not
     /// record which instances they belong to.
-    pub fn track_inherited_endpoints(
+    pub fn track_inherited(
         &mut self,
         endpoints: BTreeSet<ServiceEndpoint>,
         snapshot: &Snapshot,
@@ -88,7 +85,7 @@ impl RemovedEndpoints {
         let holders = instances_by_address(snapshot);
         for endpoint in endpoints {
             match self
-                .possible_catalog_addresses(endpoint.1)
+                .catalog_addresses(endpoint.1)
                 .find_map(|at| holders.get(&at))
             {
                 Some(instance) => self.track_removed_endpoint(endpoint, instance.clone()),
@@ -115,7 +112,7 @@ impl RemovedEndpoints {
         let ended = self.lingering.iter().filter(|((_, address), instance)| {
             lost_hosts.contains(&address.ip())
                 || !self
-                    .possible_catalog_addresses(*address)
+                    .catalog_addresses(*address)
                     .any(|at| should_keep_connections(snapshot, instance, at))
         });
         for endpoint in ended.map(|(endpoint, _)| *endpoint).collect::<Vec<_>>() {
@@ -123,18 +120,14 @@ impl RemovedEndpoints {
         }
     }
 
-    /// Removes expired dead endpoints, and the oldest above [`REMEMBERED_DEAD_ENDPOINTS_MAX`].
-    pub(super) fn forget_old_dead_endpoints(&mut self, now: Instant) {
+    /// Removes expired dead endpoints, and the oldest above [`DEAD_ENDPOINTS_MAX`].
+    pub(super) fn prune_dead(&mut self, now: Instant) {
         self.dead
             .retain(|_, since| now < *since + DEAD_ENDPOINT_TTL);
-        if self.dead.len() > REMEMBERED_DEAD_ENDPOINTS_MAX {
+        if self.dead.len() > DEAD_ENDPOINTS_MAX {
             let mut dead = Vec::from_iter(std::mem::take(&mut self.dead));
             dead.sort_by_key(|(_, since)| *since);
-            self.dead = dead
-                .into_iter()
-                .rev()
-                .take(REMEMBERED_DEAD_ENDPOINTS_MAX)
-                .collect();
+            self.dead = dead.into_iter().rev().take(DEAD_ENDPOINTS_MAX).collect();
         }
     }
 
@@ -149,7 +142,7 @@ impl RemovedEndpoints {
     }
 
     /// Addresses of the endpoints that have left their route, but whose connections may stay open.
-    pub(super) fn removed_but_kept_open_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(super) fn kept_open_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.lingering.keys().map(|(_, address)| *address)
     }
 
@@ -171,18 +164,17 @@ impl RemovedEndpoints {
     fn mark_dead(&mut self, endpoint: ServiceEndpoint, now: Instant) {
         self.lingering.remove(&endpoint);
         self.dead.insert(endpoint, now);
-        self.closings
-            .insert(endpoint, CLOSE_ATTEMPTS_PER_DEAD_ENDPOINT);
+        self.closings.insert(endpoint, CLOSE_ATTEMPTS);
     }
 }
 
-fn is_alive_or_draining(service: &Service) -> bool {
-    matches!(service.status, Status::Alive | Status::Draining)
+fn is_alive_or_draining(record: &InstanceRecord) -> bool {
+    matches!(record.status, Status::Alive | Status::Draining)
 }
 
-fn public_socket_addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
-    service.public_ports().filter_map(|port| {
-        let ip: IpAddr = Service::port_ip_address(port)?;
+fn public_socket_addresses(record: &InstanceRecord) -> impl Iterator<Item = SocketAddr> {
+    record.public_ports().filter_map(|port| {
+        let ip: IpAddr = InstanceRecord::port_ip_address(port)?;
         Some(SocketAddr::new(ip, port.port))
     })
 }
@@ -195,11 +187,11 @@ fn should_keep_connections(
     (hostname, id): &InstanceKey,
     address: SocketAddr,
 ) -> bool {
-    let service = snapshot.instance_by_host_and_id(hostname, id);
+    let record = snapshot.instance_by_host_and_id(hostname, id);
     !host_has_agent(snapshot, hostname)
-        || service.is_some_and(|service| {
-            is_alive_or_draining(service)
-                && public_socket_addresses(service).any(|own| own == address)
+        || record.is_some_and(|record| {
+            is_alive_or_draining(record)
+                && public_socket_addresses(record).any(|own| own == address)
         })
 }
 
@@ -209,14 +201,14 @@ fn host_has_agent(snapshot: &Snapshot, hostname: &str) -> bool {
 
 /// Maps the address of each instance in the catalog to that instance's host name and ID.
 fn instances_by_address(snapshot: &Snapshot) -> HashMap<SocketAddr, InstanceKey> {
-    let services = snapshot.services();
-    let there = services.filter(|service| {
-        is_alive_or_draining(service) || !host_has_agent(snapshot, &service.hostname)
+    let records = snapshot.instances();
+    let there = records.filter(|record| {
+        is_alive_or_draining(record) || !host_has_agent(snapshot, &record.hostname)
     });
     there
-        .flat_map(|service| {
-            public_socket_addresses(service)
-                .map(|address| (address, (service.hostname.clone(), service.id.clone())))
+        .flat_map(|record| {
+            public_socket_addresses(record)
+                .map(|address| (address, (record.hostname.clone(), record.id.clone())))
         })
         .collect()
 }

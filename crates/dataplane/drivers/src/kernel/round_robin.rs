@@ -23,7 +23,7 @@ pub(super) struct RoundRobinCycle {
 impl RoundRobinCycle {
     /// Builds the cycle. There must be at least one endpoint, and all weights must be at least 1.
     pub(super) fn new(weights: &BTreeMap<SocketAddr, u8>) -> Self {
-        let weights = reduce_weights_to_slot_counts(weights);
+        let weights = slot_counts(weights);
         let mut order: Vec<(u64, SocketAddr)> = weights
             .iter()
             .flat_map(|(address, weight)| {
@@ -48,7 +48,7 @@ impl RoundRobinCycle {
     }
 }
 
-fn reduce_weights_to_slot_counts(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u64> {
+fn slot_counts(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u64> {
     let divisor = weights
         .values()
         .fold(0, |a, b| gcd(a, u64::from(*b)))

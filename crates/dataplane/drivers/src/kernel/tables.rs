@@ -26,9 +26,9 @@ use routes::PortKey;
 const SERVICES_MAP: &str = "services";
 const ROUND_ROBIN_SLOTS_MAP: &str = "turns";
 pub(super) const ENDPOINTS_MAP: &str = "endpoints";
-pub(super) const REDIRECTED_SOCKETS_MAP_NAME: &str = "sockets";
+pub(super) const SOCKETS_MAP_NAME: &str = "sockets";
 pub(super) const CALL_COUNTS_MAP_NAME: &str = "calls";
-pub(super) const OVERFLOW_CALL_COUNTS_MAP_NAME: &str = "overflow_calls";
+pub(super) const OVERFLOW_CALLS_MAP_NAME: &str = "overflow_calls";
 const SOCKET_CALL_KEY_MAP_NAME: &str = "open_calls";
 
 /// Capacities of the BPF maps, in entries. The kernel allocates 16 bytes per entry up front, and
@@ -43,15 +43,15 @@ pub(super) const MAP_CAPACITIES: [(&str, Option<u32>); 7] = [
     (SERVICES_MAP, Some(SERVICES_MAP_CAPACITY)),
     (ROUND_ROBIN_SLOTS_MAP, Some(ROUND_ROBIN_SLOTS_MAP_CAPACITY)),
     (ENDPOINTS_MAP, Some(ENDPOINTS_MAP_CAPACITY)),
-    (REDIRECTED_SOCKETS_MAP_NAME, None),
+    (SOCKETS_MAP_NAME, None),
     (CALL_COUNTS_MAP_NAME, Some(CALLS_MAP_CAPACITY)),
-    (OVERFLOW_CALL_COUNTS_MAP_NAME, Some(SERVICES_MAP_CAPACITY)),
+    (OVERFLOW_CALLS_MAP_NAME, Some(SERVICES_MAP_CAPACITY)),
     (SOCKET_CALL_KEY_MAP_NAME, None),
 ];
 
 /// How long a service's old round-robin slots stay in the BPF map after an update has replaced
 /// them.
-const OLD_ROUND_ROBIN_SLOTS_TTL: Duration = Duration::from_secs(1);
+const OLD_SLOTS_TTL: Duration = Duration::from_secs(1);
 /// Map update flags: insert or overwrite, and insert only.
 const BPF_ANY: u64 = 0;
 const BPF_NOEXIST: u64 = 1;
@@ -61,7 +61,7 @@ type EncodedServiceMapKey = [u8; 4];
 /// `struct service` in `program.c`.
 type EncodedServiceMapValue = [u8; 24];
 /// Offset of `is_host_only` in `struct service`.
-const IS_HOST_ONLY_FIELD_OFFSET: usize = 16;
+const IS_HOST_ONLY_OFFSET: usize = 16;
 /// `struct turn` in `program.c`: the key of one round-robin slot.
 type RoundRobinSlotKey = [u8; 16];
 /// `struct endpoint` in `program.c`.
@@ -161,8 +161,7 @@ impl BpfMaps {
             current.insert(generation);
         }
         let keys = self.slots.keys()?;
-        let is_orphan =
-            |key: &&RoundRobinSlotKey| !current.contains(&generation_from_round_robin_key(key));
+        let is_orphan = |key: &&RoundRobinSlotKey| !current.contains(&slot_generation(key));
         for key in keys.iter().filter(is_orphan) {
             self.slots.remove(key)?;
         }
@@ -223,7 +222,7 @@ impl BpfMaps {
             is_host_only,
         };
         if let Some(before) = self.written.insert(port, service) {
-            self.clean_up_replaced_service(port, before)?;
+            self.clean_up_replaced(port, before)?;
         }
         Ok(true)
     }
@@ -262,7 +261,7 @@ impl BpfMaps {
             ignore_missing_entry(self.services.remove(&service_key(port)))?;
         }
         match self.written.remove(&port) {
-            Some(before) => self.clean_up_replaced_service(port, before),
+            Some(before) => self.clean_up_replaced(port, before),
             None => Ok(()),
         }
     }
@@ -270,7 +269,7 @@ impl BpfMaps {
     /// Cleans up after a service's entry has been replaced: removes the endpoints that the service
     /// no longer has. The old round-robin slots are only queued for removal, as BPF programs may
     /// still read them.
-    fn clean_up_replaced_service(
+    fn clean_up_replaced(
         &mut self,
         port: PortKey,
         before: WrittenServiceMapEntry,
@@ -302,14 +301,11 @@ impl BpfMaps {
         Ok(())
     }
 
-    /// Removes the round-robin slots that an update replaced at least [`OLD_ROUND_ROBIN_SLOTS_TTL`]
+    /// Removes the round-robin slots that an update replaced at least [`OLD_SLOTS_TTL`]
     /// ago.
-    pub(super) fn remove_expired_round_robin_slots(
-        &mut self,
-        now: Instant,
-    ) -> Result<(), MapError> {
+    pub(super) fn remove_expired_slots(&mut self, now: Instant) -> Result<(), MapError> {
         while let Some(&(since, generation, count)) = self.retired.front()
-            && now.saturating_duration_since(since) >= OLD_ROUND_ROBIN_SLOTS_TTL
+            && now.saturating_duration_since(since) >= OLD_SLOTS_TTL
         {
             self.retired.pop_front();
             self.remove_round_robin_slots(generation, count)?;
@@ -374,7 +370,7 @@ fn encode_service(
     value[..8].copy_from_slice(&generation.to_ne_bytes());
     value[8..12].copy_from_slice(&slot_count.to_ne_bytes());
     value[12..16].copy_from_slice(&next.to_ne_bytes());
-    value[IS_HOST_ONLY_FIELD_OFFSET] = is_host_only.into();
+    value[IS_HOST_ONLY_OFFSET] = is_host_only.into();
     value
 }
 
@@ -387,7 +383,7 @@ fn decode_service(value: &EncodedServiceMapValue) -> (u64, usize, bool) {
     (
         u64::from_ne_bytes(generation),
         slot_count,
-        value[IS_HOST_ONLY_FIELD_OFFSET] != 0,
+        value[IS_HOST_ONLY_OFFSET] != 0,
     )
 }
 
@@ -399,7 +395,7 @@ fn round_robin_slot_key(generation: u64, number: usize) -> RoundRobinSlotKey {
     key
 }
 
-fn generation_from_round_robin_key(key: &RoundRobinSlotKey) -> u64 {
+fn slot_generation(key: &RoundRobinSlotKey) -> u64 {
     key.first_chunk().copied().map_or(0, u64::from_ne_bytes)
 }
 
@@ -489,7 +485,7 @@ pub(super) mod tests {
         assert!(!tables.set_service(web, &[], false).unwrap());
         // The previous generation's slot occupies the map until it expires.
         tables
-            .remove_expired_round_robin_slots(Instant::now() + OLD_ROUND_ROBIN_SLOTS_TTL)
+            .remove_expired_slots(Instant::now() + OLD_SLOTS_TTL)
             .unwrap();
         assert!(tables.set_service(web, &[at(2), at(3)], false).unwrap());
         assert_eq!(tables.services.keys().unwrap().len(), 2);
@@ -510,9 +506,6 @@ pub(super) mod tests {
         assert_eq!(value[..8], [7, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(value[8..16], [3, 0, 0, 0, 1, 0, 0, 0]);
         assert_eq!(decode_service(&value), (7, 3, true));
-        assert_eq!(
-            generation_from_round_robin_key(&round_robin_slot_key(7, 3)),
-            7
-        );
+        assert_eq!(slot_generation(&round_robin_slot_key(7, 3)), 7);
     }
 }

@@ -10,7 +10,7 @@ use catalog::LocalHost;
 use routes::{InterceptionMode, PortMap, PortProxyPlacement, Route, Routes, RoutingView};
 use tokio::{sync::watch, time::timeout};
 
-use super::OLD_AND_NEW_PLANE_OVERLAP_TIME;
+use super::HANDOVER_OVERLAP;
 use crate::kinds::BuiltinProxyPortScope;
 use proxy::{
     builtin::BuiltinPlane,
@@ -19,7 +19,7 @@ use proxy::{
 
 /// Maximum time that a route update is withheld from HAProxy or Envoy while the built-in proxy
 /// takes over a port. Changes to all other ports in HAProxy or Envoy are delayed for that time too.
-const BUILTIN_PORT_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
+const PORT_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Converts a route that HAProxy or Envoy serves into a route for the built-in proxy, marked so
 /// that the proxy does not bind the port.
@@ -107,11 +107,7 @@ impl<P: DataPlane> FallbackPlane<P> {
             let own = routes.by_port.get(&port).cloned();
             let other = || {
                 route.map(|route| {
-                    to_non_listening_route(
-                        route,
-                        predecessor.interception_mode_of_port(port),
-                        &view.host,
-                    )
+                    to_non_listening_route(route, predecessor.interception_mode(port), &view.host)
                 })
             };
             match own.or_else(other) {
@@ -122,7 +118,7 @@ impl<P: DataPlane> FallbackPlane<P> {
         self.last_input_routes = view.routes.by_port.clone();
         routes.by_port = self.last_sent_routes.clone();
         self.proxy
-            .apply_routing_view(&RoutingView::from_routes_without_catalog(routes))
+            .apply_routing_view(&RoutingView::from_routes(routes))
             .await
     }
 
@@ -191,7 +187,7 @@ impl<P: DataPlane> DataPlane for FallbackPlane<P> {
 /// Returns the route channel for HAProxy or Envoy, and the task that forwards route updates into
 /// it. An update that moves a port to the built-in proxy is held back until that proxy has applied
 /// it. The proxy can serve the port without binding it, so the port is never left unserved.
-pub fn hold_routes_until_builtin_applies(
+pub fn hold_routes_for_builtin(
     planes: &DataPlaneRunner,
 ) -> (DataPlaneRunner, impl Future<Output = Option<()>> + use<>) {
     let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("", "")));
@@ -205,7 +201,7 @@ pub fn hold_routes_until_builtin_applies(
             // Also delay the very first routes for HAProxy or Envoy, because an earlier agent's
             // built-in proxy may still have the ports bound.
             let is_first = before.number == 0 && view.routes.number != 0;
-            let takes_port = moves_port_to_builtin_proxy(&before, &view.routes);
+            let takes_port = moves_port_to_builtin(&before, &view.routes);
             if is_first || takes_port {
                 source.ports_released.cancelled().await;
                 let is_served = |name: &str, report: &PlaneReport| {
@@ -213,14 +209,14 @@ pub fn hold_routes_until_builtin_applies(
                 };
                 drop(
                     timeout(
-                        BUILTIN_PORT_TAKEOVER_TIMEOUT,
-                        source.reports.wait_until_all_reports_match(is_served),
+                        PORT_TAKEOVER_TIMEOUT,
+                        source.reports.wait_until_all(is_served),
                     )
                     .await,
                 );
             }
             if takes_port {
-                tokio::time::sleep(OLD_AND_NEW_PLANE_OVERLAP_TIME).await;
+                tokio::time::sleep(HANDOVER_OVERLAP).await;
             }
             views_tx.send_replace(view);
         }
@@ -235,7 +231,7 @@ pub fn hold_routes_until_builtin_applies(
 /// Whether `new` moves a TCP port from HAProxy or Envoy to the built-in proxy, by redirecting the
 /// port's connections. If `old` predates the agent's first routes, HAProxy or Envoy may have been
 /// serving any port, so every redirected port counts.
-fn moves_port_to_builtin_proxy(old: &Routes, new: &Routes) -> bool {
+fn moves_port_to_builtin(old: &Routes, new: &Routes) -> bool {
     let was_direct = |port| {
         old.by_port
             .get(port)
@@ -243,7 +239,7 @@ fn moves_port_to_builtin_proxy(old: &Routes, new: &Routes) -> bool {
     };
     let mut routes = new.by_port.iter().filter(|_| old.number != new.number);
     routes.any(|(port, route)| {
-        route.placement.interception_mode_without_bpf() == Some(InterceptionMode::Redirected)
+        route.placement.mode_without_bpf() == Some(InterceptionMode::Redirected)
             && (old.number == 0 || was_direct(port))
     })
 }
@@ -308,7 +304,7 @@ mod tests {
             planes.reports.publish(BuiltinPlane::NAME, report);
         };
         serve(0);
-        let (mut other, forward) = hold_routes_until_builtin_applies(&planes);
+        let (mut other, forward) = hold_routes_for_builtin(&planes);
         tokio::spawn(forward);
         // Port, its placement, milliseconds until the built-in proxy serves it and until the other
         // one gets the view.
@@ -326,7 +322,7 @@ mod tests {
                 placement,
                 ..Route::default()
             };
-            views_tx.send_replace(RoutingView::from_routes_without_catalog(Routes {
+            views_tx.send_replace(RoutingView::from_routes(Routes {
                 by_port: [(port, Arc::new(route))].into(),
                 number,
                 ..Routes::default()
@@ -368,7 +364,7 @@ mod tests {
             ..Routes::default()
         };
         fallback
-            .apply_routing_view(&RoutingView::from_routes_without_catalog(routes.clone()))
+            .apply_routing_view(&RoutingView::from_routes(routes.clone()))
             .await;
         fallback.repair_route_drift().await;
         assert_eq!(served(&fallback), 6);
@@ -376,7 +372,7 @@ mod tests {
         routes.udp.insert(25_514, Arc::default());
         routes.number = 7;
         fallback
-            .apply_routing_view(&RoutingView::from_routes_without_catalog(routes))
+            .apply_routing_view(&RoutingView::from_routes(routes))
             .await;
         assert_eq!(served(&fallback), 7);
         let listen = status_rx.borrow().udp[&25_514].listen.clone();
@@ -414,7 +410,7 @@ mod tests {
                 ..Routes::default()
             };
             fallback
-                .apply_routing_view(&RoutingView::from_routes_without_catalog(routes))
+                .apply_routing_view(&RoutingView::from_routes(routes))
                 .await;
             assert_eq!(
                 std::net::TcpListener::bind(address).is_ok(),

@@ -26,7 +26,7 @@ use crate::haproxy::{
 
 /// Timeout for HAProxy to close its ports, and the interval at which that is polled.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-const PORT_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const PORT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum size of a leftover HAProxy's configuration file, in bytes. A HAProxy with a larger file
 /// is not recognised as a leftover.
 const HAPROXY_CONFIG_BYTES_MAX: u64 = 64 << 20;
@@ -45,7 +45,7 @@ pub(super) fn stop_leftover_processes(config: &HaproxyConfig, uses_haproxy: bool
         signals::soft_stop(pid);
         let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
         while check_can_bind(SocketAddr::new(bind, port)).is_err() && Instant::now() < deadline {
-            std::thread::sleep(PORT_RELEASE_POLL_INTERVAL);
+            std::thread::sleep(PORT_POLL_INTERVAL);
         }
     }
 }
@@ -105,7 +105,7 @@ fn find_leftovers(
             is_reloaded || used.pids().contains(&pid)
         });
         if !is_used {
-            let port = last_port_if_leftover_haproxy(pid, &arguments, config, bind);
+            let port = last_port_if_leftover(pid, &arguments, config, bind);
             leftovers.extend(port.map(|port| (pid, port)));
         }
     }
@@ -114,7 +114,7 @@ fn find_leftovers(
 
 /// If the process is a HAProxy that an agent left behind, returns the last port that its
 /// configuration binds at the bind address.
-fn last_port_if_leftover_haproxy(
+fn last_port_if_leftover(
     pid: Pid,
     arguments: &[String],
     config: &HaproxyConfig,

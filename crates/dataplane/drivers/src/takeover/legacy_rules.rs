@@ -84,7 +84,7 @@ impl LegacyNatTable {
         let drained = leaving.run_until_cancelled(async {
             ready.cancelled().await;
             disable_nat_in_table(&table).map_err(io::Error::other)?;
-            self.wait_until_connections_close(&views_rx).await
+            self.wait_until_unused(&views_rx).await
         });
         let drained = drained.await.unwrap_or(Ok(()));
         match drained.and_then(|()| remove_table(&table).map_err(io::Error::other)) {
@@ -99,7 +99,7 @@ impl LegacyNatTable {
     }
 
     /// Waits until no connection needs the table. Ends the connections to dead endpoints meanwhile.
-    async fn wait_until_connections_close(
+    async fn wait_until_unused(
         &self,
         views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> io::Result<()> {
@@ -109,11 +109,7 @@ impl LegacyNatTable {
                 .await;
             let snapshot = views_rx.borrow().catalog.clone();
             let mut removed_endpoints = RemovedEndpoints::default();
-            removed_endpoints.track_inherited_endpoints(
-                self.endpoints.clone(),
-                &snapshot,
-                Instant::now(),
-            );
+            removed_endpoints.track_inherited(self.endpoints.clone(), &snapshot, Instant::now());
             let hosts = removed_endpoints.hosts_without_agent(&snapshot);
             let lost = unreachable_hosts(hosts, self.gossip_port).await;
             removed_endpoints.mark_dead_endpoints(&snapshot, &lost, Instant::now());

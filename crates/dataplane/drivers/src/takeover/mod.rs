@@ -44,7 +44,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub use self::fallback::{FallbackPlane, hold_routes_until_builtin_applies};
+pub use self::fallback::{FallbackPlane, hold_routes_for_builtin};
 #[cfg(target_os = "linux")]
 pub use self::legacy_rules::LegacyNatTable;
 use crate::{
@@ -55,13 +55,13 @@ use proxy::plane::{DataPlaneRunner, PlaneReport, PreviousProxy};
 
 /// How long to wait for the data plane to serve the first routes. Afterwards the agent counts as
 /// ready anyway; the data plane has logged its error by then.
-const FIRST_ROUTES_SERVED_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the old and the new data plane both serve a port during a handover. The old one accepts
 /// its last clients meanwhile. The new one gets time to start listeners that it has already
 /// reported as ready.
-const OLD_AND_NEW_PLANE_OVERLAP_TIME: Duration = Duration::from_millis(250);
+const HANDOVER_OVERLAP: Duration = Duration::from_millis(250);
 /// Interval of the attempts to detach BPF programs.
-const BPF_DETACH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const DETACH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Moves the service ports from an earlier agent's data planes to this agent's data planes at
 /// startup.
@@ -109,11 +109,7 @@ impl StartupPortTakeover {
             !report.delays_readiness(first) || report.error.is_some()
         };
         // Continue even if a data plane is not ready in time, since the rest of the agent works.
-        let _ = timeout(
-            FIRST_ROUTES_SERVED_TIMEOUT,
-            reports.wait_until_all_reports_match(is_settled),
-        )
-        .await;
+        let _ = timeout(FIRST_ROUTES_TIMEOUT, reports.wait_until_all(is_settled)).await;
         if !must_stop_haproxy_first {
             self.stop_leftover_haproxy();
         }
@@ -123,7 +119,7 @@ impl StartupPortTakeover {
         // serve clients until the proxy had opened all ports.
         let ((), ended) = tokio::join!(
             self.detach_bpf_with_retries(),
-            self.release_ports_held_by_builtin(first)
+            self.release_builtin_ports(first)
         );
         ended
     }
@@ -134,7 +130,7 @@ impl StartupPortTakeover {
         let mut reporter = ProblemReporter::default();
         while let Err(problem) = self.detach_bpf_programs() {
             reporter.replace_problems([problem]);
-            sleep(BPF_DETACH_RETRY_INTERVAL).await;
+            sleep(DETACH_RETRY_INTERVAL).await;
         }
     }
 
@@ -144,7 +140,7 @@ impl StartupPortTakeover {
     ///
     /// There is no timeout: the built-in proxy keeps serving if HAProxy fails, Envoy has not
     /// started, or another process has the port.
-    async fn release_ports_held_by_builtin(&self, routes_version: u64) -> Option<()> {
+    async fn release_builtin_ports(&self, routes_version: u64) -> Option<()> {
         let PreviousProxy::Running(mut kept_ports) = self.predecessor_tx.borrow().clone() else {
             return Some(());
         };
@@ -159,7 +155,7 @@ impl StartupPortTakeover {
                 reports_rx.changed().await.ok()?;
                 continue;
             }
-            sleep(OLD_AND_NEW_PLANE_OVERLAP_TIME).await;
+            sleep(HANDOVER_OVERLAP).await;
             kept_ports.retain(|port, _| !is_served(port));
             self.predecessor_tx
                 .send_replace(PreviousProxy::Running(kept_ports.clone()));

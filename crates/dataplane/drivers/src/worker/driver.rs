@@ -51,7 +51,7 @@ const WORKER_RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 /// passed.
 const WORKER_EXIT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of bytes of a failed worker's stderr to include in the error.
-const CAPTURED_STDERR_BYTES_MAX: u64 = 4096;
+const STDERR_BYTES_MAX: u64 = 4096;
 
 /// Error of finding or starting a worker.
 #[derive(Debug, thiserror::Error)]
@@ -268,20 +268,20 @@ impl WorkerPlane {
 
     async fn connect(&mut self) -> WorkerConnectionState {
         let settings = &self.settings;
-        match connect_to_or_start_worker(settings).await {
+        match connect_or_start(settings).await {
             Ok(stream) => {
                 self.has_connected = true;
                 let (from, to) = stream.into_split();
                 let (status_tx, status_rx) = watch::channel(Arc::default());
                 let hang = Problem::failed(BuiltinPlane::NAME, "the proxy process hangs");
-                let (counters, requests_rx, replies) =
+                let (counters, requests_rx, samples_tx) =
                     RemoteCallCounters::new("the proxy process", with_hung_worker_remedy(hang));
                 self.counters = Some(Arc::new(counters));
                 let receiver = sys::task::spawn(receive_worker_messages(
                     from,
                     self.write_log,
                     status_tx,
-                    replies,
+                    samples_tx,
                 ));
                 WorkerConnectionState::Up(WorkerConnection {
                     to,
@@ -324,7 +324,7 @@ impl WorkerPlane {
 
 /// Finds the worker process that an earlier agent left running, and returns its open ports. If
 /// `is_needed` is false, stops that worker instead.
-pub async fn find_or_stop_previous_worker(gossip_port: u16, is_needed: bool) -> PreviousProxy {
+pub async fn find_or_stop_previous(gossip_port: u16, is_needed: bool) -> PreviousProxy {
     if !is_needed {
         stop_previous_worker(gossip_port).await;
         return PreviousProxy::Absent;
@@ -393,9 +393,7 @@ async fn apply_next_status_change(
 }
 
 /// Connects to a worker with these settings: the running one, or a new one.
-async fn connect_to_or_start_worker(
-    settings: &WorkerSettings,
-) -> Result<UnixStream, WorkerConnectError> {
+async fn connect_or_start(settings: &WorkerSettings) -> Result<UnixStream, WorkerConnectError> {
     let name = socket::control_socket_name(settings.gossip_port);
     match socket::connect(&name) {
         Ok(stream) => {
@@ -471,14 +469,14 @@ enum WorkerStartMode {
 async fn start_worker(
     settings: &WorkerSettings,
     stdin: OwnedFd,
-    role: WorkerStartMode,
+    start_mode: WorkerStartMode,
 ) -> Result<(), WorkerConnectError> {
     let mut command = Command::new(OWN_EXECUTABLE);
     command.arg0("sidecar").arg("proxy-worker").args([
         "--settings",
         &serde_json::to_string(settings).map_err(io::Error::from)?,
     ]);
-    if matches!(role, WorkerStartMode::Successor) {
+    if matches!(start_mode, WorkerStartMode::Successor) {
         command.arg("--succeed");
     }
     if exits_with_parent() {
@@ -497,7 +495,7 @@ async fn start_worker(
     // its failure.
     let mut error_output = String::new();
     if let Some(stderr) = child.stderr.take() {
-        let mut stderr = stderr.take(CAPTURED_STDERR_BYTES_MAX);
+        let mut stderr = stderr.take(STDERR_BYTES_MAX);
         let outcome = timeout(
             WORKER_START_TIMEOUT,
             stderr.read_to_string(&mut error_output),
@@ -507,7 +505,7 @@ async fn start_worker(
             // Kill the worker only if it is not replacing another one. A successor may be about to
             // receive the previous worker's listening sockets, and killing it would close those
             // ports.
-            if matches!(role, WorkerStartMode::Fresh) {
+            if matches!(start_mode, WorkerStartMode::Fresh) {
                 child.kill().await?;
             }
             return Err(WorkerConnectError::Timeout);
@@ -525,7 +523,7 @@ async fn receive_worker_messages(
     mut from: OwnedReadHalf,
     write_log: fn(&str),
     status_tx: watch::Sender<Arc<BuiltinProxyStatus>>,
-    replies: CallSampleSender,
+    samples_tx: CallSampleSender,
 ) -> io::Error {
     loop {
         match read(&mut from).await {
@@ -533,7 +531,7 @@ async fn receive_worker_messages(
                 status_tx.send_modify(|status| change.apply(Arc::make_mut(status)));
             }
             Ok(FromWorker::Log(line)) => write_log(&line),
-            Ok(FromWorker::Calls(calls)) => replies.send_call_counts_sample(calls),
+            Ok(FromWorker::Calls(calls)) => samples_tx.send_call_counts_sample(calls),
             Ok(FromWorker::Hello(_) | FromWorker::HandOver(_)) => {}
             Err(error) => return error,
         }

@@ -35,11 +35,11 @@ use proxy::builtin::TunnelAcceptor;
 /// Interval between attempts to open, or connect to, the socket over which replaced workers learn
 /// about expelled hosts and expired guests. Guest invitations are checked for expiry at the same
 /// interval.
-const RETRY_AND_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long after this worker's start the previous worker may still hold the socket named by
 /// [`revocation_socket_name`]. If binding it still fails after that, an unrelated process is
 /// assumed to have taken the name.
-const PREDECESSOR_SOCKET_RELEASE_WAIT: Duration = Duration::from_secs(5);
+const SOCKET_RELEASE_WAIT: Duration = Duration::from_secs(5);
 
 fn revocation_socket_name(gossip_port: u16) -> String {
     format!("sidecar-exclusions-{gossip_port}")
@@ -52,10 +52,10 @@ pub(super) async fn receive_peer_revocations(gossip_port: u16, acceptor: TunnelA
         let stream = socket::connect(&revocation_socket_name(gossip_port)).ok();
         if let Some(Ok(mut stream)) = stream.map(UnixStream::from_std) {
             while let Ok(trust) = read(&mut stream).await {
-                acceptor.close_tunnels_of_revoked_peers(&trust);
+                acceptor.close_revoked_tunnels(&trust);
             }
         }
-        sleep(RETRY_AND_EXPIRY_POLL_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) async fn receive_peer_revocations(gossip_port: u16, acceptor: TunnelA
 ///
 /// Call this function before the first route update, while `views_rx` still holds the routes
 /// inherited from the previous worker.
-pub(super) fn revoke_peers_in_old_workers(
+pub(super) fn revoke_in_old_workers(
     gossip_port: u16,
     mut views_rx: watch::Receiver<Arc<RoutingView>>,
     end: CancellationToken,
@@ -87,7 +87,7 @@ pub(super) fn revoke_peers_in_old_workers(
             if let Some(excluded) =
                 admitted.remove_revoked_peers(&tunnels.trust, SystemTime::now().into())
             {
-                let search = WorkerScanForRevokedTunnels {
+                let search = OldWorkerScan {
                     gossip_port,
                     peer_ports: match excluded {
                         RevokedPeerKind::Host => peer_ports.clone(),
@@ -95,21 +95,19 @@ pub(super) fn revoke_peers_in_old_workers(
                         // outgoing tunnels to look for.
                         RevokedPeerKind::Guest => BTreeSet::new(),
                     },
-                    can_notify: listener.is_some()
-                        || started.elapsed() < PREDECESSOR_SOCKET_RELEASE_WAIT,
+                    can_notify: listener.is_some() || started.elapsed() < SOCKET_RELEASE_WAIT,
                 };
-                run_blocking_work(move || search.stop_workers_unable_to_revoke_peers()).await;
+                run_blocking_work(move || search.stop_legacy_workers()).await;
             }
-            let accepting = async {
-                Some(socket::accept_from_own_user_or_root(listener.as_ref()?, &mut failure).await)
-            };
+            let accepting =
+                async { Some(socket::accept_trusted(listener.as_ref()?, &mut failure).await) };
             tokio::select! {
                 () = end.cancelled() => return,
                 Some(stream) = accepting => {
                     sys::task::spawn(send_peer_revocations(stream, views_rx.clone(), end.clone()));
                 }
                 Ok(()) = views_rx.changed() => {}
-                () = sleep(RETRY_AND_EXPIRY_POLL_INTERVAL), if listener.is_none() || admitted.has_guests() => {}
+                () = sleep(POLL_INTERVAL), if listener.is_none() || admitted.has_guests() => {}
             }
         }
     }
@@ -217,7 +215,7 @@ impl InheritedTunnelPeerTrust {
 /// Parameters for finding the replaced workers that must be stopped when a host or guest loses its
 /// tunnel access. These workers may have a tunnel to that peer, but cannot be told to close it.
 #[derive(Debug)]
-struct WorkerScanForRevokedTunnels {
+struct OldWorkerScan {
     gossip_port: u16,
     /// Ports on which other hosts accept tunnels. A connection to one of them counts as an outgoing
     /// tunnel.
@@ -227,23 +225,20 @@ struct WorkerScanForRevokedTunnels {
     can_notify: bool,
 }
 
-impl WorkerScanForRevokedTunnels {
+impl OldWorkerScan {
     /// Stops each replaced worker that has open tunnels but cannot be told that a host or guest has
     /// lost its access. Blocks, as it scans all processes.
-    fn stop_workers_unable_to_revoke_peers(&self) {
+    fn stop_legacy_workers(&self) {
         let is_tunnel = |(local, remote): &(u16, u16)| {
             *local == self.gossip_port || self.peer_ports.contains(remote)
         };
         let untold = |process: &u32| {
             *process != std::process::id()
                 && fs::read(format!("/proc/{process}/cmdline"))
-                    .is_ok_and(|command| self.is_worker_without_revocation_support(&command))
+                    .is_ok_and(|command| self.is_legacy_worker(&command))
         };
         for process in process_ids().filter(untold) {
-            if !connections::connection_ports_of_process(process)
-                .iter()
-                .any(is_tunnel)
-            {
+            if !connections::connection_ports(process).iter().any(is_tunnel) {
                 continue;
             }
             let Some(pid) = Pid::from_raw(process.cast_signed()) else {
@@ -265,7 +260,7 @@ impl WorkerScanForRevokedTunnels {
 
     /// Whether a NUL-separated command line belongs to a worker of this agent that cannot be told
     /// when a host or guest loses its tunnel access.
-    fn is_worker_without_revocation_support(&self, command: &[u8]) -> bool {
+    fn is_legacy_worker(&self, command: &[u8]) -> bool {
         let Some(rest) = command.strip_prefix(b"sidecar\0proxy-worker\0--settings\0") else {
             return false;
         };
@@ -342,13 +337,13 @@ mod tests {
     #[test]
     fn workers_are_recognised_by_their_settings() {
         let is_untold = |settings: &str, can_tell| {
-            let search = WorkerScanForRevokedTunnels {
+            let search = OldWorkerScan {
                 gossip_port: 7946,
                 peer_ports: BTreeSet::new(),
                 can_notify: can_tell,
             };
             let command = format!("sidecar\0proxy-worker\0--settings\0{settings}\0--succeed\0");
-            search.is_worker_without_revocation_support(command.as_bytes())
+            search.is_legacy_worker(command.as_bytes())
         };
         let current = r#"{"gossip_port":7946,"follows_exclusions":true}"#;
         assert!(is_untold(r#"{"gossip_port":7946}"#, true));

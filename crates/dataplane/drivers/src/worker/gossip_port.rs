@@ -8,7 +8,7 @@
 //!
 //! An older agent, or Go Sidecar, cannot start while the worker holds the port. So only a host that
 //! expects tunnels shares the listener, and the worker keeps it for at most
-//! [`LISTENER_HOLD_TIME_WITHOUT_AGENT`].
+//! [`LISTENER_HOLD_TIME`].
 //!
 //! The tunnel keys normally come with the routes. A restarted agent learns of key changes before it
 //! has routes, so until then it sends the keys over this socket.
@@ -43,14 +43,14 @@ use net::linux::unix_socket::{receive_descriptors, send_descriptors};
 
 /// How long a worker keeps accepting tunnels on the gossip port after its agent has exited. By the
 /// end of this time, other hosts have declared this host dead.
-const LISTENER_HOLD_TIME_WITHOUT_AGENT: Duration = Duration::from_secs(120);
+const LISTENER_HOLD_TIME: Duration = Duration::from_secs(120);
 /// How long the agent waits for a worker's message, and how long an accepted tunnel waits for a
 /// worker to start.
 const WORKER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum and maximum delay before retrying one of these operations: connecting to the worker,
 /// opening the worker's socket, or accepting a connection.
-const WORKER_SOCKET_RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
-const WORKER_SOCKET_RETRY_BACKOFF_MAX: Duration = Duration::from_millis(200);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GossipPortMessage {
@@ -107,10 +107,7 @@ impl WorkerGossipPortSharing {
             is_shared: false,
             keys: Vec::new(),
             sent_keys: Vec::new(),
-            retries: Backoff::new(
-                WORKER_SOCKET_RETRY_BACKOFF_MIN,
-                WORKER_SOCKET_RETRY_BACKOFF_MAX,
-            ),
+            retries: Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX),
         };
         (port, listener)
     }
@@ -127,10 +124,7 @@ impl WorkerGossipPortSharing {
         let mut waiting: Option<(TcpStream, Instant)> = None;
         loop {
             let tunnel = waiting.as_ref().map(|(tunnel, _)| tunnel);
-            let retry = self
-                .sync_listener_and_keys_to_worker(&listener, tunnel)
-                .await
-                .err();
+            let retry = self.sync_worker(&listener, tunnel).await.err();
             if retry.is_none() {
                 waiting = None;
             } else if tunnels_rx.is_closed() {
@@ -162,7 +156,7 @@ impl WorkerGossipPortSharing {
                     }
                 }
                 // The worker sends nothing more, so this returns only on disconnect.
-                Some(_) = async { Some(receive_byte_and_descriptor(self.worker.as_ref()?).await) } => self.worker = None,
+                Some(_) = async { Some(receive_message(self.worker.as_ref()?).await) } => self.worker = None,
                 () = sys::task::sleep_until_or_forever(retry) => {}
             }
         }
@@ -174,7 +168,7 @@ impl WorkerGossipPortSharing {
     ///
     /// # Errors
     /// If the worker cannot be reached. The error is the time at which to retry.
-    async fn sync_listener_and_keys_to_worker(
+    async fn sync_worker(
         &mut self,
         listener: &StdTcpListener,
         tunnel: Option<&TcpStream>,
@@ -202,9 +196,7 @@ impl WorkerGossipPortSharing {
                 }
             }
         };
-        let sent = self
-            .send_listener_keys_and_tunnel(&worker, listener, tunnel)
-            .await;
+        let sent = self.send_pending(&worker, listener, tunnel).await;
         if sent.is_err() {
             return Err(self.retries.schedule_next_attempt());
         }
@@ -217,7 +209,7 @@ impl WorkerGossipPortSharing {
 
     /// Sends the worker what it lacks: the gossip port's listener or the order to close it, any new
     /// tunnel keys, and the accepted connection `tunnel`.
-    async fn send_listener_keys_and_tunnel(
+    async fn send_pending(
         &self,
         worker: &UnixStream,
         listener: &StdTcpListener,
@@ -257,7 +249,7 @@ fn write_keys_to_pipe(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
 
 /// Returns whether a worker is the likely reason why the gossip port cannot be bound for TCP. That
 /// is the case if a worker is running and the port is free for UDP.
-pub fn is_gossip_port_bound_by_worker(address: SocketAddr) -> bool {
+pub fn is_bound_by_worker(address: SocketAddr) -> bool {
     std::net::UdpSocket::bind(address).is_ok() && socket::is_worker_running(address.port())
 }
 
@@ -268,11 +260,8 @@ async fn connect_to_worker(port: u16) -> io::Result<(UnixStream, Option<StdTcpLi
     )?;
     let mut listener = None;
     loop {
-        let (byte, descriptor) = timeout(
-            WORKER_RESPONSE_TIMEOUT,
-            receive_byte_and_descriptor(&worker),
-        )
-        .await??;
+        let (byte, descriptor) =
+            timeout(WORKER_RESPONSE_TIMEOUT, receive_message(&worker)).await??;
         if byte == GossipPortMessage::NoListener as u8 {
             return Ok((worker, listener));
         }
@@ -287,10 +276,7 @@ pub(super) async fn receive_tunnels_and_keys(
     acceptor: TunnelAcceptor,
     set_keys: impl Fn(Vec<TunnelKey>),
 ) {
-    let mut retries = Backoff::new(
-        WORKER_SOCKET_RETRY_BACKOFF_MIN,
-        WORKER_SOCKET_RETRY_BACKOFF_MAX,
-    );
+    let mut retries = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
     // Retry, as the previous worker holds the socket for a moment after the handover.
     let agent_listener = loop {
         match socket::listen(&tunnel_socket_name(port)).and_then(socket::into_tokio_listener) {
@@ -303,8 +289,8 @@ pub(super) async fn receive_tunnels_and_keys(
     loop {
         let agent = tokio::select! {
             biased;
-            agent = socket::accept_from_own_user_or_root(&agent_listener, &mut failure) => agent,
-            Some(()) = accept_tunnels_without_agent(&mut listener, &acceptor) => continue,
+            agent = socket::accept_trusted(&agent_listener, &mut failure) => agent,
+            Some(()) = accept_without_agent(&mut listener, &acceptor) => continue,
         };
         // Serving one agent at a time is enough: only one agent runs at a time, and its connection
         // closes when it exits.
@@ -329,7 +315,7 @@ async fn serve_agent_connection(
     *listener = None;
     send(agent, GossipPortMessage::NoListener, None).await?;
     loop {
-        match receive_byte_and_descriptor(agent).await? {
+        match receive_message(agent).await? {
             (byte, Some(tunnel)) if byte == GossipPortMessage::Tunnel as u8 => {
                 // `accept` may wait, which applies backpressure: further tunnels queue up in the
                 // Unix socket, and in the agent once that socket is full.
@@ -358,10 +344,10 @@ async fn serve_agent_connection(
 }
 
 /// Accepts tunnels on the gossip port while no agent is connected. After
-/// [`LISTENER_HOLD_TIME_WITHOUT_AGENT`] it closes the listener. Returns `None` at once if there is
+/// [`LISTENER_HOLD_TIME`] it closes the listener. Returns `None` at once if there is
 /// no listener. Cancelling this future closes at most one tunnel, which the tunnel's client then
 /// reopens.
-async fn accept_tunnels_without_agent(
+async fn accept_without_agent(
     listener: &mut Option<OwnedFd>,
     acceptor: &TunnelAcceptor,
 ) -> Option<()> {
@@ -370,11 +356,11 @@ async fn accept_tunnels_without_agent(
         loop {
             match own.accept().await {
                 Ok((tunnel, _)) => acceptor.accept(tunnel).await,
-                Err(_) => tokio::time::sleep(WORKER_SOCKET_RETRY_BACKOFF_MIN).await,
+                Err(_) => tokio::time::sleep(RETRY_BACKOFF_MIN).await,
             }
         }
     };
-    let _: Result<(), _> = timeout(LISTENER_HOLD_TIME_WITHOUT_AGENT, accepting).await;
+    let _: Result<(), _> = timeout(LISTENER_HOLD_TIME, accepting).await;
     *listener = None;
     Some(())
 }
@@ -393,7 +379,7 @@ async fn send(
 }
 
 /// Receives one message byte and its descriptor, if any. Cancel safe.
-async fn receive_byte_and_descriptor(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
+async fn receive_message(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
     let receiving = from.async_io(Interest::READABLE, || {
         let mut byte = [0];
         let (_, descriptors) = receive_descriptors(from.as_fd(), &mut byte)?;

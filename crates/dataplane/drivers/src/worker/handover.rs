@@ -34,7 +34,7 @@ use routes::{Endpoint, Route, Routes};
 
 /// Time allowed for a worker of an earlier release to open its sockets. Such a worker closes the
 /// stream instead of reporting when it is ready.
-const LEGACY_WORKER_STARTUP_WAIT: Duration = Duration::from_secs(3);
+const LEGACY_STARTUP_WAIT: Duration = Duration::from_secs(3);
 
 /// State that a new worker takes over.
 #[derive(Debug)]
@@ -128,23 +128,23 @@ pub(super) fn report_serving_all_ports(mut stream: &UnixStream) {
 }
 
 /// Blocks until the new worker reports that it serves all ports. A worker of an earlier release
-/// closes the stream instead; this function then waits for [`LEGACY_WORKER_STARTUP_WAIT`].
-pub(super) fn wait_until_successor_serves(mut stream: &UnixStream) {
+/// closes the stream instead; this function then waits for [`LEGACY_STARTUP_WAIT`].
+pub(super) fn wait_for_successor(mut stream: &UnixStream) {
     if stream.read_exact(&mut [0]).is_err() {
-        std::thread::sleep(LEGACY_WORKER_STARTUP_WAIT);
+        std::thread::sleep(LEGACY_STARTUP_WAIT);
     }
 }
 
 /// Returns whether a request routed by `inherited` could reach an instance that is no longer in
 /// `current`.
-pub(super) fn has_inherited_route_lost_instance(inherited: &Routes, current: &Routes) -> bool {
+pub(super) fn has_lost_instance(inherited: &Routes, current: &Routes) -> bool {
     let mut by_port = inherited.by_port.iter();
     by_port.any(|(port, old)| {
         has_route_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref))
     }) || !inherited
         .retained_instances
         .is_subset(&current.retained_instances)
-        || has_stateful_service_changed_home(inherited, current)
+        || has_home_moved(inherited, current)
         || inherited.named.iter().any(|(name, service)| {
             let new = |port| current.named.get(name)?.route(port);
             service
@@ -156,7 +156,7 @@ pub(super) fn has_inherited_route_lost_instance(inherited: &Routes, current: &Ro
 
 /// Returns whether a stateful service's home (the host that holds its data) has changed, so that a
 /// connection routed by `inherited` could reach an outdated copy of the data.
-pub(super) fn has_stateful_service_changed_home(inherited: &Routes, current: &Routes) -> bool {
+pub(super) fn has_home_moved(inherited: &Routes, current: &Routes) -> bool {
     !inherited.homes.is_subset(&current.homes)
 }
 
@@ -182,7 +182,7 @@ pub(super) fn wait_until_routes_outdated(mut stream: &UnixStream) -> bool {
 
 /// Tells the previous worker that a stateful service's data has moved to another host. Call it
 /// after [`report_routes_outdated`].
-pub(super) fn report_service_home_moved(mut stream: &UnixStream) {
+pub(super) fn report_home_moved(mut stream: &UnixStream) {
     // Ignore errors: the previous worker may have exited, or be of an earlier release that has
     // stopped reading.
     let _ = stream.write_all(&[2]);
@@ -190,13 +190,13 @@ pub(super) fn report_service_home_moved(mut stream: &UnixStream) {
 
 /// Blocks until the new worker reports that a stateful service's data has moved to another host.
 /// Also returns if the new worker exits, since no report can arrive after that.
-pub(super) fn wait_for_service_home_move_report(mut stream: &UnixStream) {
+pub(super) fn wait_until_home_moved(mut stream: &UnixStream) {
     let _ = stream.read_exact(&mut [0]);
 }
 
 /// Completes when the previous worker has exited. It sends nothing after its sockets, so a read
 /// returns only at EOF.
-pub(super) async fn wait_for_previous_worker_exit(stream: &UnixStream) -> io::Result<()> {
+pub(super) async fn wait_for_previous_exit(stream: &UnixStream) -> io::Result<()> {
     let stream = stream.try_clone()?;
     stream.set_nonblocking(true)?;
     let mut stream = tokio::net::UnixStream::from_std(stream)?;

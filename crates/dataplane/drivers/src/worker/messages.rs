@@ -374,7 +374,7 @@ mod tests {
             address: SocketAddr::from(([10, 0, 0, host], port)),
             weight: 100 + host,
             is_watched: false,
-            residence: (host == 1).then_some(catalog::ContainerIpOwnershipEvidence::Unknown),
+            address_ownership: (host == 1).then_some(catalog::AddressOwnership::Unknown),
             tunnel: (host == 2).then_some(routes::TunneledPort {
                 address: ([172, 17, 0, 2], port).into(),
                 tag: u64::MAX,

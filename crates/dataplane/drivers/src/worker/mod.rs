@@ -39,8 +39,8 @@ use std::{net::IpAddr, num::NonZeroUsize, os::unix::fs::MetadataExt as _};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    driver::{WorkerPlane, find_or_stop_previous_worker},
-    gossip_port::{WorkerGossipPortSharing, is_gossip_port_bound_by_worker},
+    driver::{WorkerPlane, find_or_stop_previous},
+    gossip_port::{WorkerGossipPortSharing, is_bound_by_worker},
     logs::LogQueue,
     serve::run,
 };

@@ -84,11 +84,8 @@ fn messages_keep_every_field_that_released_versions_require() {
                 message => message,
             };
             let ours = serde_json::to_value(ours).unwrap();
-            let fields = release_fixtures::missing_or_changed_json_paths(
-                recorded,
-                &ours,
-                has_same_json_type,
-            );
+            let fields =
+                release_fixtures::differing_json_paths(recorded, &ours, has_same_json_type);
             assert_eq!(fields, [""; 0], "{}", version.name);
         }
     }

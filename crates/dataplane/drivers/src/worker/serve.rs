@@ -100,8 +100,8 @@ pub fn run(
     );
     let serve = async || {
         let worker = Worker::start(settings, state, inherited, logs);
-        let informer = previous
-            .map(|previous| sys::task::spawn(worker.report_progress_to_predecessor(previous)));
+        let informer =
+            previous.map(|previous| sys::task::spawn(worker.report_to_predecessor(previous)));
         let control = socket::into_tokio_listener(control)?;
         let null = std::fs::File::options()
             .read(true)
@@ -178,9 +178,7 @@ impl Worker {
         mut inherited: ListeningSockets,
         logs: LogQueue,
     ) -> Self {
-        let (views_tx, views_rx) = watch::channel(RoutingView::from_routes_without_catalog(
-            state.into_routes(),
-        ));
+        let (views_tx, views_rx) = watch::channel(RoutingView::from_routes(state.into_routes()));
         let (successor_tx, listeners_rx) = oneshot::channel();
         let stop = CancellationToken::new();
         // Close the inherited sockets that are not bound to the current bind address.
@@ -222,7 +220,7 @@ impl Worker {
             },
         );
         sys::task::spawn(planes.shutdown.clone().run_until_cancelled_owned(tunnels));
-        let enforcing = exclusions::revoke_peers_in_old_workers(
+        let enforcing = exclusions::revoke_in_old_workers(
             settings.gossip_port,
             views_tx.subscribe(),
             planes.shutdown.clone(),
@@ -250,10 +248,7 @@ impl Worker {
 
     /// Tells the previous worker when this one serves all ports, and later when the routes
     /// inherited from it become outdated.
-    fn report_progress_to_predecessor(
-        &self,
-        previous: StdUnixStream,
-    ) -> impl Future<Output = ()> + use<> {
+    fn report_to_predecessor(&self, previous: StdUnixStream) -> impl Future<Output = ()> + use<> {
         let mut status_rx = self.session.status_rx.clone();
         let mut views_rx = self.session.views_tx.subscribe();
         let inherited = views_rx.borrow().routes.clone();
@@ -263,25 +258,23 @@ impl Worker {
             // worker. Its data plane publishes its first status at that point.
             drop(status_rx.wait_for(|status| status.process.is_some()).await);
             handover::report_serving_all_ports(&previous);
-            let outdated = views_rx.wait_for(|view| {
-                handover::has_inherited_route_lost_instance(&inherited, &view.routes)
-            });
+            let outdated =
+                views_rx.wait_for(|view| handover::has_lost_instance(&inherited, &view.routes));
             drop(end.run_until_cancelled(outdated).await);
             handover::report_routes_outdated(&previous);
             if inherited.homes.is_empty() {
                 return;
             }
-            let has_moved = |view: &Arc<RoutingView>| {
-                handover::has_stateful_service_changed_home(&inherited, &view.routes)
-            };
+            let has_moved =
+                |view: &Arc<RoutingView>| handover::has_home_moved(&inherited, &view.routes);
             tokio::select! {
                 true = async { views_rx.wait_for(has_moved).await.is_ok() } => {}
                 // This worker has itself been replaced, and its successor has reported that a
                 // service's data has moved.
                 () = home_moved.cancelled() => {}
-                _ = handover::wait_for_previous_worker_exit(&previous) => return,
+                _ = handover::wait_for_previous_exit(&previous) => return,
             }
-            handover::report_service_home_moved(&previous);
+            handover::report_home_moved(&previous);
         }
     }
 
@@ -291,12 +284,12 @@ impl Worker {
         let mut failure = FailureStreak::default();
         loop {
             tokio::select! {
-                stream = socket::accept_from_own_user_or_root(&control, &mut failure) => {
+                stream = socket::accept_trusted(&control, &mut failure) => {
                     // The newest agent replaces the one before.
                     sessions = JoinSet::new();
                     sys::task::spawn_in_join_set(&mut sessions, self.session.clone().serve(stream));
                 }
-                Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over_ports_and_drain(stream, control).await,
+                Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over_and_drain(stream, control).await,
                 ended = &mut self.plane => {
                     if ended.is_err() {
                         tokio::time::sleep(EXIT_DELAY_AFTER_PANIC).await;
@@ -308,7 +301,7 @@ impl Worker {
     }
 
     /// Hands over all ports and waits until the last connection has closed.
-    async fn hand_over_ports_and_drain(
+    async fn hand_over_and_drain(
         self,
         stream: UnixStream,
         control: UnixListener,
@@ -335,12 +328,12 @@ impl Worker {
             // Close this worker's copies of the sockets, so that only the new worker keeps them
             // open.
             drop((control, listeners));
-            handover::wait_until_successor_serves(&stream);
+            handover::wait_for_successor(&stream);
             self.successor_serving.cancel();
             if handover::wait_until_routes_outdated(&stream) {
                 self.outdated.cancel();
             }
-            handover::wait_for_service_home_move_report(&stream);
+            handover::wait_until_home_moved(&stream);
             self.home_moved.cancel();
         });
         Ok(self.plane.await?)
@@ -374,7 +367,7 @@ impl AgentControlSession {
         let (mut from, mut to) = stream.into_split();
         let hello = FromWorker::Hello(self.hello.clone());
         write(&mut to, &hello).await.ok()?;
-        // Stop `send_logs_calls_and_status` with a token instead of dropping it, so that it
+        // Stop `report_to_agent` with a token instead of dropping it, so that it
         // completes a partly sent frame. The handover may follow on the same stream.
         let end = CancellationToken::new();
         // Discard the calls that were counted before this agent connected. Reported all at once,
@@ -385,10 +378,8 @@ impl AgentControlSession {
             let _ends_updates = end.clone().drop_guard();
             self.handle_commands(&mut from, calls_tx).await
         };
-        let (wants_handover, ()) = tokio::join!(
-            commands,
-            self.send_logs_calls_and_status(&mut to, calls_rx, &end)
-        );
+        let (wants_handover, ()) =
+            tokio::join!(commands, self.report_to_agent(&mut to, calls_rx, &end));
         let stream = from.reunite(to).ok().filter(|_| wants_handover)?;
         // The new worker may have exited since its request, for example while this process was
         // frozen. Abort the handover then, because the ports would close with nobody to take them.
@@ -419,7 +410,7 @@ impl AgentControlSession {
                     });
                 }
                 Ok(ToWorker::Stop) => {
-                    kernel::detach_bpf_programs_or_log(self.gossip_port);
+                    kernel::detach_or_log(self.gossip_port);
                     self.stop.cancel();
                 }
                 Ok(ToWorker::TakeCalls { has_host_network }) => {
@@ -429,11 +420,11 @@ impl AgentControlSession {
                 }
                 Ok(ToWorker::KeepPrograms) => keeps_programs = true,
                 Ok(ToWorker::DetachPrograms) => {
-                    kernel::detach_bpf_programs_or_log(self.gossip_port);
+                    kernel::detach_or_log(self.gossip_port);
                 }
                 Ok(ToWorker::HandOver) => {
                     if !keeps_programs {
-                        kernel::detach_bpf_programs_or_log(self.gossip_port);
+                        kernel::detach_or_log(self.gossip_port);
                     }
                     return true;
                 }
@@ -449,7 +440,7 @@ impl AgentControlSession {
 
     /// Sends log lines, call counts and status changes to the agent, until the connection is closed
     /// or `end` is cancelled.
-    async fn send_logs_calls_and_status(
+    async fn report_to_agent(
         &self,
         to: &mut OwnedWriteHalf,
         mut calls_rx: mpsc::Receiver<CallCountsSample>,

@@ -95,7 +95,7 @@ pub(super) fn into_tokio_listener(socket: OwnedFd) -> io::Result<tokio::net::Uni
 }
 
 /// Accepts the next connection from a process that runs as this user or as root. Cancel safe.
-pub(super) async fn accept_from_own_user_or_root(
+pub(super) async fn accept_trusted(
     listener: &tokio::net::UnixListener,
     failure: &mut FailureStreak,
 ) -> tokio::net::UnixStream {

@@ -175,7 +175,7 @@ impl KernelError {
         }
         let messages = messages.join(": ");
         if is_denied {
-            memlock_limit_kib_if_relevant().map_or(Self::NotPermitted(messages), Self::LockedMemory)
+            relevant_memlock_kib().map_or(Self::NotPermitted(messages), Self::LockedMemory)
         } else {
             Self::Rejected(messages)
         }
@@ -185,7 +185,7 @@ impl KernelError {
 /// Returns the limit of locked memory in KiB, but only if that limit could be why loading failed.
 /// That requires a kernel older than 5.11, and a process that has the capabilities to create BPF
 /// maps.
-pub fn memlock_limit_kib_if_relevant() -> Option<u64> {
+pub fn relevant_memlock_kib() -> Option<u64> {
     let effective = capabilities(None).ok()?.effective;
     let is_capable = effective.intersects(CapabilitySet::SYS_ADMIN | CapabilitySet::BPF)
         && effective.contains(CapabilitySet::NET_ADMIN);

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub use self::error::{KernelError, memlock_limit_kib_if_relevant};
+pub use self::error::{KernelError, relevant_memlock_kib};
 
 /// Raises `RLIMIT_MEMLOCK`, which BPF maps count against before Linux 5.11. It is raised to the
 /// hard limit, and then to unlimited if this process has the privilege.

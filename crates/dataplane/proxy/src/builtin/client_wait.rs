@@ -2,10 +2,10 @@
 //!
 //! | where | what the client waits for | at most |
 //! |---|---|---|
-//! | at a stand-in, before it is accepted | a service that is down to come up | 30 s, `STAND_IN_ACCEPT_QUEUE_WAIT_MAX` |
-//! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has exited | 1 s, [`ROUTE_UPDATE_WAIT_AFTER_REFUSAL`] |
+//! | at a stand-in, before it is accepted | a service that is down to come up | 30 s, `STAND_IN_WAIT_MAX` |
+//! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has exited | 1 s, [`ROUTE_UPDATE_WAIT`] |
 //! | after that | the next instance, if one is expected | 60 s, [`NEW_INSTANCE_WAIT_MAX`] |
-//! | at any port, if no other endpoint is as suitable | an unresponsive host to return | 20 s, [`UNRESPONSIVE_HOST_WAIT_MAX`] |
+//! | at any port, if no other endpoint is as suitable | an unresponsive host to return | 20 s, [`HOST_WAIT_MAX`] |
 //! | within that time, if the service has a primary | the primary and standby roles to settle after the host's return | 3 s, see [`super::upstream::silence`] |
 //!
 //! After each wait, the client tries all endpoints of the current routes again. It thus reaches the
@@ -28,26 +28,25 @@ use super::balance::SelectedEndpoint;
 /// Maximum time that clients wait in a stand-in's accept queue while their service is down, usually
 /// because it is being deployed or moved.
 #[cfg(target_os = "linux")]
-pub(super) const STAND_IN_ACCEPT_QUEUE_WAIT_MAX: Duration = Duration::from_secs(30);
+pub(super) const STAND_IN_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long a client waits, after an instance has refused its connection, for a route update that
 /// shows that the instance has exited.
-const ROUTE_UPDATE_WAIT_AFTER_REFUSAL: Duration = Duration::from_secs(1);
+const ROUTE_UPDATE_WAIT: Duration = Duration::from_secs(1);
 /// Maximum time that a client waits for a new instance of its service. A limit is needed because an
 /// instance may take arbitrarily long to start.
 const NEW_INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Maximum wait for an unresponsive host: the time gossip needs to declare it dead, plus the time
 /// for which the routes keep its instances afterwards.
-const UNRESPONSIVE_HOST_WAIT_MAX: Duration =
-    Duration::from_secs(10).saturating_add(SILENT_HOST_GRACE_PERIOD);
+const HOST_WAIT_MAX: Duration = Duration::from_secs(10).saturating_add(SILENT_HOST_GRACE_PERIOD);
 /// Delay between attempts to reach an unresponsive host. Without it the client would spin, because
 /// an attempt fails immediately while there is no network route to the host.
-const UNRESPONSIVE_HOST_RETRY_DELAY: Duration = Duration::from_millis(250);
+const HOST_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Whether an instance is likely to become available for a client that has reached none, so that
 /// waiting is worthwhile. Set only for the ports of stand-ins (containers that represent a
 /// project's service on this host).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum ExpectedInstanceAvailability {
+pub(super) enum ExpectedAvailability {
     /// No instance is expected, so the client fails immediately.
     #[default]
     None,
@@ -70,7 +69,7 @@ pub(super) enum RetryableFailure<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub(super) enum RetryDecision {
-    /// Try all endpoints again after [`UNRESPONSIVE_HOST_RETRY_DELAY`].
+    /// Try all endpoints again after [`HOST_RETRY_DELAY`].
     RetryAfterDelay,
     /// Try all endpoints again if the port gets an instance in time.
     WaitForInstance,
@@ -84,7 +83,7 @@ pub(super) struct InstanceWaitTracker {
     /// When the client began to wait for unresponsive hosts.
     host_wait_start: Option<Instant>,
     /// Whether a client that has waited for a new instance may then wait the full
-    /// [`UNRESPONSIVE_HOST_WAIT_MAX`] again for an unresponsive host.
+    /// [`HOST_WAIT_MAX`] again for an unresponsive host.
     renews_host_wait: bool,
     has_waited_for_instance: bool,
 }
@@ -114,9 +113,7 @@ impl InstanceWaitTracker {
         now: Instant,
     ) -> RetryDecision {
         match failure {
-            RetryableFailure::UnresponsiveHost(selected) => {
-                self.decide_unresponsive_host_retry(selected, now)
-            }
+            RetryableFailure::UnresponsiveHost(selected) => self.decide_host_retry(selected, now),
             RetryableFailure::NoEndpoint if self.has_waited_for_instance => RetryDecision::GiveUp,
             RetryableFailure::NoEndpoint => {
                 self.has_waited_for_instance = true;
@@ -128,16 +125,12 @@ impl InstanceWaitTracker {
         }
     }
 
-    fn decide_unresponsive_host_retry(
-        &mut self,
-        selected: &SelectedEndpoint,
-        now: Instant,
-    ) -> RetryDecision {
+    fn decide_host_retry(&mut self, selected: &SelectedEndpoint, now: Instant) -> RetryDecision {
         let upstream = selected.upstream();
         // Do not wait for a container on this host, because a network outage cannot be the cause of
         // its failure. Do not wait either if the client can use another endpoint.
         let is_local = upstream.destination.address_ownership.is_some();
-        if is_local || selected.can_client_use_other_endpoint() {
+        if is_local || selected.has_alternative() {
             return RetryDecision::GiveUp;
         }
         let outage_start = upstream
@@ -147,7 +140,7 @@ impl InstanceWaitTracker {
         // Measure the limit from the start of the outage if that is earlier than this client's
         // wait. During a long outage, new clients then fail at once instead of each waiting in
         // turn.
-        if now < outage_start.min(wait_start) + UNRESPONSIVE_HOST_WAIT_MAX {
+        if now < outage_start.min(wait_start) + HOST_WAIT_MAX {
             RetryDecision::RetryAfterDelay
         } else {
             RetryDecision::GiveUp
@@ -159,38 +152,38 @@ impl RetryDecision {
     /// Waits as this decision requires: for a fixed delay, or until `availability_tx` shows that
     /// the port has a new instance or expects none. Returns whether the client should try all
     /// endpoints again.
-    pub(super) async fn wait_until_retry_is_due(
+    pub(super) async fn wait_until_due(
         self,
-        availability_tx: &watch::Sender<ExpectedInstanceAvailability>,
+        availability_tx: &watch::Sender<ExpectedAvailability>,
     ) -> bool {
         match self {
             Self::RetryAfterDelay => {
-                sleep(UNRESPONSIVE_HOST_RETRY_DELAY).await;
+                sleep(HOST_RETRY_DELAY).await;
                 true
             }
             Self::WaitForInstance => {
-                wait_for_availability_change(
+                wait_for_change(
                     availability_tx,
-                    ExpectedInstanceAvailability::Routed,
-                    ROUTE_UPDATE_WAIT_AFTER_REFUSAL,
+                    ExpectedAvailability::Routed,
+                    ROUTE_UPDATE_WAIT,
                 )
                 .await;
-                wait_for_availability_change(
+                wait_for_change(
                     availability_tx,
-                    ExpectedInstanceAvailability::Expected,
+                    ExpectedAvailability::Expected,
                     NEW_INSTANCE_WAIT_MAX,
                 )
                 .await;
-                *availability_tx.borrow() == ExpectedInstanceAvailability::Routed
+                *availability_tx.borrow() == ExpectedAvailability::Routed
             }
             Self::GiveUp => false,
         }
     }
 }
 
-async fn wait_for_availability_change(
-    availability_tx: &watch::Sender<ExpectedInstanceAvailability>,
-    current: ExpectedInstanceAvailability,
+async fn wait_for_change(
+    availability_tx: &watch::Sender<ExpectedAvailability>,
+    current: ExpectedAvailability,
     limit: Duration,
 ) {
     let mut availability_rx = availability_tx.subscribe();
@@ -249,10 +242,7 @@ mod tests {
     #[test]
     fn wait_ends_although_the_endpoint_answers_others() {
         let (selected, start) = (one_of(1), Instant::now());
-        let (mut wait, end) = (
-            InstanceWaitTracker::for_request(),
-            start + UNRESPONSIVE_HOST_WAIT_MAX,
-        );
+        let (mut wait, end) = (InstanceWaitTracker::for_request(), start + HOST_WAIT_MAX);
         assert_eq!(
             wait.decide_retry(UnresponsiveHost(&selected), start),
             RetryAfterDelay
@@ -282,7 +272,7 @@ mod tests {
             (InstanceWaitTracker::for_request(), GiveUp),
         ] {
             let (old, new, start) = (one_of(1), one_of(1), Instant::now());
-            let end = start + UNRESPONSIVE_HOST_WAIT_MAX;
+            let end = start + HOST_WAIT_MAX;
             assert_eq!(
                 wait.decide_retry(UnresponsiveHost(&old), start),
                 RetryAfterDelay
@@ -294,7 +284,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn wait_follows_the_outlook_within_its_limits() {
-        use ExpectedInstanceAvailability::{Expected, None, Routed};
+        use ExpectedAvailability::{Expected, None, Routed};
         // The outlook at the start, after 0.5 s and after 5 s; whether the client retries, and
         // after how many milliseconds.
         for (decision, outlooks, expected) in [
@@ -309,7 +299,7 @@ mod tests {
             let availability_tx = watch::Sender::new(outlooks[0]);
             let start = tokio::time::Instant::now();
             let waiting = async {
-                let retries = decision.wait_until_retry_is_due(&availability_tx).await;
+                let retries = decision.wait_until_due(&availability_tx).await;
                 (retries, start.elapsed().as_millis())
             };
             let changing = async {

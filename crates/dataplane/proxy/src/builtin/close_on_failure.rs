@@ -25,7 +25,7 @@ use crate::lock;
 /// How long an HTTP request in flight may continue after its instance has changed its address. New
 /// requests already go to the new address. Without this delay, requests would fail when a DNS name
 /// with rotating addresses first returns another one.
-const REQUEST_GRACE_AFTER_ADDRESS_CHANGE: Duration = Duration::from_secs(15);
+const ADDRESS_CHANGE_GRACE: Duration = Duration::from_secs(15);
 
 /// The signals that close open connections to a failed instance, to an instance's former address,
 /// or to a host that no longer has the service's data.
@@ -47,7 +47,7 @@ pub(super) struct ConnectionCloseFuture<'a>(Option<Pin<Box<dyn Future<Output = (
 impl ConnectionCloseSignals {
     /// Creates close signals for new instances and data homes. Must be called before the first
     /// connection to them.
-    pub(super) fn create_missing_close_signals(&self, routes: &Routes) {
+    pub(super) fn create_missing(&self, routes: &Routes) {
         let mut signals = lock(&self.signals);
         for token in routes.retained_instances.iter().chain(&*routes.homes) {
             signals.entry(*token).or_default();
@@ -56,7 +56,7 @@ impl ConnectionCloseSignals {
 
     /// Closes the connections that these routes no longer allow. The routes must already be
     /// applied, so that reconnecting clients reach another instance.
-    pub(super) fn close_connections_routes_disallow(&self, routes: &Routes) {
+    pub(super) fn close_disallowed(&self, routes: &Routes) {
         self.former_tx.send_if_modified(|former| {
             std::mem::replace(former, routes.former_addresses.clone()) != *former
         });
@@ -77,8 +77,8 @@ impl ConnectionCloseSignals {
     /// Closes all connections that have a close signal, except those to the hosts in `homes`, which
     /// still hold their service's data. A replaced proxy worker calls this, because it gets no
     /// further route updates.
-    pub(super) fn close_all_except_to_homes(&self, homes: Arc<BTreeSet<u64>>) {
-        self.close_connections_routes_disallow(&Routes {
+    pub(super) fn close_except_homes(&self, homes: Arc<BTreeSet<u64>>) {
+        self.close_disallowed(&Routes {
             homes,
             ..Routes::default()
         });
@@ -88,8 +88,7 @@ impl ConnectionCloseSignals {
     /// opened before its service got the label `OnUnhealthy`.
     pub(super) async fn wait_until_must_close(&self, upstream: &Upstream) {
         upstream.got_close_key.cancelled().await;
-        self.close_signal_with_grace_period(upstream, Duration::ZERO)
-            .await;
+        self.signal_with_grace(upstream, Duration::ZERO).await;
     }
 
     /// Returns a future that completes when an HTTP request to `upstream` has to be aborted.
@@ -97,17 +96,17 @@ impl ConnectionCloseSignals {
         &'a self,
         upstream: &'a Upstream,
     ) -> ConnectionCloseFuture<'a> {
-        self.close_signal_with_grace_period(upstream, REQUEST_GRACE_AFTER_ADDRESS_CHANGE)
+        self.signal_with_grace(upstream, ADDRESS_CHANGE_GRACE)
     }
 
     /// Returns a future that completes when connections to `upstream` have to close. If its
     /// instance moves to another address, the connections may stay open for `grace` longer.
-    fn close_signal_with_grace_period<'a>(
+    fn signal_with_grace<'a>(
         &'a self,
         upstream: &'a Upstream,
         grace: Duration,
     ) -> ConnectionCloseFuture<'a> {
-        let Some(token) = upstream.connection_close_signal_key() else {
+        let Some(token) = upstream.close_key() else {
             return ConnectionCloseFuture(None);
         };
         let signal = lock(&self.signals).get(&token).cloned();

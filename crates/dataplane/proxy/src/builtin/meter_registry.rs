@@ -37,7 +37,7 @@ use crate::{
 /// Maximum number of per-client meters. A meter counts the calls from one client to one port.
 /// Beyond this limit, calls from further clients are counted as calls from this host, in one extra
 /// meter per port.
-const PER_CLIENT_CALL_METERS_MAX: usize = 4096;
+const CLIENT_METERS_MAX: usize = 4096;
 /// Lower bound for the time that Docker takes to give a container's IP address to another
 /// container. If two connections from one address are at least this far apart, they may come from
 /// different containers, so the second gets its own call counters.
@@ -199,10 +199,10 @@ impl PerClientCallMeterTable {
     ) -> Arc<CallMeter> {
         let mut key = (Arc::as_ptr(port).addr(), client);
         match self.current.get(&key) {
-            Some(entry) if entry.client_ip_may_be_reassigned(now) => {
-                self.stop_reusing_client_meter(key);
+            Some(entry) if entry.ip_may_be_reassigned(now) => {
+                self.retire_client_meter(key);
             }
-            None if self.current.len() >= PER_CLIENT_CALL_METERS_MAX => {
+            None if self.current.len() >= CLIENT_METERS_MAX => {
                 key.1 = CallingClientKey::Host;
             }
             _ => {}
@@ -228,7 +228,7 @@ impl PerClientCallMeterTable {
     /// Removes a client's call counters from `current`, so that its next connection gets new ones.
     /// The old counters keep the time of their last connection. The agent uses that time to find
     /// the container that had the client's IP address then.
-    fn stop_reusing_client_meter(&mut self, key: (usize, CallingClientKey)) {
+    fn retire_client_meter(&mut self, key: (usize, CallingClientKey)) {
         let Some(mut entry) = self.current.remove(&key) else {
             return;
         };
@@ -256,7 +256,7 @@ impl PerClientCallMeterEntry {
         Arc::strong_count(&self.meter) as u64 - 1
     }
 
-    fn client_ip_may_be_reassigned(&self, now: SystemTime) -> bool {
+    fn ip_may_be_reassigned(&self, now: SystemTime) -> bool {
         let gap = now.duration_since(self.connected).unwrap_or_default();
         matches!(self.client, CallingClientKey::Address(_)) && gap >= IP_REASSIGNMENT_TIME_MIN
     }
@@ -342,7 +342,7 @@ mod tests {
                 .count_call();
         }
         let calls = meters.take_call_sample(false).calls;
-        assert_eq!(calls.len(), PER_CLIENT_CALL_METERS_MAX + 1);
+        assert_eq!(calls.len(), CLIENT_METERS_MAX + 1);
         assert_eq!(calls.iter().map(|calls| calls.total).sum::<u64>(), 10_000);
     }
 

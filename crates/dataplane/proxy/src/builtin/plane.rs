@@ -36,14 +36,14 @@ use crate::{
 
 /// When the proxy runs inside the agent's process, it may use only one in this many of the
 /// process's file descriptors.
-pub(super) const IN_AGENT_FD_SHARE_DIVISOR: usize = 4;
+pub(super) const IN_AGENT_FD_DIVISOR: usize = 4;
 /// Initial and maximum backoff between the first retries after a port has failed to open. Later
 /// retries happen at each periodic check.
 const BIND_RETRY_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BIND_RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time after a hand-over during which idle client connections stay open. This gives active clients
 /// time to get a response that asks them to reconnect.
-const IDLE_CLIENT_GRACE_AFTER_HANDOVER: Duration = Duration::from_millis(500);
+const HANDOVER_IDLE_GRACE: Duration = Duration::from_millis(500);
 
 /// Hand-over of listening sockets from one proxy process to the next, so that the ports are never
 /// closed in between.
@@ -96,19 +96,13 @@ impl DataPlane for BuiltinPlane {
         if !self.shared.tunnels.is_same_settings_arc(tunnels) {
             // Update the tunnel targets before the TLS keys: a peer whose handshake is waiting for
             // the keys requests its target immediately afterwards.
-            self.shared
-                .tunnel_targets
-                .replace_targets_from_settings(tunnels);
-            self.shared.tunnels.apply_keys_and_trust_settings(tunnels);
+            self.shared.tunnel_targets.replace_targets(tunnels);
+            self.shared.tunnels.apply_settings(tunnels);
         }
-        self.shared
-            .close_signals
-            .create_missing_close_signals(&view.routes);
+        self.shared.close_signals.create_missing(&view.routes);
         self.stand_ins.apply_routes(&view.routes);
         let changed = self.ports.apply_routes(&before, &view.routes).await;
-        self.shared
-            .close_signals
-            .close_connections_routes_disallow(&view.routes);
+        self.shared.close_signals.close_disallowed(&view.routes);
         self.update_client_capacity();
         self.publish_status_of_ports(&changed);
         self.next_bind_retry()
@@ -125,10 +119,10 @@ impl DataPlane for BuiltinPlane {
         if self.shared.capacity.is_nearly_full() {
             self.shared
                 .sessions
-                .evict_idle(udp::NEAR_CLIENT_LIMIT_UDP_IDLE_TIMEOUT, now);
+                .evict_idle(udp::NEARLY_FULL_IDLE_TIMEOUT, now);
         }
-        self.shared.tunnels.close_expired_connections(now);
-        self.shared.log_accept_and_capacity_recovery(now);
+        self.shared.tunnels.close_expired(now);
+        self.shared.log_recovery(now);
         self.publish_status();
         self.next_bind_retry()
     }
@@ -151,7 +145,7 @@ impl DataPlane for BuiltinPlane {
     async fn wait_for_event(&mut self) -> NextCheckTime {
         tokio::select! {
             () = self.shared.status_changed.notified() => self.publish_status(),
-            () = self.shared.descriptor_shortage.notified() => self.close_idle_endpoint_connections(),
+            () = self.shared.descriptor_shortage.notified() => self.close_idle_upstreams(),
             () = self.ports.wait_for_firewall_change() => return Some(tokio::time::Instant::now()),
         }
         None
@@ -174,7 +168,7 @@ impl BuiltinPlane {
         bind: IpAddr,
         mut handover: Option<ListenerHandover>,
     ) -> Self {
-        let share = handover.as_ref().map_or(IN_AGENT_FD_SHARE_DIVISOR, |_| 1);
+        let share = handover.as_ref().map_or(IN_AGENT_FD_DIVISOR, |_| 1);
         let shared = Arc::new(ProxyState::new(
             options,
             descriptors::open_files_limit() / share,
@@ -202,7 +196,7 @@ impl BuiltinPlane {
     /// has that address. Use this only for a proxy that will not hand its sockets over to a
     /// successor.
     #[must_use]
-    pub fn with_secondary_bind_address(mut self, secondary_bind: IpAddr) -> Self {
+    pub fn with_secondary_bind(mut self, secondary_bind: IpAddr) -> Self {
         self.ports.secondary_bind = Some(secondary_bind);
         self
     }
@@ -255,9 +249,9 @@ impl BuiltinPlane {
     }
 
     /// Closes idle connections to endpoints.
-    fn close_idle_endpoint_connections(&self) {
+    fn close_idle_upstreams(&self) {
         for port in self.all_ports() {
-            port.pool.close_idle_h1_connections();
+            port.pool.close_idle_h1();
         }
         self.shared.tunnels.close_idle_connections();
     }
@@ -310,7 +304,7 @@ impl BuiltinPlane {
             tunnels: self
                 .shared
                 .tunnels
-                .status(self.shared.tunnel_targets.local_tcp_targets_with_traffic()),
+                .status(self.shared.tunnel_targets.used_local_tcp_targets()),
             accept_failures: self.shared.accept_failures.load(Relaxed),
             access_lines_dropped: self
                 .shared
@@ -334,13 +328,13 @@ impl BuiltinPlane {
         self.stand_ins.close().await;
         self.ports.clear_nft_redirects().await;
         self.ports.close_all().await;
-        self.shared.tunnel_targets.mark_all_removed_from_routes();
+        self.shared.tunnel_targets.mark_all_removed();
         self.publish_status();
         // Ask HTTP clients to reconnect only now, when their new connections reach the next proxy.
         self.shared.retiring.cancel();
         self.shared.connections.close();
         let mut outdated = std::pin::pin!(async {
-            tokio::time::sleep(IDLE_CLIENT_GRACE_AFTER_HANDOVER).await;
+            tokio::time::sleep(HANDOVER_IDLE_GRACE).await;
             handover.outdated.cancelled().await;
         });
         let mut has_homes = !self.routes.homes.is_empty();
@@ -351,15 +345,15 @@ impl BuiltinPlane {
                 () = handover.stop.cancelled() => break,
                 () = &mut outdated, if !self.shared.closing.is_cancelled() => {
                     self.shared.closing.cancel();
-                    self.shared.close_signals.close_all_except_to_homes(self.routes.homes.clone());
+                    self.shared.close_signals.close_except_homes(self.routes.homes.clone());
                 }
                 () = handover.home_moved.cancelled(), if has_homes => {
                     has_homes = false;
-                    self.shared.close_signals.close_all_except_to_homes(Arc::default());
+                    self.shared.close_signals.close_except_homes(Arc::default());
                 }
                 _ = checks.tick() => {
                     self.ports.close_unused_udp_sockets();
-                    self.shared.tunnels.close_expired_connections(Instant::now());
+                    self.shared.tunnels.close_expired(Instant::now());
                 }
             }
         }

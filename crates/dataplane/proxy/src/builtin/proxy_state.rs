@@ -29,13 +29,13 @@ use super::{
     meter_registry::CallMeterRegistry,
     metrics::port_counters::GaugeGuard,
     served_port::ServedPort,
-    tunnel::TunnelManager,
+    tunnel::Tunnels,
     tunnel_targets::TunnelUpstreamsByTag,
 };
 use crate::{client_acl::ClientAcl, lock};
 
 /// Backoff after an operation failed for lack of a file descriptor.
-pub(super) const DESCRIPTOR_SHORTAGE_BACKOFF: Duration = Duration::from_millis(50);
+pub(super) const FD_SHORTAGE_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Common state of all listeners and connections.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(super) struct ProxyState {
     pub(super) local_ports: EphemeralPortCache,
     pub(super) sessions: Arc<UdpSessionLimiter>,
     pub(super) connections: TaskTracker,
-    pub(super) tunnels: Arc<TunnelManager>,
+    pub(super) tunnels: Arc<Tunnels>,
     pub(super) tunnel_targets: TunnelUpstreamsByTag,
     pub(super) namespaces: ContainerNamespaces,
     pub(super) meters: CallMeterRegistry,
@@ -99,7 +99,7 @@ impl ProxyState {
             local_ports: EphemeralPortCache::new(),
             sessions: Arc::new(UdpSessionLimiter::new()),
             connections: TaskTracker::new(),
-            tunnels: Arc::new(TunnelManager::new(options, descriptors)),
+            tunnels: Arc::new(Tunnels::new(options, descriptors)),
             tunnel_targets: TunnelUpstreamsByTag::default(),
             namespaces: ContainerNamespaces::new(),
             meters: CallMeterRegistry::default(),
@@ -144,11 +144,11 @@ impl ProxyState {
     /// this proxy is stopping or no longer serves the port, or if the proxy is at its client limit
     /// and other clients are waiting.
     pub(super) fn should_close_after_response(&self, port: &ServedPort) -> bool {
-        self.retiring.is_cancelled() || port.is_closed() || self.has_clients_waiting_for_permit()
+        self.retiring.is_cancelled() || port.is_closed() || self.has_waiting_clients()
     }
 
     /// Returns whether any client waits for a permit because the proxy is full.
-    pub(super) fn has_clients_waiting_for_permit(&self) -> bool {
+    pub(super) fn has_waiting_clients(&self) -> bool {
         self.permit_waiters.load(Relaxed) > 0
     }
 
@@ -164,12 +164,12 @@ impl ProxyState {
     /// descriptor.
     pub(super) async fn back_off_for_fd_shortage(&self) {
         self.descriptor_shortage.notify_one();
-        tokio::time::sleep(DESCRIPTOR_SHORTAGE_BACKOFF).await;
+        tokio::time::sleep(FD_SHORTAGE_BACKOFF).await;
     }
 
     /// Logs that an earlier problem is over: either accepting connections works again, or clients
     /// no longer have to wait for capacity.
-    pub(super) fn log_accept_and_capacity_recovery(&self, now: Instant) {
+    pub(super) fn log_recovery(&self, now: Instant) {
         if let Some(failures) = lock(&self.accept_failure_log).take_count_if_resolved(now) {
             tracing::info!(failures, "connections are accepted again");
         }

@@ -28,7 +28,7 @@ pub(super) const TCP_KEEPALIVE_SHORT: TcpKeepalive = TcpKeepalive::new()
 /// Idle time after which a pooled connection switches back to [`TCP_KEEPALIVE_DEFAULT`]. It is
 /// short enough that [`TCP_KEEPALIVE_SHORT`] has sent no probe yet. It is long enough that a busy
 /// pool makes no system calls to switch between requests.
-pub(super) const IDLE_TIME_TO_RESET_KEEPALIVE: Duration = Duration::from_secs(2);
+pub(super) const KEEPALIVE_RESET_DELAY: Duration = Duration::from_secs(2);
 
 /// The shortest keep-alive time that the kernel allows.
 pub(super) const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(1);

@@ -106,8 +106,7 @@ impl Rig {
         options: &BuiltinProxyOptions,
         handover: Option<ListenerHandover>,
     ) -> Self {
-        let (views_tx, views_rx) =
-            watch::channel(RoutingView::from_routes_without_catalog(Routes::default()));
+        let (views_tx, views_rx) = watch::channel(RoutingView::from_routes(Routes::default()));
         let plane = BuiltinPlane::new(options, address.ip(), handover);
         let (status_rx, shutdown) = (plane.status(), CancellationToken::new());
         let acceptor = plane.tunnel_acceptor();
@@ -143,8 +142,7 @@ impl Rig {
         change(&mut routes);
         routes.number += 1;
         let number = routes.number;
-        self.views_tx
-            .send_replace(RoutingView::from_routes_without_catalog(routes));
+        self.views_tx.send_replace(RoutingView::from_routes(routes));
         let is_served =
             |status: &Arc<BuiltinProxyStatus>| status.report().served.unwrap().routes == number;
         succeed("the routes", self.status_rx.wait_for(is_served)).await;
@@ -575,7 +573,7 @@ async fn drain_ends_at_its_deadline() {
 #[tokio::test]
 async fn routes_outlive_their_sender() {
     let mut rig = Rig::tcp(quick(), &[echo("A").await]).await;
-    rig.views_tx = watch::Sender::new(RoutingView::from_routes_without_catalog(Routes::default()));
+    rig.views_tx = watch::Sender::new(RoutingView::from_routes(Routes::default()));
     assert_eq!(rig.exchange("hello").await, "helloA");
     rig.stop().await;
 }

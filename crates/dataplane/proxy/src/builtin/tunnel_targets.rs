@@ -1,6 +1,6 @@
 //! The endpoints that peers can reach through tunnels to this host: ports of local instances and,
 //! for guests (invited non-member machines), of remote instances.
-//! [`super::tunnel::TunnelManager::may_peer_open_stream_to_target`] decides who may use which.
+//! [`super::tunnel::Tunnels::may_open_stream`] decides who may use which.
 
 use std::{
     collections::HashMap,
@@ -25,7 +25,7 @@ impl TunnelUpstreamsByTag {
 
     /// Returns the addresses of the local TCP targets whose streams have carried data. The order is
     /// stable until the targets change.
-    pub(super) fn local_tcp_targets_with_traffic(&self) -> Vec<SocketAddr> {
+    pub(super) fn used_local_tcp_targets(&self) -> Vec<SocketAddr> {
         let targets = lock(&self.0);
         let called = targets.values().filter(|(protocol, upstream)| {
             let has_data =
@@ -39,7 +39,7 @@ impl TunnelUpstreamsByTag {
 
     /// Replaces the tunnel targets with those in `settings`. Targets that are gone or have changed
     /// are marked as removed from the routes.
-    pub(super) fn replace_targets_from_settings(&self, settings: &routes::TunnelProxyConfig) {
+    pub(super) fn replace_targets(&self, settings: &routes::TunnelProxyConfig) {
         let own = settings.targets.iter();
         let own = own.map(|(tag, target)| (*tag, (target.protocol, Destination::from(*target))));
         let onward = settings.guest_targets.iter().filter_map(|(tag, target)| {
@@ -62,7 +62,7 @@ impl TunnelUpstreamsByTag {
 
     /// Marks all targets as removed from the routes. Called when this proxy gets no further route
     /// updates. Their open streams continue.
-    pub(super) fn mark_all_removed_from_routes(&self) {
+    pub(super) fn mark_all_removed(&self) {
         for (_, upstream) in lock(&self.0).values() {
             upstream.mark_removed_from_routes();
         }

@@ -23,7 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::interfaces::wildcard_bind_address_for;
+use net::interfaces::wildcard_address_for;
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{io::Interest, net::UdpSocket};
@@ -54,25 +54,25 @@ use routes::Destination;
 pub const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Shorter idle timeout for two kinds of session: those whose client has sent only one datagram
 /// (such as a DNS query), and those whose port has been handed over to the next proxy.
-pub const SINGLE_DATAGRAM_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout of a session while the proxy is close to its client limit, or is stopping.
-pub(super) const NEAR_CLIENT_LIMIT_UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const NEARLY_FULL_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a port's relay removes the sessions that have ended.
-const ENDED_SESSION_PRUNE_INTERVAL: Duration = Duration::from_secs(1);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff after a socket error, so that a persistent error does not become a busy loop.
 const SOCKET_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Size of one receive buffer, into which the kernel may coalesce datagrams (GRO). Only the used
 /// part takes memory.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of receive buffers that one system call fills.
-const RECEIVE_BUFFERS_PER_SYSCALL: usize = 8;
+const BUFFERS_PER_SYSCALL: usize = 8;
 /// Maximum number of datagrams that are resent after an endpoint has refused them. DNS resolvers
 /// send two at once, for A and AAAA.
 const RESENT_DATAGRAMS_MAX: usize = 4;
 
 thread_local! {
     /// Per-thread buffers for datagrams from clients, shared by all ports.
-    static RECEIVE_BUFFERS: RefCell<Vec<u8>> = RefCell::new(vec![0; RECEIVE_BUFFERS_PER_SYSCALL * RECEIVE_BUFFER_BYTES]);
+    static RECEIVE_BUFFERS: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFERS_PER_SYSCALL * RECEIVE_BUFFER_BYTES]);
     /// Per-thread buffer for a reply from an endpoint.
     static REPLY_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; RECEIVE_BUFFER_BYTES]);
 }
@@ -127,7 +127,7 @@ impl ServiceSocket {
             batch: 0,
         };
         let mut stopped = std::pin::pin!(stop.cancelled());
-        let mut checks = tokio::time::interval(ENDED_SESSION_PRUNE_INTERVAL);
+        let mut checks = tokio::time::interval(PRUNE_INTERVAL);
         loop {
             tokio::select! {
                 biased;
@@ -135,7 +135,7 @@ impl ServiceSocket {
                 _ = checks.tick() => relay.prune_sessions(Instant::now()),
                 ready = self.socket.readable() => {
                     let sessions = relay.sessions.len();
-                    if ready.is_err() || RECEIVE_BUFFERS.with_borrow_mut(|memory| relay.receive_and_forward_batch(memory)).is_err() {
+                    if ready.is_err() || RECEIVE_BUFFERS.with_borrow_mut(|memory| relay.relay_batch(memory)).is_err() {
                         tokio::time::sleep(SOCKET_ERROR_BACKOFF).await;
                     } else if relay.sessions.len() > sessions {
                         // Yield, so that during a burst of new clients, existing sessions can relay
@@ -204,20 +204,19 @@ impl UdpRelay {
     /// endpoint once a preferred endpoint is available again. Their clients get a new session, and
     /// replies to the old session are still relayed.
     fn prune_sessions(&mut self, now: Instant) {
-        let outranked = self.port.pool.reserve_endpoints_if_unneeded(now);
+        let outranked = self.port.pool.unneeded_reserves(now);
         self.sessions.retain(|_, session| {
-            let association = session.endpoint_link();
-            association
-                .is_some_and(|association| !outranked.contains(&association.endpoint.destination()))
+            let link = session.endpoint_link();
+            link.is_some_and(|link| !outranked.contains(&link.endpoint.destination()))
         });
     }
 
     /// Receives one batch of datagrams from clients, and forwards them to their endpoints.
-    fn receive_and_forward_batch(&mut self, memory: &mut [u8]) -> io::Result<()> {
+    fn relay_batch(&mut self, memory: &mut [u8]) -> io::Result<()> {
         let mut buffers = memory.chunks_mut(RECEIVE_BUFFER_BYTES).map(IoSliceMut::new);
-        let mut buffers: [IoSliceMut<'_>; RECEIVE_BUFFERS_PER_SYSCALL] =
+        let mut buffers: [IoSliceMut<'_>; BUFFERS_PER_SYSCALL] =
             std::array::from_fn(|_| buffers.next().unwrap_or_else(|| IoSliceMut::new(&mut [])));
-        let mut metas = [RecvMeta::default(); RECEIVE_BUFFERS_PER_SYSCALL];
+        let mut metas = [RecvMeta::default(); BUFFERS_PER_SYSCALL];
         let socket = &self.socket;
         let received = socket.socket.try_io(Interest::READABLE, || {
             let descriptor = (&socket.socket).into();
@@ -247,7 +246,7 @@ impl UdpRelay {
 
     fn forward(&mut self, client: UdpClient, origin: ClientAddress, datagram: &[u8]) {
         let session = self.sessions.get(&client);
-        let is_private = self.port.gate.is_private();
+        let is_private = self.port.access_control.is_private();
         // Recheck access if the datagram arrived on another interface than the session's first one,
         // since its source may be spoofed.
         let is_known = |session: &Arc<UdpSession>| session.is_admitted && session.origin == origin;
@@ -284,8 +283,8 @@ impl UdpRelay {
         meter: &Arc<CallMeter>,
         datagram: &[u8],
     ) -> Option<Arc<UdpSession>> {
-        let target = UdpEndpointWithResendQueue {
-            association: Arc::new(SessionEndpointLink::open(
+        let target = SessionTarget {
+            link: Arc::new(SessionEndpointLink::open(
                 client,
                 &self.port,
                 &self.shared,
@@ -299,10 +298,10 @@ impl UdpRelay {
             origin,
             is_admitted,
             target: Mutex::new(Some(target)),
-            slot: self.shared.admit_udp_session(self.port.address)?,
+            permit: self.shared.admit_udp_session(self.port.address)?,
             has_sent_one_datagram: AtomicBool::new(true),
         });
-        if !session.may_client_use_selected_endpoint(&self.port, &self.shared) {
+        if !session.may_use_endpoint(&self.port, &self.shared) {
             return None;
         }
         self.port.counts.total.fetch_add(1, Relaxed);
@@ -320,10 +319,10 @@ impl UdpRelay {
 }
 
 fn datagram_sender(meta: &RecvMeta) -> ClientAddress {
-    let arrival = meta.interface_index.zip(meta.dst_ip);
+    let ingress = meta.interface_index.zip(meta.dst_ip);
     ClientAddress {
         address: meta.addr,
-        arrival: arrival.map(|(interface, destination)| DatagramIngressInfo {
+        ingress: ingress.map(|(interface, destination)| DatagramIngressInfo {
             interface,
             destination,
         }),
@@ -340,16 +339,16 @@ struct UdpSession {
     /// host, its containers and explicitly allowed clients). Other routes do not check clients.
     is_admitted: bool,
     /// The session's current endpoint; `None` after the session has ended.
-    target: Mutex<Option<UdpEndpointWithResendQueue>>,
-    slot: UdpSessionPermit,
+    target: Mutex<Option<SessionTarget>>,
+    permit: UdpSessionPermit,
     /// Whether the client has sent only one datagram.
     has_sent_one_datagram: AtomicBool,
 }
 
 /// The current endpoint of a session, with the datagrams to resend if it refuses them.
 #[derive(Debug)]
-struct UdpEndpointWithResendQueue {
-    association: Arc<SessionEndpointLink>,
+struct SessionTarget {
+    link: Arc<SessionEndpointLink>,
     /// Datagrams to resend after a refusal: those of the latest batch and any that followed the
     /// refusal, at most [`RESENT_DATAGRAMS_MAX`].
     latest: Vec<Vec<u8>>,
@@ -360,15 +359,15 @@ struct UdpEndpointWithResendQueue {
 impl UdpSession {
     /// Returns the session's link to its current endpoint; `None` after the session has ended.
     fn endpoint_link(&self) -> Option<Arc<SessionEndpointLink>> {
-        Some(lock(&self.target).as_ref()?.association.clone())
+        Some(lock(&self.target).as_ref()?.link.clone())
     }
 
     /// Returns whether the client may use the endpoint that was just selected. Since the client's
     /// datagram arrived, the route may have become private (restricted to this host, its containers
     /// and explicitly allowed clients).
-    fn may_client_use_selected_endpoint(&self, port: &ServedPort, shared: &ProxyState) -> bool {
+    fn may_use_endpoint(&self, port: &ServedPort, shared: &ProxyState) -> bool {
         self.is_admitted
-            || !port.gate.is_private()
+            || !port.access_control.is_private()
             || check_private_route_access(self.origin, port, shared)
     }
 
@@ -377,20 +376,16 @@ impl UdpSession {
         let mut target = lock(&self.target);
         let target = target
             .as_mut()
-            .filter(|_| !self.slot.eviction_flag().is_cancelled());
-        let Some(target) = target.filter(|target| {
-            !target
-                .association
-                .endpoint
-                .upstream()
-                .is_removed_from_routes()
-        }) else {
+            .filter(|_| !self.permit.eviction_flag().is_cancelled());
+        let Some(target) =
+            target.filter(|target| !target.link.endpoint.upstream().is_removed_from_routes())
+        else {
             return false;
         };
-        self.slot.record_datagram(Instant::now());
-        target.association.send(datagram, port);
+        self.permit.record_datagram(Instant::now());
+        target.link.send(datagram, port);
         let is_next = std::mem::replace(&mut target.batch, batch) != batch;
-        if is_next && !target.association.refused.is_cancelled() {
+        if is_next && !target.link.refused.is_cancelled() {
             target.latest.clear();
         }
         if target.latest.len() < RESENT_DATAGRAMS_MAX {
@@ -408,19 +403,19 @@ impl UdpSession {
         tried: &mut Vec<Destination>,
     ) -> bool {
         let mut target = lock(&self.target);
-        let (Some(target), Some(association)) = (
+        let (Some(target), Some(link)) = (
             target.as_mut(),
             SessionEndpointLink::open(self.client, port, shared, tried),
         ) else {
             return false;
         };
-        if !self.may_client_use_selected_endpoint(port, shared) {
+        if !self.may_use_endpoint(port, shared) {
             return false;
         }
         for datagram in &target.latest {
-            association.send(datagram, port);
+            link.send(datagram, port);
         }
-        target.association = Arc::new(association);
+        target.link = Arc::new(link);
         true
     }
 }
@@ -483,7 +478,7 @@ impl SessionEndpointLink {
                     });
                 }
                 Err(error) if is_out_of_sockets(&error) => return None,
-                Err(_) => record_unreachable_endpoint(port, &endpoint, tried),
+                Err(_) => record_unreachable(port, &endpoint, tried),
             }
         }
     }
@@ -514,7 +509,7 @@ pub(super) fn send_to_instance(
     instance: Destination,
     datagram: &[u8],
 ) -> io::Result<usize> {
-    net::address_ownership::verify_container_owns_address(instance.address_ownership, socket)?;
+    net::address_ownership::verify_ownership(instance.address_ownership, socket)?;
     // Send directly: `try_send` fails until tokio has seen that the socket is writable.
     SockRef::from(socket).send(datagram)
 }
@@ -562,7 +557,7 @@ pub(super) fn connect_udp_socket(
 ) -> io::Result<UdpSocket> {
     let instance = destination.address;
     let bind =
-        |instance: SocketAddr| std::net::UdpSocket::bind(wildcard_bind_address_for(instance.ip()));
+        |instance: SocketAddr| std::net::UdpSocket::bind(wildcard_address_for(instance.ip()));
     let namespace = shared.namespaces.get(instance.ip());
     let (socket, instance) = net::namespace::socket_in_namespace(instance, namespace, bind)
         .inspect_err(|error| {
@@ -570,11 +565,7 @@ pub(super) fn connect_udp_socket(
                 shared.sessions.evict_share_of_sessions();
             }
         })?;
-    net::address_ownership::bind_socket_to_container_bridge(
-        destination.address_ownership,
-        &socket,
-        instance,
-    );
+    net::address_ownership::bind_to_bridge(destination.address_ownership, &socket, instance);
     socket.connect(instance)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
@@ -584,7 +575,7 @@ pub(super) fn connect_udp_socket(
 }
 
 /// Records that an endpoint cannot be reached.
-fn record_unreachable_endpoint(
+fn record_unreachable(
     port: &ServedPort,
     endpoint: &SelectedEndpoint,
     tried: &mut Vec<Destination>,
@@ -610,14 +601,14 @@ struct ReplyRelay {
 impl ReplyRelay {
     async fn relay(self) {
         let port = &self.guard.port;
-        let slot = &self.session.slot;
+        let permit = &self.session.permit;
         // Endpoints that have refused the latest datagrams.
         let mut tried = Vec::new();
         let mut has_reply = false;
-        while let Some(association) = self.session.endpoint_link() {
+        while let Some(link) = self.session.endpoint_link() {
             let left = self
                 .idle_timeout()
-                .saturating_sub(slot.idle_time(Instant::now()));
+                .saturating_sub(permit.idle_time(Instant::now()));
             if left.is_zero() || self.socket.strong_count() == 0 {
                 break;
             }
@@ -627,17 +618,17 @@ impl ReplyRelay {
             // of failed endpoints.
             let delay = match has_relay && tried.is_empty() {
                 true => left,
-                false => left.min(ENDED_SESSION_PRUNE_INTERVAL),
+                false => left.min(PRUNE_INTERVAL),
             };
             let outcome = tokio::select! {
-                passed = self.relay_one_reply(&association) => passed,
-                () = association.refused.cancelled() => Err(io::ErrorKind::ConnectionRefused.into()),
+                passed = self.relay_one_reply(&link) => passed,
+                () = link.refused.cancelled() => Err(io::ErrorKind::ConnectionRefused.into()),
                 () = tokio::time::sleep(delay) => {
                     tried.clear();
                     continue;
                 }
                 () = self.relay_stop.cancelled(), if has_relay => continue,
-                () = slot.eviction_flag().cancelled() => break,
+                () = permit.eviction_flag().cancelled() => break,
                 () = self.shared.force_close.cancelled() => break,
                 () = self.shared.closing.cancelled(), if !self.shared.closing.is_cancelled() => continue,
             };
@@ -647,24 +638,22 @@ impl ReplyRelay {
                     has_reply = true;
                     tried.clear();
                     port.pool
-                        .record(&association.endpoint, Outcome::Reached, Instant::now());
+                        .record(&link.endpoint, Outcome::Reached, Instant::now());
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => {
-                    tracing::debug!(port = port.address.port(), endpoint = %association.endpoint.destination(), %error,
+                    tracing::debug!(port = port.address.port(), endpoint = %link.endpoint.destination(), %error,
                         "an endpoint does not accept datagrams");
                     let has_only_lost_its_stream = error.kind() == io::ErrorKind::ConnectionAborted
-                        && !association.refused.is_cancelled();
+                        && !link.refused.is_cancelled();
                     if !has_only_lost_its_stream {
-                        record_unreachable_endpoint(port, &association.endpoint, &mut tried);
+                        record_unreachable(port, &link.endpoint, &mut tried);
                     }
                     has_reply = false;
                     if !self.session.fail_over(port, &self.shared, &mut tried) {
                         self.guard.meter.count_failed_call();
-                        if let Some(instance) = self
-                            .shared
-                            .meters
-                            .instance_meter(association.endpoint.upstream())
+                        if let Some(instance) =
+                            self.shared.meters.instance_meter(link.endpoint.upstream())
                         {
                             instance.count_failed_call();
                         }
@@ -676,14 +665,14 @@ impl ReplyRelay {
         // Close the socket to the endpoint now, since the relay may keep the session in its map for
         // a while.
         *lock(&self.session.target) = None;
-        slot.release();
+        permit.release();
     }
 
     fn idle_timeout(&self) -> Duration {
         if self.shared.closing.is_cancelled() {
-            NEAR_CLIENT_LIMIT_UDP_IDLE_TIMEOUT
+            NEARLY_FULL_IDLE_TIMEOUT
         } else if self.session.has_sent_one_datagram.load(Relaxed) || self.guard.port.is_closed() {
-            SINGLE_DATAGRAM_IDLE_TIMEOUT
+            SHORT_IDLE_TIMEOUT
         } else {
             SESSION_IDLE_TIMEOUT
         }
@@ -691,20 +680,20 @@ impl ReplyRelay {
 
     /// Waits for one reply from the endpoint and sends it to the client. Fails if no reply can be
     /// read, or if the endpoint has refused a datagram. Cancel safe.
-    async fn relay_one_reply(&self, association: &SessionEndpointLink) -> io::Result<()> {
+    async fn relay_one_reply(&self, link: &SessionEndpointLink) -> io::Result<()> {
         let on_reply = |reply: &[u8]| {
-            self.session.slot.record_datagram(Instant::now());
+            self.session.permit.record_datagram(Instant::now());
             // A reply that cannot be sent is dropped, as anywhere else on a UDP path.
             let socket = self.socket.upgrade();
             if socket.is_some_and(|socket| socket.reply(self.session.client, reply).is_ok()) {
                 let (_, to_client) = byte_counters_for_both_directions(
                     &self.guard.port.counts,
-                    association.endpoint.upstream(),
+                    link.endpoint.upstream(),
                 );
                 to_client.add(reply.len());
             }
         };
-        let socket = match &association.transport {
+        let socket = match &link.transport {
             DatagramTransport::Socket(socket) => socket,
             DatagramTransport::Tunnel(session) => {
                 return session.receive().await.map(|reply| on_reply(&reply));
@@ -715,7 +704,7 @@ impl ReplyRelay {
             // Hold the session's lock while checking for an error. A datagram that is forwarded at
             // the same time is then resent together with the refused ones.
             let _target = lock(&self.session.target);
-            take_socket_error(socket).inspect_err(|_| association.refused.cancel())?;
+            take_socket_error(socket).inspect_err(|_| link.refused.cancel())?;
         }
         receive_reply(socket, on_reply)
     }

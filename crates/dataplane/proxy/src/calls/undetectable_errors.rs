@@ -33,9 +33,9 @@ impl UndetectableErrorKinds {
     pub const REFUSED_CONNECTIONS: Self = Self(1 << 2);
     pub const BUILTIN_IN_CONNECTION_ERRORS: Self = Self(1 << 3);
     pub const HAPROXY_IN_CONNECTION_ERRORS: Self = Self(1 << 4);
-    pub const HAPROXY_GRPC_ERROR_STATUSES: Self = Self(1 << 5);
+    pub const HAPROXY_GRPC_STATUSES: Self = Self(1 << 5);
     pub const HAPROXY_CLIENT_ABORTS: Self = Self(1 << 6);
-    pub const ENVOY_ESTABLISHED_CONNECTION_ERRORS: Self = Self(1 << 7);
+    pub const ENVOY_ESTABLISHED_ERRORS: Self = Self(1 << 7);
     pub const ENVOY_GRPC_ABORTS: Self = Self(1 << 8);
     pub const ENVOY_WITHOUT_CLUSTER_STATS: Self = Self(1 << 9);
 

@@ -23,7 +23,7 @@ use std::{net::IpAddr, sync::Mutex, time::Instant};
 
 use sys::{lock, log::repeated_failure::FailureStreak};
 
-use self::route_cache::{HostKernel, RouteCache};
+use self::route_cache::{HostKernel, TopologyCache};
 pub use self::{
     extra_clients::{AllowedClient, AllowedClientError},
     port_gate::PortAccessControlState,
@@ -38,7 +38,7 @@ pub const PRIVATE_CLIENTS_ENV_VAR: &str = "SIDECAR_PRIVATE_CLIENTS";
 #[derive(Debug)]
 pub struct ClientAcl {
     allowed_clients: Vec<AllowedClient>,
-    topology: Mutex<RouteCache<HostKernel>>,
+    topology: Mutex<TopologyCache<HostKernel>>,
     /// Rate-limits the warning about failed kernel queries.
     failure: Mutex<FailureStreak>,
 }
@@ -48,7 +48,7 @@ impl ClientAcl {
     pub fn new(allowed: &[AllowedClient]) -> Self {
         Self {
             allowed_clients: allowed.to_vec(),
-            topology: Mutex::new(RouteCache::new(HostKernel)),
+            topology: Mutex::new(TopologyCache::new(HostKernel)),
             failure: Mutex::default(),
         }
     }

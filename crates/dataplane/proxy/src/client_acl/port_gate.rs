@@ -15,7 +15,7 @@ use std::{
 use sys::lock;
 
 /// Maximum number of refused clients that a port remembers.
-const REMEMBERED_REFUSED_CLIENTS_MAX: usize = 8;
+const REFUSED_CLIENTS_MAX: usize = 8;
 
 /// State of the access control at one port.
 #[derive(Debug, Default)]
@@ -32,11 +32,7 @@ impl PortAccessControlState {
     ///
     /// The port counts as private for as long as an endpoint of a private route can be selected.
     /// Callers must therefore check [`Self::is_private`] after selecting an endpoint, not before.
-    pub fn set_privacy_and_replace_endpoints(
-        &self,
-        is_private: bool,
-        replace_endpoints: impl FnOnce(),
-    ) {
+    pub fn switch_route(&self, is_private: bool, replace_endpoints: impl FnOnce()) {
         self.is_private.fetch_or(is_private, Release);
         replace_endpoints();
         self.is_private.store(is_private, Release);
@@ -51,7 +47,7 @@ impl PortAccessControlState {
     pub fn record_refusal(&self, client: IpAddr) -> bool {
         let mut clients = lock(&self.refused_clients);
         clients.retain(|other| *other != client);
-        if clients.len() == REMEMBERED_REFUSED_CLIENTS_MAX {
+        if clients.len() == REFUSED_CLIENTS_MAX {
             clients.remove(0);
         }
         clients.push(client);
@@ -88,9 +84,9 @@ mod tests {
     #[test]
     fn gate_is_private_while_private_endpoints_come_and_go() {
         let gate = PortAccessControlState::default();
-        gate.set_privacy_and_replace_endpoints(false, || assert!(!gate.is_private()));
-        gate.set_privacy_and_replace_endpoints(true, || assert!(gate.is_private()));
-        gate.set_privacy_and_replace_endpoints(false, || assert!(gate.is_private()));
+        gate.switch_route(false, || assert!(!gate.is_private()));
+        gate.switch_route(true, || assert!(gate.is_private()));
+        gate.switch_route(false, || assert!(gate.is_private()));
         assert!(!gate.is_private());
     }
 }

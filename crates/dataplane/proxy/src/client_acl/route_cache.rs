@@ -13,12 +13,12 @@ use std::{
 use net::interfaces::{self, Interface, NextHop};
 
 /// Time after which the whole cache is cleared.
-pub(super) const ROUTE_CACHE_TTL: Duration = Duration::from_secs(2);
+pub(super) const TOPOLOGY_CACHE_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of cached next hops. Further addresses are looked up every time.
 pub(super) const CACHED_NEXT_HOPS_MAX: usize = 4096;
 
 /// Source of routes and interfaces, so that tests can replace the kernel.
-pub(super) trait RouteAndInterfaceSource {
+pub(super) trait TopologySource {
     fn next_hop(&mut self, address: SocketAddr) -> io::Result<NextHop>;
 
     fn interfaces(&mut self) -> io::Result<Vec<Interface>>;
@@ -28,7 +28,7 @@ pub(super) trait RouteAndInterfaceSource {
 #[derive(Debug)]
 pub(super) struct HostKernel;
 
-impl RouteAndInterfaceSource for HostKernel {
+impl TopologySource for HostKernel {
     fn next_hop(&mut self, address: SocketAddr) -> io::Result<NextHop> {
         interfaces::next_hop_to(address)
     }
@@ -54,7 +54,7 @@ pub(super) struct InterfaceAclProperties {
 
 /// Cache of the kernel's recent responses about routes and interfaces.
 #[derive(Debug)]
-pub(super) struct RouteCache<K> {
+pub(super) struct TopologyCache<K> {
     pub(super) kernel: K,
     /// When the cache was last cleared.
     since: Option<Instant>,
@@ -64,7 +64,7 @@ pub(super) struct RouteCache<K> {
     interfaces: HashMap<u32, InterfaceAclProperties>,
 }
 
-impl<K: RouteAndInterfaceSource> RouteCache<K> {
+impl<K: TopologySource> TopologyCache<K> {
     pub(super) fn new(kernel: K) -> Self {
         Self {
             kernel,
@@ -76,7 +76,7 @@ impl<K: RouteAndInterfaceSource> RouteCache<K> {
 
     /// Clears the cache if it has expired.
     pub(super) fn clear_if_expired(&mut self, now: Instant) {
-        let is_fresh = |since| now.saturating_duration_since(since) < ROUTE_CACHE_TTL;
+        let is_fresh = |since| now.saturating_duration_since(since) < TOPOLOGY_CACHE_TTL;
         if self.since.is_some_and(is_fresh) {
             return;
         }
@@ -105,7 +105,7 @@ impl<K: RouteAndInterfaceSource> RouteCache<K> {
         host: Option<IpAddr>,
     ) -> io::Result<Option<&InterfaceAclProperties>> {
         if !self.interfaces.contains_key(&index) {
-            self.interfaces = classify_interfaces_by_index(&self.kernel.interfaces()?, host);
+            self.interfaces = classify_interfaces(&self.kernel.interfaces()?, host);
         }
         Ok(self.interfaces.get(&index))
     }
@@ -114,7 +114,7 @@ impl<K: RouteAndInterfaceSource> RouteCache<K> {
 /// Returns the interfaces by index. A bridge with nothing attached is left out, because only its
 /// attached interfaces show whether it is a container bridge. Leaving it out makes the cache query
 /// the kernel again when a client arrives on that bridge.
-fn classify_interfaces_by_index(
+fn classify_interfaces(
     all: &[Interface],
     host: Option<IpAddr>,
 ) -> HashMap<u32, InterfaceAclProperties> {

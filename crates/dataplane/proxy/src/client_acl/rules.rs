@@ -1,4 +1,4 @@
-//! Rules for which clients are admitted. No I/O, except for the queries to a [`RouteCache`].
+//! Rules for which clients are admitted. No I/O, except for the queries to a [`TopologyCache`].
 //!
 //! The source address of a TCP client is genuine, since the client has received the SYN-ACK. The
 //! kernel's route to that address therefore shows where the client is. The source of a datagram can
@@ -13,7 +13,7 @@ use net::interfaces::{LOOPBACK_INDEX, NextHop};
 
 use super::{
     AllowedClient,
-    route_cache::{RouteAndInterfaceSource, RouteCache},
+    route_cache::{TopologyCache, TopologySource},
 };
 
 /// Source address of a connection or datagram, with the arrival details needed to detect spoofing.
@@ -23,7 +23,7 @@ pub struct ClientAddress {
     pub address: SocketAddr,
     /// The interface and destination address of a datagram, if the system reports them. `None` for
     /// TCP.
-    pub arrival: Option<DatagramIngressInfo>,
+    pub ingress: Option<DatagramIngressInfo>,
 }
 
 /// The interface and destination address at which a datagram reached this host.
@@ -44,10 +44,10 @@ impl ClientAddress {
     /// Returns whether the client's IP address alone shows that it is a process on this host, so
     /// that no system call is needed. That is true for most clients that connect to the proxy's
     /// `bind` address.
-    pub fn is_evidently_on_this_host(self, bind: IpAddr) -> bool {
+    pub fn is_evidently_local(self, bind: IpAddr) -> bool {
         let ip = self.ip();
         let is_own = ip == bind || ip.is_loopback();
-        is_own && (self.arrival).is_none_or(|arrival| arrival.interface == LOOPBACK_INDEX)
+        is_own && (self.ingress).is_none_or(|ingress| ingress.interface == LOOPBACK_INDEX)
     }
 }
 
@@ -59,7 +59,7 @@ pub(super) fn is_client_allowed(
     client: ClientAddress,
     allowed: &[AllowedClient],
     host: Option<IpAddr>,
-    topology: &mut RouteCache<impl RouteAndInterfaceSource>,
+    topology: &mut TopologyCache<impl TopologySource>,
 ) -> io::Result<bool> {
     let mut rules = ClientAclEvaluator {
         client,
@@ -67,8 +67,8 @@ pub(super) fn is_client_allowed(
         host,
         topology,
     };
-    match client.arrival {
-        Some(arrival) => rules.admits_datagram(arrival),
+    match client.ingress {
+        Some(ingress) => rules.admits_datagram(ingress),
         None => rules.admits_address(),
     }
 }
@@ -77,10 +77,10 @@ struct ClientAclEvaluator<'a, K> {
     client: ClientAddress,
     allowed: &'a [AllowedClient],
     host: Option<IpAddr>,
-    topology: &'a mut RouteCache<K>,
+    topology: &'a mut TopologyCache<K>,
 }
 
-impl<K: RouteAndInterfaceSource> ClientAclEvaluator<'_, K> {
+impl<K: TopologySource> ClientAclEvaluator<'_, K> {
     fn admits_address(&mut self) -> io::Result<bool> {
         if self.is_in_allowed_network() {
             return Ok(true);
@@ -99,8 +99,8 @@ impl<K: RouteAndInterfaceSource> ClientAclEvaluator<'_, K> {
 
     /// Returns whether the sender of a datagram is admitted. Checks the arrival interface before
     /// the source address, so that a flood from many sources causes few kernel queries.
-    fn admits_datagram(&mut self, arrival: DatagramIngressInfo) -> io::Result<bool> {
-        let index = arrival.interface;
+    fn admits_datagram(&mut self, ingress: DatagramIngressInfo) -> io::Result<bool> {
+        let index = ingress.interface;
         if index == LOOPBACK_INDEX || self.is_allowed_interface(index)? {
             return Ok(true);
         }
@@ -114,7 +114,7 @@ impl<K: RouteAndInterfaceSource> ClientAclEvaluator<'_, K> {
         }
         // If this host sends a datagram to itself, the kernel reports that it arrived on the
         // interface that has the destination address.
-        let destination = arrival.destination.to_canonical();
+        let destination = ingress.destination.to_canonical();
         let interface = self.topology.interface(index, self.host)?;
         let has_destination =
             interface.is_some_and(|interface| interface.addresses.contains(&destination));

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use net::interfaces::{Interface, LOOPBACK_INDEX, NextHop};
 
 use super::{
-    route_cache::{CACHED_NEXT_HOPS_MAX, ROUTE_CACHE_TTL, RouteAndInterfaceSource},
+    route_cache::{CACHED_NEXT_HOPS_MAX, TOPOLOGY_CACHE_TTL, TopologySource},
     *,
 };
 
@@ -37,7 +37,7 @@ impl FakeKernel {
     }
 }
 
-impl RouteAndInterfaceSource for FakeKernel {
+impl TopologySource for FakeKernel {
     fn next_hop(&mut self, address: SocketAddr) -> io::Result<NextHop> {
         self.ask()?;
         let ip = address.ip().to_canonical();
@@ -66,12 +66,12 @@ fn interface(index: u32, name: &str, kind: &str, master: Option<u32>) -> Interfa
     }
 }
 
-fn topology() -> RouteCache<FakeKernel> {
+fn topology() -> TopologyCache<FakeKernel> {
     let card = Interface {
         addresses: vec![ip(HOST)],
         ..interface(LAN, "eth0", "", None)
     };
-    RouteCache::new(FakeKernel {
+    TopologyCache::new(FakeKernel {
         interfaces: vec![
             card,
             interface(DOCKER, "docker0", "bridge", None),
@@ -100,17 +100,17 @@ fn topology() -> RouteCache<FakeKernel> {
 fn connection(source: &str) -> ClientAddress {
     ClientAddress {
         address: (ip(source), 40_000).into(),
-        arrival: None,
+        ingress: None,
     }
 }
 
 fn datagram(source: &str, interface: u32, destination: &str) -> ClientAddress {
-    let arrival = DatagramIngressInfo {
+    let ingress = DatagramIngressInfo {
         interface,
         destination: ip(destination),
     };
     ClientAddress {
-        arrival: Some(arrival),
+        ingress: Some(ingress),
         ..connection(source)
     }
 }
@@ -118,7 +118,7 @@ fn datagram(source: &str, interface: u32, destination: &str) -> ClientAddress {
 fn admits(
     client: ClientAddress,
     named: &str,
-    topology: &mut RouteCache<FakeKernel>,
+    topology: &mut TopologyCache<FakeKernel>,
 ) -> io::Result<bool> {
     let named = named.split_whitespace().map(|item| item.parse().unwrap());
     rules::is_client_allowed(client, &Vec::from_iter(named), Some(ip(HOST)), topology)
@@ -186,11 +186,7 @@ fn bind_address_and_loopback_need_no_question() {
         (datagram(BIND, LOOPBACK_INDEX, BIND), true),
         (datagram(BIND, LAN, BIND), false),
     ] {
-        assert_eq!(
-            client.is_evidently_on_this_host(ip(BIND)),
-            expected,
-            "{client:?}"
-        );
+        assert_eq!(client.is_evidently_local(ip(BIND)), expected, "{client:?}");
     }
 }
 
@@ -208,10 +204,10 @@ fn answers_are_kept_for_a_moment_and_failures_are_not() {
     let card = interface(20, "eth1", "", Some(DOCKER));
     topology.kernel.interfaces.push(card);
     container.address.set_port(40_001);
-    topology.clear_if_expired(start + ROUTE_CACHE_TTL / 2);
+    topology.clear_if_expired(start + TOPOLOGY_CACHE_TTL / 2);
     assert!(admits(container, "", &mut topology).unwrap());
     assert_eq!(topology.kernel.questions, questions);
-    topology.clear_if_expired(start + ROUTE_CACHE_TTL);
+    topology.clear_if_expired(start + TOPOLOGY_CACHE_TTL);
     assert!(!admits(container, "", &mut topology).unwrap());
 }
 

@@ -33,7 +33,7 @@ use super::{
 use net::linux::nft::{
     batch::Batch,
     chains,
-    changes::RulesetChangeSubscription,
+    changes::RulesetSubscription,
     conntrack::{self, IPPROTO_TCP, IPPROTO_UDP},
     expressions::{
         NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAG_ACK, TCP_FLAGS_OFFSET,
@@ -41,7 +41,7 @@ use net::linux::nft::{
     managed_table::ReconciledNftTable,
     socket::{NftConnection, NftError},
     table::{
-        self, PROTOCOL_AND_PORT_TYPE, SetElements, TableNameAndBindIp, decode_socket_address,
+        self, PROTOCOL_AND_PORT_TYPE, SetElements, TableSpec, decode_socket_address,
         encode_protocol_and_port, encode_socket_address,
     },
 };
@@ -51,8 +51,7 @@ const PORT_MAP_NAME: &str = "ports";
 const BASE_CHAINS: [(&str, u32); 2] = [("prerouting", chains::NF_INET_PRE_ROUTING), ("output", 3)];
 const NAT_CHAIN_PRIORITY: i32 = -105;
 /// Files that list the loaded tables of legacy iptables.
-const IPTABLES_TABLE_LIST_PATHS: [&str; 2] =
-    ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
+const IPTABLES_LIST_PATHS: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
 const NO_CONNTRACK_MESSAGE: &str =
     "connection tracking ignores the loopback interface, or its table is full";
 
@@ -65,7 +64,7 @@ pub(crate) struct Redirects {
     bind: IpAddr,
     name: String,
     table: ReconciledNftTable,
-    guard: SteeredPortFirewall,
+    firewall: SteeredPortFirewall,
     targets: Arc<RedirectTargets>,
     /// Whether the nftables table has to exist.
     is_wanted: bool,
@@ -75,7 +74,7 @@ pub(crate) struct Redirects {
     last_error: Option<String>,
     /// Subscription to nftables changes. Created when the first port is added, if the process has
     /// the privilege.
-    changes: Option<RulesetChangeSubscription>,
+    changes: Option<RulesetSubscription>,
     /// Sends the current targets to the task [`run_conntrack_cleanup`]; `None` until there is a UDP
     /// port.
     cleanup_tx: Option<watch::Sender<Arc<RedirectTargets>>>,
@@ -92,11 +91,11 @@ impl Redirects {
             bind,
             name,
             table: ReconciledNftTable::new(
-                TableNameAndBindIp { table, bind },
+                TableSpec { table, bind },
                 PORT_MAP_NAME,
                 add_redirect_rules,
             ),
-            guard: SteeredPortFirewall::new(bind, gossip_port),
+            firewall: SteeredPortFirewall::new(bind, gossip_port),
             targets: Arc::default(),
             is_wanted: false,
             last_udp: redirected_udp_targets(&inherited).collect(),
@@ -124,12 +123,12 @@ impl Redirects {
         self.last_udp.extend(redirected_udp_targets(&targets));
         self.targets = Arc::new(targets);
         if self.changes.is_none() && self.table_targets().next().is_some() {
-            self.changes = RulesetChangeSubscription::subscribe().ok();
+            self.changes = RulesetSubscription::subscribe().ok();
         }
         if self.is_wanted || is_required || self.has_nat_chains() {
             self.write_table();
         }
-        self.guard.set_steered_ports(steered);
+        self.firewall.set_steered_ports(steered);
         if has_udp_changed {
             self.request_conntrack_cleanup();
         }
@@ -137,7 +136,7 @@ impl Redirects {
 
     /// Creates the table when it becomes necessary, and repairs it after changes by other programs.
     pub(crate) fn create_or_repair_table(&mut self) {
-        self.guard.update_and_repair_table();
+        self.firewall.update_and_repair_table();
         if self.is_wanted {
             self.restore_table_if_changed();
         } else if self.has_nat_chains() {
@@ -164,7 +163,7 @@ impl Redirects {
     }
 
     fn restore_table_if_changed(&mut self) {
-        let rebuilt = self.table.rebuild_if_changed_externally();
+        let rebuilt = self.table.rebuild_if_changed();
         if matches!(rebuilt, Ok(true)) {
             // Clean up conntrack: UDP flows that began while the table was missing have no NAT
             // entry, or a wrong one.
@@ -174,7 +173,7 @@ impl Redirects {
         let is_translating = targets.any(|((_, port), target)| port != target);
         self.last_error = match rebuilt {
             Err(error) => Some(error.to_string()),
-            Ok(_) if is_translating && conntrack::local_traffic_bypasses_conntrack(self.bind) => {
+            Ok(_) if is_translating && conntrack::bypasses_conntrack(self.bind) => {
                 Some(NO_CONNTRACK_MESSAGE.to_owned())
             }
             Ok(_) => None,
@@ -192,17 +191,14 @@ impl Redirects {
     pub(crate) async fn clear_redirects(&mut self) {
         self.cleanup_tx = None;
         self.changes = None;
-        self.guard.remove_table();
+        self.firewall.remove_table();
         if let Err(error) = self.table.set_elements_if_owned(Some(SetElements::new())) {
             debug!(%error, "cannot end the redirections of ports");
         }
         let targets = std::mem::take(&mut self.targets);
         if redirected_udp_targets(&targets).next().is_some() {
             let (bind, current) = (self.bind, read_targets(&self.name).unwrap_or_default());
-            drop(
-                sys::task::spawn_blocking(move || delete_stale_conntrack_entries(bind, &current))
-                    .await,
-            );
+            drop(sys::task::spawn_blocking(move || delete_stale_conntrack(bind, &current)).await);
         }
     }
 
@@ -230,7 +226,7 @@ impl Redirects {
         let is_foreign = |table: &String| !table.starts_with("sidecar_");
         self.table_targets().next().is_some()
             && (tables.iter().any(is_foreign)
-                || IPTABLES_TABLE_LIST_PATHS.into_iter().any(has_legacy_table))
+                || IPTABLES_LIST_PATHS.into_iter().any(has_legacy_table))
     }
 
     /// Returns the targets that belong in the nftables table. A UDP socket that is bound directly
@@ -280,11 +276,8 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
         return false;
     }
     let table = format!("{}_test", table_name(gossip_port));
-    let mut table = ReconciledNftTable::new(
-        TableNameAndBindIp { table, bind },
-        PORT_MAP_NAME,
-        add_redirect_rules,
-    );
+    let mut table =
+        ReconciledNftTable::new(TableSpec { table, bind }, PORT_MAP_NAME, add_redirect_rules);
     let tried = table
         .set_elements(Some(SetElements::new()))
         .and_then(|()| table.set_elements(None));
@@ -298,10 +291,7 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
 pub fn remove_abandoned_tables(gossip_port: u16) {
     for (name, chain_type) in [
         (redirect_table_name(gossip_port), "nat"),
-        (
-            steering_guard::unsteered_reject_table_name(gossip_port),
-            "filter",
-        ),
+        (steering_guard::guard_table_name(gossip_port), "filter"),
     ] {
         if tables_with_chain_type(chain_type).contains(&name)
             && let Err(error) = table::remove_table(&name)
@@ -333,16 +323,14 @@ async fn run_conntrack_cleanup(
 ) {
     while targets_rx.changed().await.is_ok() {
         let targets = targets_rx.borrow_and_update().clone();
-        drop(
-            sys::task::spawn_blocking(move || delete_stale_conntrack_entries(bind, &targets)).await,
-        );
+        drop(sys::task::spawn_blocking(move || delete_stale_conntrack(bind, &targets)).await);
     }
 }
 
 /// Deletes the conntrack entries that send UDP datagrams anywhere but to their port's current
 /// target. The kernel applies NAT rules only to a flow's first datagram, so a steady sender would
 /// otherwise keep its stale entry forever.
-fn delete_stale_conntrack_entries(bind: IpAddr, targets: &RedirectTargets) {
+fn delete_stale_conntrack(bind: IpAddr, targets: &RedirectTargets) {
     let is_stale = |flow: &conntrack::ConntrackEntry| {
         let (requested, reached) = (flow.original.1, flow.translated.1);
         if flow.protocol != IPPROTO_UDP || requested.ip() != bind {
@@ -394,7 +382,7 @@ fn read_targets(table: &str) -> Result<RedirectTargets, NftError> {
     Ok(targets.collect())
 }
 
-fn add_redirect_rules(ruleset: &TableNameAndBindIp, batch: &mut Batch) {
+fn add_redirect_rules(ruleset: &TableSpec, batch: &mut Batch) {
     let comment = rule_comment_with_pid();
     ruleset.add_set(
         batch,
@@ -402,7 +390,7 @@ fn add_redirect_rules(ruleset: &TableNameAndBindIp, batch: &mut Batch) {
         PROTOCOL_AND_PORT_TYPE,
         Some(ruleset.socket_address_type()),
     );
-    let (offset, length) = ruleset.destination_offset_and_length();
+    let (offset, length) = ruleset.destination_field();
     for (chain, hook) in BASE_CHAINS {
         ruleset.add_chain(batch, chain, "nat", hook, NAT_CHAIN_PRIORITY);
         ruleset.add_rule(batch, chain, &comment, &|rule| {

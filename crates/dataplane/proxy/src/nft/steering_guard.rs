@@ -29,7 +29,7 @@ use net::linux::nft::{
         TCP_FLAGS_OFFSET,
     },
     managed_table::ReconciledNftTable,
-    table::{PROTOCOL_AND_PORT_TYPE, SetElements, TableNameAndBindIp, encode_protocol_and_port},
+    table::{PROTOCOL_AND_PORT_TYPE, SetElements, TableSpec, encode_protocol_and_port},
 };
 use net::linux::sock_diag::listener_inodes_by_address;
 
@@ -54,12 +54,12 @@ pub(super) struct SteeredPortFirewall {
 
 impl SteeredPortFirewall {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
-        let table = unsteered_reject_table_name(gossip_port);
+        let table = guard_table_name(gossip_port);
         Self {
             table: Some(ReconciledNftTable::new(
-                TableNameAndBindIp { table, bind },
+                TableSpec { table, bind },
                 PORT_SET_NAME,
-                add_rules_rejecting_unsteered_clients,
+                add_reject_rules,
             )),
             steered: BTreeSet::new(),
             contested: BTreeSet::new(),
@@ -77,7 +77,7 @@ impl SteeredPortFirewall {
     /// Finds the steered ports on which another process now listens, and adds them to the guard
     /// table. Also repairs the table if another process has changed it.
     pub(super) fn update_and_repair_table(&mut self) {
-        self.detect_competing_port_listeners();
+        self.detect_contested_ports();
         let Some(table) = &mut self.table else {
             return;
         };
@@ -86,12 +86,12 @@ impl SteeredPortFirewall {
         if let Err(error) = table.set_elements((!elements.is_empty()).then_some(elements)) {
             debug!(%error, "cannot guard the steered ports");
             self.table = None;
-        } else if let Err(error) = table.rebuild_if_changed_externally() {
+        } else if let Err(error) = table.rebuild_if_changed() {
             debug!(%error, "cannot check the guard of the steered ports");
         }
     }
 
-    fn detect_competing_port_listeners(&mut self) {
+    fn detect_contested_ports(&mut self) {
         if self.steered.is_empty() || Instant::now() < self.next_search {
             return;
         }
@@ -114,11 +114,11 @@ impl SteeredPortFirewall {
     }
 }
 
-pub(super) fn unsteered_reject_table_name(gossip_port: u16) -> String {
+pub(super) fn guard_table_name(gossip_port: u16) -> String {
     format!("{}_guard", table_name(gossip_port))
 }
 
-fn add_rules_rejecting_unsteered_clients(ruleset: &TableNameAndBindIp, batch: &mut Batch) {
+fn add_reject_rules(ruleset: &TableSpec, batch: &mut Batch) {
     ruleset.add_set(batch, PORT_SET_NAME, PROTOCOL_AND_PORT_TYPE, None);
     let comment = rule_comment_with_pid();
     let match_new_connection = |rule: &mut ExpressionWriter<'_, '_>| {
@@ -132,7 +132,7 @@ fn add_rules_rejecting_unsteered_clients(ruleset: &TableNameAndBindIp, batch: &m
     // wildcard listener and let the SYN pass, and TCP would then hand the SYN to that listener.
     ruleset.add_chain(batch, PREROUTING_CHAIN, "filter", NF_INET_PRE_ROUTING, 0);
     ruleset.add_rule(batch, PREROUTING_CHAIN, &comment, &|rule| {
-        let (offset, length) = ruleset.destination_offset_and_length();
+        let (offset, length) = ruleset.destination_field();
         match_new_connection(rule);
         rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
             .tproxy(ruleset.address_family());

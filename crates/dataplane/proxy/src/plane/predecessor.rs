@@ -19,7 +19,7 @@ pub enum PreviousProxy {
 impl PreviousProxy {
     /// Returns the interception mode in which the previous proxy serves `port`; `None` if that
     /// proxy no longer holds the port.
-    pub fn interception_mode_of_port(&self, port: u16) -> Option<InterceptionMode> {
+    pub fn interception_mode(&self, port: u16) -> Option<InterceptionMode> {
         match self {
             Self::Absent => None,
             Self::Running(ports) => ports.get(&port).copied(),

@@ -144,7 +144,7 @@ impl PlaneReports {
     }
 
     /// Waits until the condition holds for the name and report of each data plane.
-    pub async fn wait_until_all_reports_match(&self, holds: impl Fn(&str, &PlaneReport) -> bool) {
+    pub async fn wait_until_all(&self, holds: impl Fn(&str, &PlaneReport) -> bool) {
         let holds_for_all = |reports: &BTreeMap<&'static str, PlaneReport>| {
             reports.iter().all(|(name, report)| holds(name, report))
         };

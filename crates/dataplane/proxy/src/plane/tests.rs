@@ -97,11 +97,10 @@ impl Rig {
     }
 
     fn route(&self, number: u64) {
-        self.views_tx
-            .send_replace(RoutingView::from_routes_without_catalog(Routes {
-                number,
-                ..Routes::default()
-            }));
+        self.views_tx.send_replace(RoutingView::from_routes(Routes {
+            number,
+            ..Routes::default()
+        }));
     }
 
     async fn expect(&mut self, calls: &[&str]) {

@@ -43,7 +43,7 @@ const PORTS_PER_BITMAP_WORD: u16 = 64;
 ///
 /// The address must be dedicated to services. On an address that other processes of this host use,
 /// a service port 22 would take the connections of sshd.
-pub fn can_steer_connections_for(bind: IpAddr) -> bool {
+pub fn can_steer(bind: IpAddr) -> bool {
     let is_for_services = !bind.is_loopback() && is_on_loopback(bind);
     let effective = capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
     let may_load = effective.intersects(CapabilitySet::BPF | CapabilitySet::SYS_ADMIN);

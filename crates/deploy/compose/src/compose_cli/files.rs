@@ -14,13 +14,13 @@ use sys::files::{
 
 use crate::{
     compose_cli::variables::ComposeVariables,
-    files::names::{DEFAULT_COMPOSE_FILE_NAMES, DEFAULT_OVERRIDE_FILE_NAMES},
+    files::names::{DEFAULT_COMPOSE_FILES, DEFAULT_OVERRIDE_FILES},
     plan::Placement,
 };
 
 const DEFAULT_OVERRIDE_NAME: &str = "compose.override.yaml";
 /// Name prefix of an override file that Compose does not read by default.
-const NON_DEFAULT_OVERRIDE_NAME_PREFIX: &str = "compose.sidecar";
+const CUSTOM_OVERRIDE_PREFIX: &str = "compose.sidecar";
 const COMPOSE_FILE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
@@ -65,11 +65,11 @@ impl ComposeFiles {
     }
 
     pub fn find(from_flags: &[PathBuf], variables: &ComposeVariables) -> Result<Self, Error> {
-        let (mut of_user, selection) = match paths_from_compose_file_variable(variables) {
+        let (mut of_user, selection) = match paths_from_variable(variables) {
             _ if !from_flags.is_empty() => (from_flags.to_vec(), ComposeFileSelection::Flags),
             Some(listed) => (listed.clone(), ComposeFileSelection::Variable(listed)),
             None => (
-                find_default_compose_files().unwrap_or_default(),
+                find_default_files().unwrap_or_default(),
                 ComposeFileSelection::DefaultNames,
             ),
         };
@@ -99,8 +99,8 @@ impl ComposeFiles {
     pub fn find_override_file(&self, project: &str) -> Result<OverrideFile, Error> {
         let names = [
             DEFAULT_OVERRIDE_NAME.to_owned(),
-            format!("{NON_DEFAULT_OVERRIDE_NAME_PREFIX}.yaml"),
-            format!("{NON_DEFAULT_OVERRIDE_NAME_PREFIX}-{project}.yaml"),
+            format!("{CUSTOM_OVERRIDE_PREFIX}.yaml"),
+            format!("{CUSTOM_OVERRIDE_PREFIX}-{project}.yaml"),
         ];
         let paths = names.map(|name| self.directory.join(name));
         for path in &paths {
@@ -115,7 +115,7 @@ impl ComposeFiles {
         }
         // Use the default override name only if the user has no other Compose file. Compose reads
         // only one override file by default, so sidecar's would hide the user's.
-        let usable = if self.has_only_default_compose_file() {
+        let usable = if self.has_only_default_file() {
             &paths[..]
         } else {
             &paths[1..]
@@ -206,8 +206,7 @@ impl ComposeFiles {
     /// Whether `docker compose` reads the override file `target` even without any flags.
     pub fn is_read_by_default(&self, target: &OverrideFile) -> bool {
         !self.needs_file_flag(target)
-            || (Self::has_default_override_name(&target.path)
-                && self.has_only_default_compose_file())
+            || (Self::has_default_override_name(&target.path) && self.has_only_default_file())
     }
 
     /// Returns a warning if Compose would read another project's override file instead of `target`,
@@ -235,13 +234,13 @@ impl ComposeFiles {
         path.ends_with(DEFAULT_OVERRIDE_NAME)
     }
 
-    fn has_only_default_compose_file(&self) -> bool {
+    fn has_only_default_file(&self) -> bool {
         let is_main = |path: &PathBuf| {
-            DEFAULT_COMPOSE_FILE_NAMES
+            DEFAULT_COMPOSE_FILES
                 .iter()
                 .any(|name| path.ends_with(name))
         };
-        let mut overrides = DEFAULT_OVERRIDE_FILE_NAMES
+        let mut overrides = DEFAULT_OVERRIDE_FILES
             .iter()
             .map(|name| self.directory.join(name));
         matches!(&self.user_files[..], [only] if is_main(only))
@@ -251,8 +250,8 @@ impl ComposeFiles {
 }
 
 /// The temporary name under which a process writes the new override file.
-pub(crate) fn temporary_override_file_name(process: &str) -> String {
-    format!(".{NON_DEFAULT_OVERRIDE_NAME_PREFIX}-{process}.yaml")
+pub(crate) fn temporary_override_name(process: &str) -> String {
+    format!(".{CUSTOM_OVERRIDE_PREFIX}-{process}.yaml")
 }
 
 impl OverrideFile {
@@ -265,7 +264,7 @@ impl OverrideFile {
         text: &str,
         files: &ComposeFiles,
     ) -> Result<DraftFile, Error> {
-        let name = temporary_override_file_name(&std::process::id().to_string());
+        let name = temporary_override_name(&std::process::id().to_string());
         let write = || -> io::Result<DraftFile> {
             let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.user_files[0]))?;
             let mode = if files.has_forwarded_variables {
@@ -304,12 +303,11 @@ fn read_placement(path: &Path) -> Option<Placement> {
 /// may name it before it is written.
 fn is_sidecar_override(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    read_placement(path).is_some()
-        || (name.starts_with(NON_DEFAULT_OVERRIDE_NAME_PREFIX) && !path.exists())
+    read_placement(path).is_some() || (name.starts_with(CUSTOM_OVERRIDE_PREFIX) && !path.exists())
 }
 
 /// Searches the working directory and then its parents for Compose files with default names.
-fn find_default_compose_files() -> Option<Vec<PathBuf>> {
+fn find_default_files() -> Option<Vec<PathBuf>> {
     let current = env::current_dir().ok()?;
     let mut directories = [Path::new("")]
         .into_iter()
@@ -319,17 +317,17 @@ fn find_default_compose_files() -> Option<Vec<PathBuf>> {
             let mut paths = names.into_iter().map(|name| directory.join(name));
             paths.find(|path| path.exists() && !is_sidecar_override(path))
         };
-        let main = first(DEFAULT_COMPOSE_FILE_NAMES)?;
+        let main = first(DEFAULT_COMPOSE_FILES)?;
         Some(
             [main]
                 .into_iter()
-                .chain(first(DEFAULT_OVERRIDE_FILE_NAMES))
+                .chain(first(DEFAULT_OVERRIDE_FILES))
                 .collect(),
         )
     })
 }
 
-fn paths_from_compose_file_variable(variables: &ComposeVariables) -> Option<Vec<PathBuf>> {
+fn paths_from_variable(variables: &ComposeVariables) -> Option<Vec<PathBuf>> {
     let [listed, separator] =
         ComposeVariables::FILE_SELECTOR_VARIABLES.map(|name| variables.get(name));
     let listed = listed?;

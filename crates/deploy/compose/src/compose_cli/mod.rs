@@ -129,7 +129,7 @@ impl ComposeCli {
             environment_output: None,
         };
         let files = variables.env_file_paths(directory);
-        if !variables.may_need_compose_to_resolve(wanted, &files) {
+        if !variables.may_need_compose(wanted, &files) {
             return variables;
         }
 
@@ -241,7 +241,7 @@ impl ComposeCli {
         ]);
         let key = self.installation_cache_key(
             PersistedOutputKind::Hashes,
-            &(&validated.name, settings_affecting_config_hash(validated)),
+            &(&validated.name, hashed_settings(validated)),
         );
         let listed = self
             .cached_stdout(Some(key), &line, validated.document.as_bytes())
@@ -366,7 +366,7 @@ impl ComposeCli {
     }
 
     /// Returns the Compose command prefix to show to the user.
-    pub fn command_prefix_for_display(&self, files: &[PathBuf]) -> String {
+    pub fn display_prefix(&self, files: &[PathBuf]) -> String {
         let profiles = self
             .profiles
             .iter()
@@ -374,10 +374,10 @@ impl ComposeCli {
         shell_words::join(&self.command_with_files(files).with_args(profiles).args)
     }
 
-    /// Like [`ComposeCli::command_prefix_for_display`], but for a `sidecar` subcommand, which takes
+    /// Like [`ComposeCli::display_prefix`], but for a `sidecar` subcommand, which takes
     /// the same flags.
-    pub fn sidecar_command_for_display(&self, command: &str, files: &[PathBuf]) -> String {
-        let line = self.command_prefix_for_display(files);
+    pub fn display_sidecar_command(&self, command: &str, files: &[PathBuf]) -> String {
+        let line = self.display_prefix(files);
         let flags = line.find(" -").map_or("", |start| &line[start..]);
         format!("sidecar {command}{flags}")
     }
@@ -390,7 +390,7 @@ impl ComposeCli {
 
 /// Returns the services' settings without `build`. It is omitted because it does not affect the
 /// config hash, and because it points to a scratch directory during preflight checks.
-fn settings_affecting_config_hash(project: &Project) -> Value {
+fn hashed_settings(project: &Project) -> Value {
     let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
     let mut services = document["services"].take();
     for (_, service) in services.as_object_mut().into_iter().flatten() {

@@ -52,7 +52,7 @@ pub(crate) async fn run_capturing_stdout(
 }
 
 /// Runs a command, and returns its stdout followed by its stderr.
-pub(crate) async fn run_capturing_stdout_and_stderr(
+pub(crate) async fn run_capturing_output(
     line: &CommandLine,
     input: &[u8],
 ) -> Result<String, String> {

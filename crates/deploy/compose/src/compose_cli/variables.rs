@@ -43,7 +43,7 @@ impl ComposeVariables {
 
     /// Whether any variable in `names` may have a value that sidecar cannot resolve itself, so that
     /// it has to ask Compose.
-    pub(super) fn may_need_compose_to_resolve(&self, names: &[&str], files: &[PathBuf]) -> bool {
+    pub(super) fn may_need_compose(&self, names: &[&str], files: &[PathBuf]) -> bool {
         let names = Vec::from_iter(
             names
                 .iter()
@@ -66,7 +66,7 @@ impl ComposeVariables {
             return Some(value.clone()).filter(|value| !value.is_empty());
         }
         let value = match &self.environment_output {
-            Some(listed) => find_in_environment_output(listed, name),
+            Some(listed) => find_variable(listed, name),
             None => env::var(name)
                 .ok()
                 .or_else(|| self.value_from_env_files(name)),
@@ -98,7 +98,7 @@ impl ComposeVariables {
 
 /// Finds a variable in the output of `config --environment`. A multi-line value, such as a
 /// certificate, continues until a line looks like the next variable.
-fn find_in_environment_output(listed: &str, name: &str) -> Option<String> {
+fn find_variable(listed: &str, name: &str) -> Option<String> {
     let mut lines = listed.lines();
     let first = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
     let all: Vec<_> = [first]

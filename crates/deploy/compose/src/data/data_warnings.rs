@@ -2,15 +2,15 @@
 //! For example, after `docker compose down`, Docker no longer knows when a service last ran.
 
 use problem::Problem;
-use routes::DATA_AT_RISK_PROBLEM_COMPONENT;
+use routes::DATA_AT_RISK_COMPONENT;
 use sys::text::format_list;
 
 use super::{
-    hazards::mount_with_changed_symlink,
+    hazards::find_relinked_mount,
     homes::has_handed_over_data,
     local::{
         current_mount_records, empty_mount_if_none_has_data, find_empty_data_mount,
-        has_files_in_data_mounts, is_subject_to_data_checks, is_temp_dir_or_other_services_data,
+        has_files_in_data_mounts, is_temporary_or_foreign, needs_data_checks,
     },
     remote::find_data_on_other_hosts,
 };
@@ -24,18 +24,18 @@ use crate::{
 pub fn find_data_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let names = plan
         .service_names()
-        .filter(|name| is_subject_to_data_checks(plan, name) && !plan.cluster.is_guest);
+        .filter(|name| needs_data_checks(plan, name) && !plan.cluster.is_guest);
     let warnings = names.filter_map(|name| {
         let warning = if !plan.local.contains(name.as_str()) {
-            files_without_service_warning(plan, name)
+            orphaned_files_warning(plan, name)
         } else if plan.previous.services.contains(name) {
             deleted_volume_warning(plan, name)
                 .or_else(|| second_replica_warning(plan, name))
                 .or_else(|| abandoned_logs_warning(plan, name))
                 .or_else(|| changed_mount_warning(plan, name))
         } else {
-            earlier_data_not_found_warning(plan, name)
-                .or_else(|| unverified_data_copy_warning(plan, name))
+            data_not_found_warning(plan, name)
+                .or_else(|| unverified_copy_warning(plan, name))
                 .or_else(|| abandoned_logs_warning(plan, name))
                 .or_else(|| changed_mount_warning(plan, name))
         };
@@ -53,7 +53,7 @@ fn deleted_volume_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             && plan.project.scan.contents_of(Some(&record.source)).files == MountFilesKind::Missing
     })?;
     let problem = Problem::warning(
-        DATA_AT_RISK_PROBLEM_COMPONENT,
+        DATA_AT_RISK_COMPONENT,
         format!("{name} starts without data in {}", record.path),
     );
     Some(
@@ -72,15 +72,14 @@ fn abandoned_logs_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
                 .has_files()
                 .then(|| record.source.to_string());
         }
-        let source =
-            &mount_with_changed_symlink(plan, plan.newest_container(name)?, record)?.source;
+        let source = &find_relinked_mount(plan, plan.newest_container(name)?, record)?.source;
         has_log_directory_name(source.as_ref()).then(|| format!("the previous target of {source}"))
     };
     let directory = current_mount_records(plan, name)
         .iter()
         .find_map(directory_of)?;
     let what = format!("{name} leaves its logs behind in {directory}");
-    let problem = Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what);
+    let problem = Problem::warning(DATA_AT_RISK_COMPONENT, what);
     Some(problem.with_remedy("to keep all logs together, mount the same directory in every deploy"))
 }
 
@@ -94,7 +93,7 @@ fn second_replica_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         .find(|mount| plan.project.mount_contents(mount).files == MountFilesKind::Data)?;
     (is_single && service.replicas() > 1).then(|| {
         Problem::warning(
-            DATA_AT_RISK_PROBLEM_COMPONENT,
+            DATA_AT_RISK_COMPONENT,
             format!(
                 "all replicas of {name} may write to {}",
                 mount.display_name_with_path()
@@ -104,7 +103,7 @@ fn second_replica_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     })
 }
 
-fn earlier_data_not_found_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn data_not_found_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let mount = empty_mount_if_none_has_data(plan, name)
         .filter(|_| find_data_on_other_hosts(plan, name).is_none())?;
     let scan = &plan.project.scan;
@@ -117,7 +116,7 @@ fn earlier_data_not_found_warning(plan: &Plan<'_>, name: &str) -> Option<Problem
     // directories are scanned only if that host takes part in `sidecar up`.
     let has_unchecked_host = match &plan.stage {
         Some(stage) => !stage.covers_all_hosts,
-        None => plan.cluster.other_hosts_data_inventories().next().is_some(),
+        None => plan.cluster.remote_inventories().next().is_some(),
     };
     let cause = match (foreign, &plan.cluster.inventories.unanswered[..]) {
         (Some((container, record)), _) if plan.is_first_run() => format!(
@@ -137,7 +136,7 @@ fn earlier_data_not_found_warning(plan: &Plan<'_>, name: &str) -> Option<Problem
         ),
     };
     let what = format!("{name} starts without data in {}", mount.display_name());
-    let problem = Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what);
+    let problem = Problem::warning(DATA_AT_RISK_COMPONENT, what);
     Some(problem.with_cause(cause).with_remedy(format!(
         "ignore this for a new service or a staging copy; if {name} should have its earlier data, \
          stop it and copy the data to {}",
@@ -145,7 +144,7 @@ fn earlier_data_not_found_warning(plan: &Plan<'_>, name: &str) -> Option<Problem
     )))
 }
 
-fn unverified_data_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn unverified_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let from = find_data_on_other_hosts(plan, name)
         .filter(|from| !from.service.is_running && has_files_in_data_mounts(plan, name))?;
     let host = format_list(&from.hosts);
@@ -159,7 +158,7 @@ fn unverified_data_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> 
         "the data that was copied for {name} to {} may be incomplete",
         plan.cluster.hostname
     );
-    let problem = Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what);
+    let problem = Problem::warning(DATA_AT_RISK_COMPONENT, what);
     Some(
         problem
             .with_cause(cause)
@@ -167,9 +166,9 @@ fn unverified_data_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> 
     )
 }
 
-fn files_without_service_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn orphaned_files_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     if !plan.is_first_run()
-        || !plan.is_part_of_running_project(name)
+        || !plan.is_in_running_project(name)
         || has_handed_over_data(plan, name, None)
     {
         return None;
@@ -178,11 +177,11 @@ fn files_without_service_warning(plan: &Plan<'_>, name: &str) -> Option<Problem>
     let mount = mounts.find(|mount| {
         plan.project.mount_contents(mount).files == MountFilesKind::Unwritten
             && !mount.is_source
-            && !is_temp_dir_or_other_services_data(plan, name, mount)
+            && !is_temporary_or_foreign(plan, name, mount)
     })?;
     let own = &plan.cluster.hostname;
     let problem = Problem::warning(
-        DATA_AT_RISK_PROBLEM_COMPONENT,
+        DATA_AT_RISK_COMPONENT,
         format!(
             "{name} will not run on {own}, but {} has files on that host",
             mount.display_name()
@@ -200,7 +199,7 @@ fn files_without_service_warning(plan: &Plan<'_>, name: &str) -> Option<Problem>
 fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let is_running = plan
-        .newest_non_stand_in_container(name)
+        .newest_real_container(name)
         .is_some_and(|own| own.is_running);
     let records = current_mount_records(plan, name);
     let is_new =
@@ -215,13 +214,13 @@ fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
                 mount.target
             );
             return Some(
-                Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what).with_remedy(format!(
+                Problem::warning(DATA_AT_RISK_COMPONENT, what).with_remedy(format!(
                     "make sure that {name} looks for its data at the new path"
                 )),
             );
         }
         let is_left_empty = project.scan.contents_of(Some(source)).files == MountFilesKind::None
-            && project.next_container_mount_source(name, record).as_ref() != Some(source);
+            && project.next_mount_source(name, record).as_ref() != Some(source);
         let what = format!(
             "{name} gets a different volume at {path}, and whatever the old container saves on \
              exit stays in {source}"
@@ -231,7 +230,7 @@ fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             && source.is_anonymous()
             && !service.may_save_data_on_exit(name))
         .then(|| {
-            Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what).with_remedy(format!(
+            Problem::warning(DATA_AT_RISK_COMPONENT, what).with_remedy(format!(
                 "if {name} needs those files, stop it and copy them into the new volume"
             ))
         })

@@ -1,4 +1,4 @@
-//! Builds the error message for each [`DataLossOrSplitRisk`].
+//! Builds the error message for each [`DataHazard`].
 //!
 //! If two mount sources have files, only the user knows which is current, because plain Compose may
 //! have written to either. So each suggested fix covers both cases, and never replaces files
@@ -8,11 +8,11 @@ use problem::{Problem, shell_quote};
 use sys::text::format_list;
 
 use super::{
-    hazards::{DataLossOrSplitRisk, InvalidDataCopyReason},
+    hazards::{DataHazard, InvalidDataCopyReason},
     homes::{
         has_handed_over_data, has_healthy_remote_instance, has_outdated_data_copy, is_former_home,
     },
-    local::{current_mount_records, is_orphaned_anonymous_volume, was_mount_source_used},
+    local::{current_mount_records, is_orphaned_volume, was_mount_source_used},
     remote::ServiceDataOnOtherHosts,
 };
 use crate::{
@@ -26,10 +26,10 @@ const PROBLEM_CATEGORY: &str = "compose";
 pub(crate) fn hazard_to_failed_check(
     plan: &Plan<'_>,
     name: &str,
-    hazard: DataLossOrSplitRisk<'_>,
+    hazard: DataHazard<'_>,
 ) -> FailedCheck {
     let mut check = match hazard {
-        DataLossOrSplitRisk::MovedWithoutData {
+        DataHazard::MovedWithoutData {
             from,
             mount,
             defect,
@@ -41,24 +41,24 @@ pub(crate) fn hazard_to_failed_check(
             };
             let how_to_move = data_move_instructions(plan, name, &from, mount);
             if has_outdated_data_copy(plan, name) {
-                outdated_former_home_error(plan, name, &source)
+                outdated_home_error(plan, name, &source)
             } else if from.service.is_running {
                 duplicate_data_error(plan, name, &from, &source, &how_to_move)
             } else {
                 unusable_data_copy_error(plan, name, &from, &source, defect, &how_to_move)
             }
         }
-        DataLossOrSplitRisk::ChangedMountSource { from, to, defect } => {
-            changed_mount_source_error(plan, name, &from, to, defect)
+        DataHazard::ChangedMountSource { from, to, defect } => {
+            changed_source_error(plan, name, &from, to, defect)
         }
-        DataLossOrSplitRisk::ChangedDataPath { display_name, path } => {
+        DataHazard::ChangedDataPath { display_name, path } => {
             changed_data_path_error(plan, name, &display_name, &path)
         }
-        DataLossOrSplitRisk::DataLeftBehind(source) => data_left_behind_error(plan, name, &source),
-        DataLossOrSplitRisk::SecondWriter { container, record } => {
+        DataHazard::DataLeftBehind(source) => data_left_behind_error(plan, name, &source),
+        DataHazard::SecondWriter { container, record } => {
             second_writer_error(plan, name, container, record)
         }
-        DataLossOrSplitRisk::LostHome(mount) => data_missing_on_home_error(plan, name, mount),
+        DataHazard::LostHome(mount) => missing_data_error(plan, name, mount),
     };
     check.problem.subject = name.to_owned();
     check
@@ -109,10 +109,7 @@ fn describe_copy_defect(defect: InvalidDataCopyReason) -> &'static str {
 
 /// Returns the command that makes this host the service's home (the host that holds its data).
 fn set_home_command(plan: &Plan<'_>, name: &str) -> String {
-    let (service, own) = (
-        plan.project.cluster_wide_service_name(name),
-        &plan.cluster.hostname,
-    );
+    let (service, own) = (plan.project.cluster_wide_name(name), &plan.cluster.hostname);
     let flag = if is_former_home(plan, name) {
         ""
     } else {
@@ -125,7 +122,7 @@ fn set_home_command(plan: &Plan<'_>, name: &str) -> String {
     )
 }
 
-fn outdated_former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
+fn outdated_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     let own = &plan.cluster.hostname;
     let (host, why) = plan
         .home_if_stateful(name)
@@ -135,7 +132,7 @@ fn outdated_former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> Fail
         PROBLEM_CATEGORY,
         format!(
             "{} now has its data on {host} ({why})",
-            plan.project.cluster_wide_service_name(name)
+            plan.project.cluster_wide_name(name)
         ),
     )
     .with_cause(format!(
@@ -160,8 +157,8 @@ fn duplicate_data_error(
     let force = plan.fix_advice_wording().force_flag();
     let (own, advice) = (&plan.cluster.hostname, plan.fix_advice_wording());
     let (qualified, instances) = (
-        plan.project.cluster_wide_service_name(name),
-        plan.remote_instances_with_own_data_copy(name),
+        plan.project.cluster_wide_name(name),
+        plan.remote_data_copies(name),
     );
     let mut living = from.hosts.clone();
     living.retain(|host| {
@@ -261,7 +258,7 @@ fn assumed_rename_note(name: &str, earlier: &str) -> String {
     format!(" (assuming that {earlier} was renamed to {name})")
 }
 
-fn changed_mount_source_error(
+fn changed_source_error(
     plan: &Plan<'_>,
     name: &str,
     from: &DataMountRecord,
@@ -281,10 +278,8 @@ fn changed_mount_source_error(
         assumed_rename_note(name, service)
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what);
-    let problem = if is_orphaned_anonymous_volume(plan, from)
-        && defect == InvalidDataCopyReason::Empty
-    {
-        add_orphaned_volume_recovery_hint(plan, problem, from, to.as_ref())
+    let problem = if is_orphaned_volume(plan, from) && defect == InvalidDataCopyReason::Empty {
+        add_recovery_hint(plan, problem, from, to.as_ref())
     } else if let Some(to) = &to {
         let (copy, otherwise) = match defect {
             InvalidDataCopyReason::Empty => (format!("copy the data into {to}"), "to start empty"),
@@ -329,7 +324,7 @@ fn changed_mount_source_error(
 }
 
 /// Explains how to recover an anonymous volume whose container is gone.
-fn add_orphaned_volume_recovery_hint(
+fn add_recovery_hint(
     plan: &Plan<'_>,
     problem: Problem,
     from: &DataMountRecord,
@@ -446,12 +441,12 @@ fn second_writer_error(
     FailedCheck::new(PreflightCheckCode::SecondWriter, [name, container], problem)
 }
 
-fn data_missing_on_home_error(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> FailedCheck {
+fn missing_data_error(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> FailedCheck {
     let force = plan.fix_advice_wording().force_flag();
     let own = &plan.cluster.hostname;
     let what = format!(
         "{} had its data on {own}, but that data is gone",
-        plan.project.cluster_wide_service_name(name)
+        plan.project.cluster_wide_name(name)
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what)
         .with_cause(format!(

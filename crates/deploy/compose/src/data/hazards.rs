@@ -18,8 +18,8 @@ use docker::is_for_logs_or_sockets;
 use super::{
     homes::{has_handed_over_data, is_former_home},
     local::{
-        current_mount_records, empty_mount_if_none_has_data, is_orphaned_anonymous_volume,
-        is_subject_to_data_checks, is_temp_dir_or_other_services_data, was_mount_source_used,
+        current_mount_records, empty_mount_if_none_has_data, is_orphaned_volume,
+        is_temporary_or_foreign, needs_data_checks, was_mount_source_used,
     },
     remote::{ServiceDataOnOtherHosts, find_data_on_other_hosts},
 };
@@ -51,7 +51,7 @@ pub(crate) enum InvalidDataCopyReason {
 
 /// A way in which the plan could lose a service's data, or split it into diverging copies.
 #[derive(Debug)]
-pub(crate) enum DataLossOrSplitRisk<'a> {
+pub(crate) enum DataHazard<'a> {
     /// The service moves to this host without its data. `mount` is the mount that lacks the data,
     /// or `None` for a volume that the image declares.
     MovedWithoutData {
@@ -114,11 +114,11 @@ fn find_data_copy_defect(
 pub fn local_data_state(plan: &Plan<'_>, name: &str) -> ServiceDataPresence {
     let (service, container) = (
         &plan.project.services[name],
-        plan.newest_non_stand_in_container(name),
+        plan.newest_real_container(name),
     );
     if plan.unfinished_copies.contains(&name) && service.is_stateful() {
         ServiceDataPresence::Declared
-    } else if !is_subject_to_data_checks(plan, name) || service.is_hidden_from_discovery() {
+    } else if !needs_data_checks(plan, name) || service.is_hidden_from_discovery() {
         // A hidden service (one that is not announced to the cluster) has only local clients.
         ServiceDataPresence::None
     } else if has_handed_over_data(plan, name, container) {
@@ -138,18 +138,17 @@ pub(crate) fn find_hazards<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
-) -> Vec<DataLossOrSplitRisk<'a>> {
+) -> Vec<DataHazard<'a>> {
     let container = containers
         .iter()
         .find(|container| container.service == name && !container.is_stand_in);
     let mut hazards = Vec::new();
-    if !is_subject_to_data_checks(plan, name) {
+    if !needs_data_checks(plan, name) {
         return hazards;
     }
     if !plan.local.contains(name) {
         hazards.extend(
-            describe_data_left_behind(plan, name, container)
-                .map(DataLossOrSplitRisk::DataLeftBehind),
+            describe_data_left_behind(plan, name, container).map(DataHazard::DataLeftBehind),
         );
     } else if !plan.cluster.is_guest {
         // These checks are skipped on a guest, since no client in the cluster uses a guest's
@@ -160,12 +159,12 @@ pub(crate) fn find_hazards<'a>(
                 hazards.extend(
                     current_mount_records(plan, name)
                         .into_iter()
-                        .filter_map(|from| changed_mount_source_hazard(plan, name, from)),
+                        .filter_map(|from| changed_source_hazard(plan, name, from)),
                 );
                 hazards.extend(
-                    unexpectedly_empty_home_mount(plan, name)
+                    emptied_home_mount(plan, name)
                         .filter(|_| container.is_none())
-                        .map(DataLossOrSplitRisk::LostHome),
+                        .map(DataHazard::LostHome),
                 );
             }
         }
@@ -180,7 +179,7 @@ fn moved_without_data_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,
     from: ServiceDataOnOtherHosts,
-) -> Option<DataLossOrSplitRisk<'a>> {
+) -> Option<DataHazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let original = SourceContainerRunState {
         is_running: from.service.is_running,
@@ -219,7 +218,7 @@ fn moved_without_data_hazard<'a>(
     if let Some((mount, defect)) = lacking
         .min_by_key(|(mount, _)| project.mount_contents(mount).files == MountFilesKind::Unwritten)
     {
-        return Some(DataLossOrSplitRisk::MovedWithoutData {
+        return Some(DataHazard::MovedWithoutData {
             from,
             mount: Some(mount),
             defect,
@@ -235,23 +234,23 @@ fn moved_without_data_hazard<'a>(
     } else {
         MountFilesKind::Unwritten
     };
-    (copied < Some(needed)).then_some(DataLossOrSplitRisk::MovedWithoutData {
+    (copied < Some(needed)).then_some(DataHazard::MovedWithoutData {
         from,
         mount: None,
         defect: InvalidDataCopyReason::Empty,
     })
 }
 
-fn changed_mount_source_hazard<'a>(
+fn changed_source_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,
     from: DataMountRecord,
-) -> Option<DataLossOrSplitRisk<'a>> {
+) -> Option<DataHazard<'a>> {
     let scan = &plan.project.scan;
-    let mut to = plan.project.next_container_mount_source(name, &from);
-    to.take_if(|to| *to == from.source && is_orphaned_anonymous_volume(plan, &from));
+    let mut to = plan.project.next_mount_source(name, &from);
+    to.take_if(|to| *to == from.source && is_orphaned_volume(plan, &from));
     let copy = scan.contents_of(to.as_ref());
-    let container = plan.current_or_removed_container(&from.service);
+    let container = plan.last_container(&from.service);
     let is_running = container.is_some_and(|container| container.is_running);
     let is_at_stake = match scan.contents_of(Some(&from.source)).files {
         _ if to.as_ref() == Some(&from.source) || is_for_logs_or_sockets(&from.path) => false,
@@ -276,22 +275,22 @@ fn changed_mount_source_hazard<'a>(
         to.as_ref()
             .is_some_and(|source| was_mount_source_used(plan, source)),
     )?;
-    is_at_stake.then_some(DataLossOrSplitRisk::ChangedMountSource { from, to, defect })
+    is_at_stake.then_some(DataHazard::ChangedMountSource { from, to, defect })
 }
 
 fn changed_data_path_hazard<'a>(
     plan: &Plan<'a>,
     container: &LocalContainer,
-) -> Option<DataLossOrSplitRisk<'a>> {
+) -> Option<DataHazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
     for record in &container.records {
         let files = project.scan.contents_of(Some(&record.source)).files;
         // Report a mount whose symlink has changed, unless it held only logs. The symlink's old
         // target cannot be scanned, so only the directory's name can show that.
-        let relinked = mount_with_changed_symlink(plan, container, record);
+        let relinked = find_relinked_mount(plan, container, record);
         if let Some(mount) = relinked.filter(|mount| !has_log_directory_name(mount.source.as_ref()))
         {
-            return Some(DataLossOrSplitRisk::ChangedDataPath {
+            return Some(DataHazard::ChangedDataPath {
                 display_name: mount.display_name(),
                 path: record.path.clone(),
             });
@@ -305,7 +304,7 @@ fn changed_data_path_hazard<'a>(
                 locate_changed_data_path(service, record, path, next).is_some()
             });
             if is_changed && files == MountFilesKind::Data {
-                return Some(DataLossOrSplitRisk::ChangedDataPath {
+                return Some(DataHazard::ChangedDataPath {
                     display_name: variable.clone(),
                     path: path.clone(),
                 });
@@ -348,7 +347,7 @@ pub(crate) fn locate_changed_data_path(
 /// Finds a bind mount whose host path contains a symlink, such as `current`, that has been pointed
 /// elsewhere since the container started. This check is only for the case that no earlier run has
 /// recorded where the symlink pointed.
-pub(super) fn mount_with_changed_symlink<'a>(
+pub(super) fn find_relinked_mount<'a>(
     plan: &Plan<'a>,
     container: &LocalContainer,
     record: &DataMountRecord,
@@ -391,7 +390,7 @@ fn describe_data_left_behind(
             || (was_chosen && contents.has_files())
             || (had_plain_compose
                 && contents.files == MountFilesKind::Data
-                && !is_temp_dir_or_other_services_data(plan, name, mount))
+                && !is_temporary_or_foreign(plan, name, mount))
     };
     if let Some(mount) = service
         .data_mounts()
@@ -427,7 +426,7 @@ fn second_writer_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
-) -> Option<DataLossOrSplitRisk<'a>> {
+) -> Option<DataHazard<'a>> {
     let project = plan.project;
     let running = containers.iter().filter(|container| container.is_running);
     let writers = running.flat_map(|container| {
@@ -457,14 +456,14 @@ fn second_writer_hazard<'a>(
         is_new(&record.source)
             && project.scan.contents_of(Some(&record.source)).files == MountFilesKind::Data
     })?;
-    Some(DataLossOrSplitRisk::SecondWriter { container, record })
+    Some(DataHazard::SecondWriter { container, record })
 }
 
 /// Detects that this host has lost a service's data, and returns the empty mount. That is the case
 /// if this host is the service's home (the host recorded as holding its data) but has no data. It
 /// does not count as a loss if the previous run already placed the service here, since the user may
 /// have run `down -v`.
-fn unexpectedly_empty_home_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
+fn emptied_home_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
     let has_callers = plan.service_names().any(|other| plan.runs_elsewhere(other));
     let is_unexpected = has_callers
         && plan.home_if_stateful(name).is_some()

@@ -57,11 +57,9 @@ pub(crate) fn has_healthy_remote_instance(plan: &Plan<'_>, name: &str) -> bool {
         .homes
         .as_ref()
         .map_or(&[][..], |homes| &homes.silent);
-    plan.remote_instances_with_own_data_copy(name)
-        .into_iter()
-        .any(|copy| {
-            !copy.is_tombstone() && !copy.is_unhealthy() && !silent.contains(&copy.hostname)
-        })
+    plan.remote_data_copies(name).into_iter().any(|copy| {
+        !copy.is_tombstone() && !copy.is_unhealthy() && !silent.contains(&copy.hostname)
+    })
 }
 
 /// Records *forced copies*: stateful services that the user forced to run here while another host
@@ -69,7 +67,7 @@ pub(crate) fn has_healthy_remote_instance(plan: &Plan<'_>, name: &str) -> bool {
 ///
 /// Once this host becomes the service's home, the service is no longer recorded as a forced copy.
 /// Otherwise this host would keep getting traffic if the data later moved to another host.
-pub fn record_forced_duplicate_services(plan: &mut Plan<'_>) {
+pub fn record_forced_copies(plan: &mut Plan<'_>) {
     let is_copy = |name: &&str| match plan.home_if_stateful(name) {
         Some(home) if home.host == plan.cluster.hostname => false,
         _ if plan.previous.copies.contains(*name) => true,
@@ -80,7 +78,7 @@ pub fn record_forced_duplicate_services(plan: &mut Plan<'_>) {
 }
 
 /// The services whose home becomes this host, each with the reason.
-pub fn services_gaining_home_here<'a>(plan: &Plan<'a>) -> Vec<(&'a str, HomeReason)> {
+pub fn services_gaining_home<'a>(plan: &Plan<'a>) -> Vec<(&'a str, HomeReason)> {
     let added = plan.local.iter().copied().filter(|name| {
         !plan.previous.services.contains(*name) && !plan.placement.copies.contains(*name)
     });

@@ -16,7 +16,7 @@ const FORMER_MOUNT_RECORDS_MAX: usize = 32;
 impl Project {
     /// Returns the mount source that the service's next container will have at the container path
     /// of `record`. Returns `None` if that container will start with no files at that path.
-    pub(crate) fn next_container_mount_source(
+    pub(crate) fn next_mount_source(
         &self,
         name: &str,
         record: &DataMountRecord,
@@ -52,11 +52,10 @@ impl Project {
 /// including those recorded under an earlier name of the service.
 pub fn current_mount_records(plan: &Plan<'_>, name: &str) -> Vec<DataMountRecord> {
     let present = plan.records.iter().filter(|record| !record.is_former);
-    let own = present.filter(|record| {
-        record.service == name || looks_like_rename_of_removed_service(plan, name, record)
-    });
+    let own =
+        present.filter(|record| record.service == name || looks_like_rename(plan, name, record));
     let matters = |record: &&DataMountRecord| {
-        !is_orphaned_anonymous_volume(plan, record)
+        !is_orphaned_volume(plan, record)
             || plan
                 .project
                 .scan
@@ -71,21 +70,17 @@ pub fn current_mount_records(plan: &Plan<'_>, name: &str) -> Vec<DataMountRecord
 
 /// Whether the record is for an anonymous volume whose container was removed, so that Compose will
 /// not mount it again.
-pub(crate) fn is_orphaned_anonymous_volume(plan: &Plan<'_>, record: &DataMountRecord) -> bool {
+pub(crate) fn is_orphaned_volume(plan: &Plan<'_>, record: &DataMountRecord) -> bool {
     record.source.is_anonymous() && plan.container_saved_by_down(&record.service).is_some()
 }
 
 /// Whether the new service `name` looks like a rename of the removed service in `record`.
-fn looks_like_rename_of_removed_service(
-    plan: &Plan<'_>,
-    name: &str,
-    record: &DataMountRecord,
-) -> bool {
+fn looks_like_rename(plan: &Plan<'_>, name: &str, record: &DataMountRecord) -> bool {
     let service = &plan.project.services[name];
     let is_new = !plan.previous.services.contains(name)
         && !plan.previous.stand_ins.contains_key(name)
         && !plan.runs_elsewhere(name);
-    let orphan = plan.current_or_removed_container(&record.service);
+    let orphan = plan.last_container(&record.service);
     let removed = RemovedService {
         path: &record.path,
         image: orphan.and_then(|orphan| orphan.image.as_deref()),
@@ -147,24 +142,20 @@ pub(super) fn was_mount_source_used(plan: &Plan<'_>, source: &MountSource) -> bo
 }
 
 /// Whether the deploy switches a local service's existing data to a different volume or directory.
-pub fn moves_data_to_other_mount_source(plan: &Plan<'_>, name: &str) -> bool {
+pub fn switches_mount_source(plan: &Plan<'_>, name: &str) -> bool {
     plan.local.contains(name)
         && current_mount_records(plan, name).iter().any(|record| {
             let source = Some(&record.source);
             plan.project.scan.contents_of(source).files == MountFilesKind::Data
                 && !plan.project.scan.log_directories.contains(&record.source)
-                && plan
-                    .project
-                    .next_container_mount_source(name, record)
-                    .as_ref()
-                    != source
+                && plan.project.next_mount_source(name, record).as_ref() != source
         })
 }
 
 /// Returns a data mount that would be empty when the local service starts. Ignores the mounts of a
 /// running container, and anonymous volumes that the existing container keeps.
 pub fn find_empty_data_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
-    let container = plan.newest_non_stand_in_container(name);
+    let container = plan.newest_real_container(name);
     plan.project.services[name].data_mounts().find(|mount| {
         let is_kept = container.is_some_and(|own| {
             own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())
@@ -172,13 +163,13 @@ pub fn find_empty_data_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Serv
         !plan.project.mount_contents(mount).has_files()
             && !is_kept
             && mount.role != MountRole::Logs
-            && !was_empty_at_sidecar_down(plan, name, mount)
+            && !was_empty_at_down(plan, name, mount)
     })
 }
 
 /// Whether an empty mount was already empty when `sidecar down` ran, rather than having been
 /// deleted or recreated since.
-fn was_empty_at_sidecar_down(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
+fn was_empty_at_down(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
     let mut saved = plan
         .previous
         .saved_containers
@@ -220,7 +211,7 @@ pub fn has_files_in_data_mounts(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Records which volumes and directories will hold each service's data once the plan is applied.
 /// The records go into the plan's placement (the decisions that are stored for the next run).
-pub fn record_mounts_in_placement(plan: &mut Plan<'_>) {
+pub fn record_mounts(plan: &mut Plan<'_>) {
     let (project, mut records) = (plan.project, plan.records.clone());
     records.retain(|record| !record.source.is_anonymous());
     for record in &mut records {
@@ -231,13 +222,13 @@ pub fn record_mounts_in_placement(plan: &mut Plan<'_>) {
             && !project
                 .services
                 .keys()
-                .any(|name| looks_like_rename_of_removed_service(plan, name, record));
+                .any(|name| looks_like_rename(plan, name, record));
         record.is_former |= !is_waiting;
     }
     for name in plan
         .local
         .iter()
-        .filter(|name| is_subject_to_data_checks(plan, name))
+        .filter(|name| needs_data_checks(plan, name))
     {
         for mount in project.services[*name].data_mounts() {
             if let Some((source, now)) = mount.real_source.as_ref().zip(project.scan.at) {
@@ -264,7 +255,7 @@ pub fn record_mounts_in_placement(plan: &mut Plan<'_>) {
 
 /// Whether the data-loss checks apply to a service. Jobs and one-off tools are exempt, because they
 /// have no clients.
-pub fn is_subject_to_data_checks(plan: &Plan<'_>, name: &str) -> bool {
+pub fn needs_data_checks(plan: &Plan<'_>, name: &str) -> bool {
     plan.project.services[name].stores_data_label_value() != Some(false)
         && !plan.project.is_job(name)
         && !plan.tools.contains(name)
@@ -272,16 +263,12 @@ pub fn is_subject_to_data_checks(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Whether a mount's files are not the service's own data. That is the case for a temporary
 /// directory of the host, and for files that an inactive service shares with an active one.
-pub(super) fn is_temp_dir_or_other_services_data(
-    plan: &Plan<'_>,
-    name: &str,
-    mount: &ServiceMount,
-) -> bool {
+pub(super) fn is_temporary_or_foreign(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
     let active = plan
         .service_names()
-        .filter(|other| plan.is_part_of_running_project(other));
+        .filter(|other| plan.is_in_running_project(other));
     let mut mounts = active.flat_map(|other| plan.project.services[other].data_mounts());
     mount.is_temporary_directory()
-        || (!plan.is_part_of_running_project(name)
-            && mounts.any(|theirs| plan.project.mounts_share_host_local_files(mount, theirs)))
+        || (!plan.is_in_running_project(name)
+            && mounts.any(|theirs| plan.project.mounts_share_local_files(mount, theirs)))
 }

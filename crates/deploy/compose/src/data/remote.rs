@@ -31,7 +31,7 @@ pub(crate) fn find_data_on_other_hosts(
     {
         return None;
     }
-    let copies = plan.remote_instances_with_own_data_copy(name);
+    let copies = plan.remote_data_copies(name);
     let mut hosts = BTreeSet::from_iter(copies.iter().map(|copy| copy.hostname.clone()));
     let has_instance = !hosts.is_empty();
     if !has_instance {
@@ -39,7 +39,7 @@ pub(crate) fn find_data_on_other_hosts(
     }
     let inventory = plan.cluster.inventories.for_host(hosts.first()?);
     let mut service = inventory
-        .and_then(|inventory| plan.find_data_entry_in_inventory(name, inventory))
+        .and_then(|inventory| plan.find_inventory_entry(name, inventory))
         .unwrap_or_default();
     service.is_running |= has_instance;
     Some(ServiceDataOnOtherHosts { hosts, service })
@@ -69,12 +69,11 @@ fn data_host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a 
     let outdates = |home: &String| {
         home != own || (is_named && empty_mount_if_none_has_data(plan, name).is_none())
     };
-    let traced = plan.cluster.other_hosts_data_inventories().find(|other| {
-        plan.find_data_entry_in_inventory(name, other)
-            .is_some_and(|trace| {
-                plan.recorded_home_hostname(&trace.service)
-                    .is_none_or(|home| *home == other.host || !outdates(home))
-            })
+    let traced = plan.cluster.remote_inventories().find(|other| {
+        plan.find_inventory_entry(name, other).is_some_and(|trace| {
+            plan.recorded_home_hostname(&trace.service)
+                .is_none_or(|home| *home == other.host || !outdates(home))
+        })
     });
     plan.remote_host_with_data(name)
         .or_else(|| Some(&traced?.host))

@@ -11,65 +11,59 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     changes::DeployChanges,
-    release::{DeployStep, ProjectReleaseOnHost, ReplacementStrategy, ServiceReplacement},
+    version::{DeployStep, ProjectVersion, ReplacementStrategy, ServiceReplacement},
 };
 use crate::{
     project::LocalContainer,
-    rules::{
-        DependencyGraph, PendingServiceAction, ServiceDeployAction, UndeclaredCallDeployOrder,
-    },
+    rules::{DependencyGraph, PendingServiceAction, ServiceDeployAction, UndeclaredCallOrder},
 };
 
 /// Maximum number of services replaced in parallel, unless `--parallel` is given.
 const PARALLEL_REPLACEMENTS_MAX: usize = 16;
 /// Estimated memory use of the processes that perform one replacement, in KiB.
-const MEMORY_PER_REPLACEMENT_KIB: u64 = 64 << 10;
+const REPLACEMENT_MEMORY_KIB: u64 = 64 << 10;
 
 /// The steps that each service needs.
 type StepsByService<'a> = BTreeMap<&'a str, Vec<DeployStep<'a>>>;
 
 /// Puts the steps in order, and adds steps that wait for the started services to become healthy.
 pub(super) fn order_steps<'a>(
-    release: &ProjectReleaseOnHost<'a>,
+    version: &ProjectVersion<'a>,
     changes: &DeployChanges,
     mut pending: StepsByService<'a>,
 ) -> Vec<DeployStep<'a>> {
     pending.retain(|_, steps| !steps.is_empty());
-    let project = release.project;
+    let project = version.project;
     let graph = &DependencyGraph::new(
         &Vec::from_iter(project.service_names()),
         |name, other| project.services[name].depends_on.contains_key(other),
-        |name, other| {
-            release.is_real_service_container(name) && project.mentions_hostname_of(name, other)
-        },
-        UndeclaredCallDeployOrder::Advisory,
+        |name, other| version.runs_real_service(name) && project.mentions_hostname_of(name, other),
+        UndeclaredCallOrder::Advisory,
     );
     let mut urgent = graph.services_to_deploy_first(&next_action_per_service(&pending), |work| {
-        release.is_job(work.service)
+        version.is_job(work.service)
     });
     // Start stand-ins early: they replace nothing, and jobs need them to resolve the services that
     // they call.
     let is_stand_in_start = |name: &&&str| {
-        matches!(pending[*name][..], [DeployStep::Start(_)])
-            && !release.is_real_service_container(name)
+        matches!(pending[*name][..], [DeployStep::Start(_)]) && !version.runs_real_service(name)
     };
     urgent.extend(pending.keys().filter(is_stand_in_start));
     let (mut steps, mut unchecked) = (Vec::new(), Vec::new());
     while let [name, ref equals @ ..] =
-        services_ready_for_next_step(release, changes, graph, &pending, &urgent)[..]
+        ready_services(version, changes, graph, &pending, &urgent)[..]
     {
         for step in pending.remove(name).unwrap_or_default() {
             match step {
                 DeployStep::Check(services) => unchecked.extend(services),
                 DeployStep::Start(_) => {
-                    add_start_step(release, changes, &mut steps, name);
-                    unchecked
-                        .extend(Some(name).filter(|name| release.is_real_service_container(name)));
+                    add_start_step(version, changes, &mut steps, name);
+                    unchecked.extend(Some(name).filter(|name| version.runs_real_service(name)));
                 }
                 DeployStep::Replace(mut together) => {
                     for other in equals {
                         if let [DeployStep::Replace(more)] = &pending[other][..]
-                            && can_run_in_parallel(release, changes, graph, &together, &more[0])
+                            && can_run_in_parallel(version, changes, graph, &together, &more[0])
                         {
                             together.extend_from_slice(more);
                             pending.remove(other);
@@ -87,16 +81,16 @@ pub(super) fn order_steps<'a>(
                     let mut to_check: Vec<_> = unchecked.extract_if(.., is_new_callee).collect();
                     for backup in together
                         .iter()
-                        .flat_map(|one| likely_traffic_takeover_services(release, changes, one))
+                        .flat_map(|one| likely_takeover_services(version, changes, one))
                     {
                         // `backup` takes over the traffic during this replacement, so it has to be
                         // healthy first. It may have been started by an earlier step, or already be
                         // running because an earlier part of the same `sidecar up` started it.
                         let is_up = has_start_step(&steps, backup)
-                            || release
+                            || version
                                 .containers_before_deploy(backup)
                                 .any(LocalContainer::is_up);
-                        let is_starting = is_up && is_down_or_unfinished(release, changes, backup);
+                        let is_starting = is_up && is_down_or_unfinished(version, changes, backup);
                         if is_starting
                             && !pending.contains_key(backup)
                             && !to_check.contains(&backup)
@@ -120,7 +114,7 @@ pub(super) fn order_steps<'a>(
 
 /// Whether the replacement `new` can run in parallel with `others`.
 fn can_run_in_parallel(
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     changes: &DeployChanges,
     graph: &DependencyGraph<'_>,
     others: &[ServiceReplacement<'_>],
@@ -134,7 +128,7 @@ fn can_run_in_parallel(
     };
     let mut services = others.iter().flat_map(|other| &other.services);
     let is_related = services.any(|other| new.services.iter().any(|name| are_related(name, other)));
-    let backups = likely_traffic_takeover_services(release, changes, new);
+    let backups = likely_takeover_services(version, changes, new);
     let stops_backup = others.iter().any(|other| {
         other.strategy != ReplacementStrategy::StartFirst
             && other.services.iter().any(|name| backups.contains(name))
@@ -143,7 +137,7 @@ fn can_run_in_parallel(
     // have cached it. Docker assigns the lowest free address, so a parallel start could take it.
     let must_keep_address = all().any(|one| {
         one.strategy != ReplacementStrategy::StartFirst
-            && changes.has_address_caching_callers(one.services[0])
+            && changes.has_caching_callers(one.services[0])
     });
     let second_copy = |one: &ServiceReplacement<'_>| match one.strategy {
         ReplacementStrategy::StartFirst | ReplacementStrategy::ViaTemporary => {
@@ -152,7 +146,7 @@ fn can_run_in_parallel(
         ReplacementStrategy::StopFirst(_) => Some(0),
     };
     let needed: Option<u64> = all()
-        .map(|one| Some(second_copy(one)? + MEMORY_PER_REPLACEMENT_KIB))
+        .map(|one| Some(second_copy(one)? + REPLACEMENT_MEMORY_KIB))
         .sum();
     let has_capacity = match changes.options.parallel {
         Some(number) => others.len() < number.get(),
@@ -169,8 +163,8 @@ fn can_run_in_parallel(
 /// Guesses which services take over the traffic while `replacement` runs, as a service `green` does
 /// for `blue` in a blue-green setup. If the user passes `--parallel` with a value above 1, the
 /// guess is not used.
-fn likely_traffic_takeover_services<'a>(
-    release: &ProjectReleaseOnHost<'a>,
+fn likely_takeover_services<'a>(
+    version: &ProjectVersion<'a>,
     changes: &DeployChanges,
     replacement: &ServiceReplacement<'_>,
 ) -> Vec<&'a str> {
@@ -186,31 +180,30 @@ fn likely_traffic_takeover_services<'a>(
     // Assume that a service in the host's network is a server, since sidecar cannot see which ports
     // it listens on.
     let is_server = |name: &str| {
-        release.is_real_service_container(name)
-            && !release.is_job(name)
-            && (release.service(name).network_mode == "host"
-                || release.declares_or_listens_on_port(name, changes))
+        version.runs_real_service(name)
+            && !version.is_job(name)
+            && (version.service(name).network_mode == "host" || version.has_any_port(name, changes))
     };
     let stopped: Vec<_> = services.iter().filter(|name| is_server(name)).collect();
     let is_backup = |other: &&str| {
         !services.contains(other)
             && stopped
                 .iter()
-                .any(|name| release.project.have_same_image_or_dockerfile(name, other))
+                .any(|name| version.project.have_same_image(name, other))
             && is_server(other)
     };
-    release.services().filter(is_backup).collect()
+    version.services().filter(is_backup).collect()
 }
 
 /// Whether a service has worked before, but is now down or has an unfinished deploy.
 fn is_down_or_unfinished(
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     changes: &DeployChanges,
     name: &str,
 ) -> bool {
     changes.record.ports.contains_key(name)
         && (changes.record.unfinished.contains_key(name)
-            || !release
+            || !version
                 .containers_before_deploy(name)
                 .any(LocalContainer::is_up))
 }
@@ -219,19 +212,19 @@ fn is_down_or_unfinished(
 /// services. A service that depends on another service being healthy gets its own step, because
 /// within one run Compose would wait for that without a timeout.
 fn add_start_step<'a>(
-    release: &ProjectReleaseOnHost<'a>,
+    version: &ProjectVersion<'a>,
     changes: &DeployChanges,
     steps: &mut Vec<DeployStep<'a>>,
     name: &'a str,
 ) {
-    let mut health_dependencies = release.service(name).dependencies_required_healthy();
+    let mut health_dependencies = version.service(name).healthy_prerequisites();
     // Start a service on its own if its IP address matters. Containers that start together may get
     // each other's addresses.
     let has_known_address = |name: &str| {
-        release
+        version
             .containers_before_deploy(name)
             .any(LocalContainer::is_up)
-            || changes.has_address_caching_callers(name)
+            || changes.has_caching_callers(name)
     };
     match steps.last_mut() {
         Some(DeployStep::Start(services))
@@ -269,8 +262,8 @@ fn next_action_per_service<'a>(pending: &'a StepsByService<'_>) -> Vec<PendingSe
 }
 
 /// Returns the services whose steps can run next.
-fn services_ready_for_next_step<'a>(
-    release: &ProjectReleaseOnHost<'a>,
+fn ready_services<'a>(
+    version: &ProjectVersion<'a>,
     changes: &DeployChanges,
     graph: &DependencyGraph<'_>,
     pending: &StepsByService<'a>,
@@ -278,12 +271,12 @@ fn services_ready_for_next_step<'a>(
 ) -> Vec<&'a str> {
     let names = Vec::from_iter(pending.keys().copied());
     let mut recovering = names.clone();
-    recovering.retain(|name| is_down_or_unfinished(release, changes, name));
+    recovering.retain(|name| is_down_or_unfinished(version, changes, name));
     let preference = |work: &PendingServiceAction<'_>| {
         let name = work.service;
         let awaits_backup = recovering.iter().any(|other| match &pending[name][..] {
             [DeployStep::Replace(own)] => {
-                likely_traffic_takeover_services(release, changes, &own[0]).contains(other)
+                likely_takeover_services(version, changes, &own[0]).contains(other)
             }
             _ => false,
         });
@@ -295,7 +288,7 @@ fn services_ready_for_next_step<'a>(
             // Replace the project's entry point (a service with a fixed host port) last. Assume
             // that it calls all other services, since sidecar cannot read its config file to see
             // which ones it really calls.
-            release.service(name).host_ports_allow_only_one_replica(),
+            version.service(name).ports_allow_one_replica(),
         ]
     };
     let next = graph.indices_of_next_work(&next_action_per_service(pending), urgent, preference);

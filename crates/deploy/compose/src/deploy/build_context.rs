@@ -13,9 +13,9 @@ use std::{
 use problem::Problem;
 use serde_json::{Value, json};
 
-use super::engine::DockerEngine;
+use super::daemon_client::DaemonClient;
 use crate::{
-    compose_cli::files::temporary_override_file_name,
+    compose_cli::files::temporary_override_name,
     files::{
         ProjectDirectory, STATE_DIRECTORY, ScratchDirectory, prefix_error_with_path, relative_path,
     },
@@ -37,11 +37,11 @@ pub(super) struct BuildOverrides {
 /// Writes the temporary Dockerfiles and the Compose file that selects them. Returns `None` if no
 /// build context contains the stored variables, so that nothing has to be excluded.
 pub(super) fn write_build_overrides(
-    engine: &DockerEngine,
+    daemon: &DaemonClient,
     project: &Project,
     services: &[&str],
 ) -> io::Result<Option<BuildOverrides>> {
-    let Some(root) = engine.upload_directory.as_deref().map(resolve_symlinks) else {
+    let Some(root) = daemon.upload_directory.as_deref().map(resolve_symlinks) else {
         return Ok(None);
     };
     let has_root = |context: &str| {
@@ -85,7 +85,7 @@ pub(super) fn write_build_overrides(
         let settings = copy_dockerfile(
             build,
             &scratch.path.join(format!("{name}.Dockerfile")),
-            &engine.override_file,
+            &daemon.override_file,
         )?;
         entries.push(format!("{name:?}: {{build: !override {settings}}}"));
     }
@@ -104,7 +104,7 @@ pub(super) fn write_build_overrides(
         )
         .with_remedy(format!(
             "add {STATE_DIRECTORY} and {} to it",
-            temporary_override_file_name("*")
+            temporary_override_name("*")
         ))
     });
     Ok(Some(BuildOverrides {
@@ -155,7 +155,7 @@ fn copy_dockerfile(
     patterns.extend(
         format!(
             "\n**/{STATE_DIRECTORY}\n**/{}\n{override_file}\n",
-            temporary_override_file_name("*")
+            temporary_override_name("*")
         )
         .bytes(),
     );

@@ -15,7 +15,7 @@ use crate::{compose_cli::variables::UNSET_WARNING_SUFFIX, console::Console};
 
 /// Maximum number of buffered lines. The latest are kept, since the cause of a failure is at the
 /// end.
-const BUFFERED_OUTPUT_LINES_MAX: usize = 2000;
+const BUFFERED_LINES_MAX: usize = 2000;
 /// Maximum line length. Longer lines are split, so that the buffer holds about 32 MiB at most.
 const LINE_BYTES_MAX: u64 = 16 << 10;
 
@@ -42,11 +42,11 @@ pub(super) async fn run_with_buffered_output(
         if line.contains(UNSET_WARNING_SUFFIX) {
             continue;
         }
-        is_shown |= !progress.shows_waiting_reasons_live() && is_uncached_step(&line);
+        is_shown |= !progress.shows_waiting_live() && is_uncached_step(&line);
         if !is_shown && !line.is_empty() {
             progress.show_waiting_reason(DEFAULT_PROGRESS_TASK, &line);
         }
-        if held.len() == BUFFERED_OUTPUT_LINES_MAX {
+        if held.len() == BUFFERED_LINES_MAX {
             held.pop_front();
         }
         held.push_back(line);

@@ -37,7 +37,7 @@ pub struct DeployChanges {
     /// The services for which the note about a long `healthcheck` interval was already printed.
     pub(crate) slow_checks: BTreeSet<String>,
     pub(crate) memory: MemoryUsage,
-    pub(crate) shared_networks: Vec<NetworkSharedWithDirectCallers>,
+    pub(crate) shared_networks: Vec<NeighbourNetwork>,
 }
 
 /// Available and used memory on the host, in KiB.
@@ -51,7 +51,7 @@ pub(crate) struct MemoryUsage {
 /// A Docker network that a service shares with *neighbours*: containers that connect to it directly
 /// and may cache its IP address.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NetworkSharedWithDirectCallers {
+pub(crate) struct NeighbourNetwork {
     pub(crate) service: String,
     /// The containers that can call the service without a stand-in. They may resolve its name only
     /// once, as nginx does.
@@ -76,7 +76,7 @@ pub(crate) struct NetworkSharedWithDirectCallers {
     pub(crate) forwarders_max: usize,
 }
 
-impl NetworkSharedWithDirectCallers {
+impl NeighbourNetwork {
     pub(crate) fn contains(&self, address: &IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(address))
     }
@@ -86,7 +86,7 @@ impl DeployChanges {
     /// Whether an earlier deploy was interrupted. It has then left services recorded as unfinished,
     /// IP addresses that are still to be taken back, or snapshots of old containers. The last part
     /// of a deploy clears all of these.
-    pub fn has_interrupted_deploy_state(&self) -> bool {
+    pub fn was_interrupted(&self) -> bool {
         !(self.record.unfinished.is_empty()
             && self.record.pending_addresses.is_empty()
             && self.snapshots.is_empty())
@@ -95,13 +95,13 @@ impl DeployChanges {
     pub(crate) fn neighbour_networks_of(
         &self,
         service: &str,
-    ) -> impl Iterator<Item = &NetworkSharedWithDirectCallers> {
+    ) -> impl Iterator<Item = &NeighbourNetwork> {
         self.shared_networks
             .iter()
             .filter(move |network| network.service == service)
     }
 
-    pub(crate) fn has_address_caching_callers(&self, service: &str) -> bool {
+    pub(crate) fn has_caching_callers(&self, service: &str) -> bool {
         self.neighbour_networks_of(service).next().is_some()
     }
 

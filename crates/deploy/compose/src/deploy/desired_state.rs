@@ -4,10 +4,10 @@ use deploy_state::{DesiredDeployState, DesiredServiceState};
 
 use super::{
     changes::DeployChanges,
-    release::{DeployStep, ProjectReleaseOnHost},
+    version::{DeployStep, ProjectVersion},
 };
 
-impl ProjectReleaseOnHost<'_> {
+impl ProjectVersion<'_> {
     /// Returns what this host should run after the deploy. The caller adds the revision and the
     /// list of hosts. `named` lists the services to deploy if the user has selected only some, and
     /// is empty otherwise.
@@ -29,7 +29,7 @@ impl ProjectReleaseOnHost<'_> {
             let own = self
                 .containers_before_deploy(name)
                 .filter(|container| !container.is_stand_in);
-            let replicas = if self.is_real_service_container(name) {
+            let replicas = if self.runs_real_service(name) {
                 self.replica_count(name)
             } else {
                 0

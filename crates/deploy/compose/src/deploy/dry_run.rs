@@ -12,11 +12,11 @@ use futures_util::future::try_join_all;
 use problem::{Error, Problem};
 
 use super::{
-    changes::DeployChanges, effects::ContainerEngine as _, engine::DockerEngine, images::image_id,
-    release::ProjectReleaseOnHost,
+    changes::DeployChanges, daemon_client::DaemonClient, effects::DaemonApi as _, images::image_id,
+    version::ProjectVersion,
 };
 use crate::{
-    compose_cli::process::run_capturing_stdout_and_stderr,
+    compose_cli::process::run_capturing_output,
     errors::command_error,
     override_file::recreation::has_current_settings,
     project::{LocalContainer, Project},
@@ -26,24 +26,24 @@ use crate::{
 /// were already built and pulled. If not, a container whose new image is missing counts as
 /// outdated.
 pub(super) async fn predict_changes(
-    engine: &DockerEngine,
-    release: &ProjectReleaseOnHost<'_>,
+    daemon: &DaemonClient,
+    version: &ProjectVersion<'_>,
     has_provided_images: bool,
 ) -> Result<DeployChanges, Error> {
     let services = Vec::from_iter(
-        release
+        version
             .services()
-            .filter(|name| release.replica_count(name) > 0),
+            .filter(|name| version.replica_count(name) > 0),
     );
-    let mut compared = Vec::from_iter(release.plan.containers);
+    let mut compared = Vec::from_iter(version.plan.containers);
     compared.retain(|container| services.contains(&container.service.as_str()));
-    if services.is_empty() || are_known_to_be_up_to_date(release, &compared) {
+    if services.is_empty() || are_known_up_to_date(version, &compared) {
         return Ok(DeployChanges::default());
     }
-    let overrides = override_dropping_copied_secrets(release.project);
+    let overrides = override_without_secrets(version.project);
     let extra_file = (!overrides.is_empty()).then_some("--file=-");
-    let mut line = engine
-        .compose_command_plain_output(extra_file.as_slice())
+    let mut line = daemon
+        .plain_compose_command(extra_file.as_slice())
         .with_args([
             "--dry-run",
             "up",
@@ -52,21 +52,20 @@ pub(super) async fn predict_changes(
             "--pull=never",
         ]);
     for name in &services {
-        let count = release.containers_before_deploy(name).count();
-        if !has_provided_images && count > 0 && image_id(engine, release, name).await.is_none() {
+        let count = version.containers_before_deploy(name).count();
+        if !has_provided_images && count > 0 && image_id(daemon, version, name).await.is_none() {
             // Compose cannot simulate a replacement without the image. Simulate scaling to zero
             // instead, which also makes the containers show up as outdated.
             line.args.push(format!("--scale={name}=0"));
-        } else if count > release.replica_count(name)
-            && release.service(name).container_name.is_none()
+        } else if count > version.replica_count(name)
+            && version.service(name).container_name.is_none()
         {
             // Keep the current number of containers. Otherwise Compose would remove the surplus
             // ones without saying whether they are outdated.
             line.args.push(format!("--scale={name}={count}"));
         }
     }
-    let report =
-        run_capturing_stdout_and_stderr(&line.with_args(services), overrides.as_bytes()).await;
+    let report = run_capturing_output(&line.with_args(services), overrides.as_bytes()).await;
     let report = report.map_err(|cause| {
         command_error(
             "`docker compose up --dry-run` failed, so nothing was changed",
@@ -81,7 +80,7 @@ pub(super) async fn predict_changes(
             let present = try_join_all(
                 compared
                     .iter()
-                    .map(|container| engine.inspect(&container.id)),
+                    .map(|container| daemon.inspect(&container.id)),
             )
             .await?;
             parse_dry_run_output(&report, &Vec::from_iter(&present))?
@@ -91,10 +90,10 @@ pub(super) async fn predict_changes(
     // Some Compose versions include dependencies in the config hash, and so also report the
     // dependents of a changed service as outdated. The dependents call that service through a
     // stand-in and need no restart. So keep those that are otherwise unchanged.
-    if engine.hashes_dependencies {
+    if daemon.hashes_dependencies {
         for container in compared {
             if changes.outdated.contains(&container.id)
-                && is_container_up_to_date(engine, release, container).await
+                && is_container_up_to_date(daemon, version, container).await
             {
                 changes.outdated.remove(&container.id);
             }
@@ -107,11 +106,8 @@ pub(super) async fn predict_changes(
 /// This is possible only during `sidecar up`, whose preflight checks have already done a dry run
 /// that compared images, networks and volumes. Anything that can have changed since then shows in
 /// the config hashes.
-fn are_known_to_be_up_to_date(
-    release: &ProjectReleaseOnHost<'_>,
-    containers: &[&LocalContainer],
-) -> bool {
-    let plan = release.plan;
+fn are_known_up_to_date(version: &ProjectVersion<'_>, containers: &[&LocalContainer]) -> bool {
+    let plan = version.plan;
     let Some(outdated) = plan
         .stage
         .as_ref()
@@ -130,7 +126,7 @@ fn are_known_to_be_up_to_date(
 /// Returns a Compose override that removes the secrets and configs that Compose copies into
 /// containers. The dry run of Compose 2.26 fails on them. Their contents do not affect a service's
 /// config hash.
-fn override_dropping_copied_secrets(project: &Project) -> String {
+fn override_without_secrets(project: &Project) -> String {
     let mut text = String::new();
     for (section, declared) in [("secrets", &project.secrets), ("configs", &project.configs)] {
         let entries = declared.as_object().into_iter().flatten();
@@ -147,20 +143,20 @@ fn override_dropping_copied_secrets(project: &Project) -> String {
 }
 
 async fn is_container_up_to_date(
-    engine: &DockerEngine,
-    release: &ProjectReleaseOnHost<'_>,
+    daemon: &DaemonClient,
+    version: &ProjectVersion<'_>,
     container: &LocalContainer,
 ) -> bool {
-    let (name, service) = (&container.service, release.service(&container.service));
+    let (name, service) = (&container.service, version.service(&container.service));
     let calls_directly = service.depends_on.keys().any(|other| {
-        release.plan.local.contains(other.as_str())
-            && !release.is_job(other)
-            && !release.is_announced_to_cluster(other)
+        version.plan.local.contains(other.as_str())
+            && !version.is_job(other)
+            && !version.is_announced_to_cluster(other)
     });
-    has_current_settings(release.plan, container)
+    has_current_settings(version.plan, container)
         && !calls_directly
         && !has_temporary_name(container)
-        && image_id(engine, release, name).await.as_ref() == Some(&container.image_id)
+        && image_id(daemon, version, name).await.as_ref() == Some(&container.image_id)
 }
 
 pub(crate) fn parse_dry_run_output(

@@ -15,13 +15,13 @@ use problem::{CommandExitCode, Error, ProblemCode};
 
 use super::{record::StateForNextDeploy, snapshots::ContainerSnapshot};
 use crate::{
-    engine::forwarder::ForwarderSpec,
+    daemon::forwarder::ForwarderSpec,
     files::MountedFileUpdatePhase,
     project::{ComposeService, LocalContainer},
 };
 
 /// Docker operations on the containers of one project on this host.
-pub trait ContainerEngine {
+pub trait DaemonApi {
     /// Handle to a container that only reserves IP addresses. The container exits no later than the
     /// deploy command.
     type IpPlaceholder;
@@ -48,7 +48,7 @@ pub trait ContainerEngine {
     /// Removes a container, and keeps its volumes.
     async fn remove(&self, id: &str) -> Result<(), Error>;
     async fn rename(&self, id: &str, name: &str) -> Result<(), Error>;
-    async fn is_container_image_present(&self, container: &LocalContainer) -> bool;
+    async fn has_image_of(&self, container: &LocalContainer) -> bool;
     async fn take_snapshot(&self, container: &LocalContainer) -> Result<ContainerSnapshot, Error>;
     /// Recreates a container from a snapshot, and returns its ID. `restored_ids` maps the old IDs
     /// of already restored containers to their new IDs. The map is needed because this container
@@ -74,7 +74,7 @@ pub trait ContainerEngine {
     /// forwards its connections. It gets the lowest free address of its network.
     async fn start_forwarder(&self, forwarder: &ForwarderSpec<'_>)
     -> Result<LocalContainer, Error>;
-    async fn store_release_record(&self, record: &StateForNextDeploy) -> Result<(), Error>;
+    async fn store_record(&self, record: &StateForNextDeploy) -> Result<(), Error>;
     /// Updates the bind-mounted files that `sidecar up` uploaded for these services, as this
     /// `phase` of the deploy requires.
     fn update_mounted_files(
@@ -102,7 +102,7 @@ pub trait AgentApi {
     async fn health_check_result(&self, id: &str) -> Result<HealthCheckResult, Error>;
     /// Returns each instance's call counts for the last minute, from all hosts.
     async fn call_stats(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error>;
-    async fn ports_that_received_calls(&self, id: &str) -> Result<BTreeSet<u16>, Error>;
+    async fn ports_with_calls(&self, id: &str) -> Result<BTreeSet<u16>, Error>;
     /// Drains an instance: stops routing new calls to it for the duration `timeout`. Waits up to
     /// `wait` for all hosts to confirm the drain, and up to `idle` for open calls to finish.
     async fn drain(
@@ -121,12 +121,8 @@ pub trait AgentApi {
     ) -> Result<InstanceWaitResponse, Error>;
     /// Stops routing to the service's local instances for a few seconds. The instances in `except`
     /// keep their traffic. Routing stops only while some other instance can take the traffic.
-    async fn pause_routing_to_local_instances(
-        &self,
-        service: &str,
-        except: &[&str],
-    ) -> Result<(), Error>;
-    async fn resume_routing_to_service(&self, service: &str) -> Result<(), Error>;
+    async fn pause_local_routing(&self, service: &str, except: &[&str]) -> Result<(), Error>;
+    async fn resume_routing(&self, service: &str) -> Result<(), Error>;
     /// Makes one attempt to take or renew the cluster's lock for replacing a service.
     async fn try_acquire_deploy_lock(&self, service: &str) -> Result<DeployLockResponse, Error>;
     async fn release_deploy_lock(&self, service: &str) -> Result<(), Error>;
@@ -169,7 +165,7 @@ pub trait ProgressReporter {
     fn begin_action(&self, task: usize, subject: &str, action: &str);
     /// Whether the user sees the text from [`ProgressReporter::show_waiting_reason`] at once, as on
     /// a terminal.
-    fn shows_waiting_reasons_live(&self) -> bool;
+    fn shows_waiting_live(&self) -> bool;
 
     /// Shows what the current action is waiting for.
     fn show_waiting_reason(&self, task: usize, show_detail: &str);

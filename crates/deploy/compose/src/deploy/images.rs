@@ -8,15 +8,15 @@ use problem::{Error, Problem, ProblemCode};
 
 use super::{
     build_context, build_log,
-    effects::{ActionOutcome, ContainerEngine as _, DEFAULT_PROGRESS_TASK, ProgressReporter},
-    engine::DockerEngine,
+    daemon_client::DaemonClient,
+    effects::{ActionOutcome, DEFAULT_PROGRESS_TASK, DaemonApi as _, ProgressReporter},
     record::StateForNextDeploy,
-    release::ProjectReleaseOnHost,
     snapshots,
+    version::ProjectVersion,
 };
 use crate::{
     console::Console,
-    engine::{PlacementStore, image},
+    daemon::{PlacementStore, image},
     errors::command_error,
     options::DeployOptions,
     output::{BUILD_ACTION, PULL_ACTION},
@@ -29,8 +29,8 @@ const NO_ATTESTATIONS_ENV_VAR: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
 /// Builds and pulls the images of a deploy. Does neither in a dry run.
 pub async fn build_and_pull(
-    engine: &DockerEngine,
-    release: &ProjectReleaseOnHost<'_>,
+    daemon: &DaemonClient,
+    version: &ProjectVersion<'_>,
 
     options: &DeployOptions,
     progress: &dyn ProgressReporter,
@@ -39,22 +39,22 @@ pub async fn build_and_pull(
     if options.dry_run {
         return Ok(());
     }
-    console.warn_if_failed(snapshots::pin_images(&engine.docker, &release.project.name).await);
+    console.warn_if_failed(snapshots::pin_images(&daemon.docker, &version.project.name).await);
     let provider = ImagePreparer {
-        engine,
-        release,
+        daemon,
+        version,
         progress,
         console,
     };
     provider
-        .build_images(&services_to_build(release, options))
+        .build_images(&services_to_build(version, options))
         .await?;
     provider.pull_images(options).await
 }
 
 struct ImagePreparer<'a> {
-    engine: &'a DockerEngine,
-    release: &'a ProjectReleaseOnHost<'a>,
+    daemon: &'a DaemonClient,
+    version: &'a ProjectVersion<'a>,
     progress: &'a dyn ProgressReporter,
     console: Console,
 }
@@ -62,7 +62,7 @@ struct ImagePreparer<'a> {
 impl ImagePreparer<'_> {
     async fn build_images(&self, services: &[&str]) -> Result<(), Error> {
         let private =
-            build_context::write_build_overrides(self.engine, self.release.project, services)?;
+            build_context::write_build_overrides(self.daemon, self.version.project, services)?;
         self.console
             .warn(private.iter().filter_map(|private| private.warning.clone()));
         let file = private
@@ -72,29 +72,26 @@ impl ImagePreparer<'_> {
         let mut before = BTreeMap::new();
         for name in services {
             let image = self
-                .engine
+                .daemon
                 .docker
-                .inspect_image(&self.release.project.image_name(name))
+                .inspect_image(&self.version.project.image_name(name))
                 .await;
             before.extend(image.map(|image| (*name, image)));
         }
         let outcome = self.run_compose(BUILD_ACTION, &arguments, services).await;
         // Record the build even if it failed, since it may have finished some of its images.
         self.console
-            .warn_if_failed(self.record_and_prune_superseded_images(before).await);
+            .warn_if_failed(self.prune_superseded(before).await);
         outcome.map_err(|error| error.problem.with_code(ProblemCode::BuildFailed).into())
     }
 
     /// Records the images that this build superseded, and removes those superseded by earlier
     /// builds.
-    async fn record_and_prune_superseded_images(
-        &self,
-        before: BTreeMap<&str, Image>,
-    ) -> Result<(), Error> {
-        let engine = self.engine;
+    async fn prune_superseded(&self, before: BTreeMap<&str, Image>) -> Result<(), Error> {
+        let daemon = self.daemon;
         let mut replaced = Vec::new();
         for (name, old) in before {
-            if let Some(new) = image_id(engine, self.release, name)
+            if let Some(new) = image_id(daemon, self.version, name)
                 .await
                 .filter(|new| *new != old.id)
             {
@@ -104,9 +101,9 @@ impl ImagePreparer<'_> {
         if replaced.is_empty() {
             return Ok(());
         }
-        let mut record = load_release_record(engine).await?;
+        let mut record = load_record(daemon).await?;
         for (name, old, new) in replaced {
-            if let Some(tag) = &self.release.service(name).image {
+            if let Some(tag) = &self.version.service(name).image {
                 let is_known = record
                     .overwritten_tags
                     .get(tag)
@@ -126,8 +123,8 @@ impl ImagePreparer<'_> {
                 .superseded_images
                 .extend(record.previous_images.insert(name.to_owned(), old.id));
         }
-        remove_superseded_images(engine, &mut record).await;
-        engine.store_release_record(&record).await
+        remove_superseded_images(daemon, &mut record).await;
+        daemon.store_record(&record).await
     }
 
     /// Whether an image came from a registry. Normally only pulled images have a digest. With the
@@ -136,7 +133,7 @@ impl ImagePreparer<'_> {
     async fn was_pulled(&self, image: &Image) -> bool {
         let has_digest = image.repo_digests.iter().flatten().next().is_some();
         let has_classic_store = async || {
-            self.engine
+            self.daemon
                 .docker
                 .daemon_info()
                 .await
@@ -149,7 +146,7 @@ impl ImagePreparer<'_> {
         // Without `--policy=always`, Compose skips existing images that have
         // `pull_policy: missing`.
         const PULL_ALWAYS_ARGS: &[&str] = &["pull", "--policy=always"];
-        let services = services_to_pull(self.engine, self.release, options).await;
+        let services = services_to_pull(self.daemon, self.version, options).await;
         let outcome = self
             .run_compose(
                 PULL_ACTION,
@@ -168,21 +165,21 @@ impl ImagePreparer<'_> {
         // Warn about images that are still missing: Compose ignores a failed pull if it could build
         // the image instead.
         for name in services {
-            if image_id(self.engine, self.release, name).await.is_none() {
+            if image_id(self.daemon, self.version, name).await.is_none() {
                 let warning =
                     Problem::warning("images", format!("cannot pull the image of {name}"));
                 self.console
                     .warn([warning.with_remedy(docker_login_hint())]);
             }
         }
-        let tags = load_release_record(self.engine).await?.overwritten_tags;
+        let tags = load_record(self.daemon).await?.overwritten_tags;
         // Pull again the tags that a local build has overwritten. If that fails, the built image
         // can still run, so the failure only causes the warning below.
         if self
             .run_compose(
                 PULL_ACTION,
                 PULL_ALWAYS_ARGS,
-                &self.services_with_overwritten_tags(&tags).await,
+                &self.overwritten_services(&tags).await,
             )
             .await
             .is_err()
@@ -190,7 +187,7 @@ impl ImagePreparer<'_> {
             self.progress
                 .end_action(DEFAULT_PROGRESS_TASK, ActionOutcome::Failed);
         }
-        for name in self.services_with_overwritten_tags(&tags).await {
+        for name in self.overwritten_services(&tags).await {
             let what = format!(
                 "{name} keeps the image that was built on this host, because the pull did not replace it"
             );
@@ -202,17 +199,17 @@ impl ImagePreparer<'_> {
 
     /// Returns the services whose pulled image is still overwritten by a local build, and that
     /// allow a pull. `tags` maps each overwritten tag to the ID of the built image.
-    async fn services_with_overwritten_tags(&self, tags: &BTreeMap<String, String>) -> Vec<&str> {
+    async fn overwritten_services(&self, tags: &BTreeMap<String, String>) -> Vec<&str> {
         let mut services = Vec::new();
         for name in self
-            .release
+            .version
             .services()
-            .filter(|name| self.release.replica_count(name) > 0)
+            .filter(|name| self.version.replica_count(name) > 0)
         {
-            let service = self.release.service(name);
+            let service = self.version.service(name);
             if let Some(built) = service.image.as_ref().and_then(|tag| tags.get(tag))
                 && service.pull_policy != "never"
-                && image_id(self.engine, self.release, name).await.as_ref() == Some(built)
+                && image_id(self.daemon, self.version, name).await.as_ref() == Some(built)
             {
                 services.push(name);
             }
@@ -232,7 +229,7 @@ impl ImagePreparer<'_> {
         }
         // Warn about unset variables only outside `sidecar up`. That command has already warned
         // about them, naming only those that are safe to print.
-        if self.release.plan.stage.is_none() && !self.release.project.unset_variables.is_empty() {
+        if self.version.plan.stage.is_none() && !self.version.project.unset_variables.is_empty() {
             let warning =
                 Problem::warning("variables", "the project uses a variable that is not set");
             self.console.warn([
@@ -242,8 +239,8 @@ impl ImagePreparer<'_> {
         self.progress
             .begin_action(DEFAULT_PROGRESS_TASK, &services.join(", "), action);
         let mut command = self
-            .engine
-            .compose_command_default_output(arguments)
+            .daemon
+            .compose_command(arguments)
             .with_args(services)
             .to_command();
 
@@ -283,36 +280,36 @@ fn docker_login_hint() -> String {
 
 /// The services whose images are built.
 pub fn services_to_build<'a>(
-    release: &ProjectReleaseOnHost<'a>,
+    version: &ProjectVersion<'a>,
     options: &DeployOptions,
 ) -> Vec<&'a str> {
-    let services = release.services();
+    let services = version.services();
     Vec::from_iter(
-        services.filter(|name| !options.no_build && release.service(name).build.is_some()),
+        services.filter(|name| !options.no_build && version.service(name).build.is_some()),
     )
 }
 
 /// The services whose images are pulled. Call this after the build, because a build may also create
 /// the image that another service uses.
 pub async fn services_to_pull<'a>(
-    engine: &DockerEngine,
-    release: &ProjectReleaseOnHost<'a>,
+    daemon: &DaemonClient,
+    version: &ProjectVersion<'a>,
     options: &DeployOptions,
 ) -> Vec<&'a str> {
-    let built = services_to_build(release, options);
-    let image_of = |name: &str| release.service(name).image.as_deref();
+    let built = services_to_build(version, options);
+    let image_of = |name: &str| version.service(name).image.as_deref();
     let (mut pulled, mut if_missing) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
-    for name in release
+    for name in version
         .services()
-        .filter(|name| release.replica_count(name) > 0)
+        .filter(|name| version.replica_count(name) > 0)
     {
         let Some(image) = image_of(name).filter(|image| *image != image::STAND_IN_IMAGE) else {
             continue;
         };
         let is_made_here = built
             .iter()
-            .any(|builder| release.project.builds_image(builder, image));
-        match release.service(name).pull_policy.as_str() {
+            .any(|builder| version.project.builds_image(builder, image));
+        match version.service(name).pull_policy.as_str() {
             _ if is_made_here => {}
             "never" => {}
             "" | "missing" | "if_not_present" | "build" if !options.pull => {
@@ -322,7 +319,7 @@ pub async fn services_to_pull<'a>(
         }
     }
     for (image, users) in if_missing {
-        if engine.docker.inspect_image(image).await.is_err() {
+        if daemon.docker.inspect_image(image).await.is_err() {
             pulled.extend(users);
         }
     }
@@ -332,22 +329,22 @@ pub async fn services_to_pull<'a>(
 /// The ID of the image that a new container of a service would use; `None` if Docker does not have
 /// it.
 pub(super) async fn image_id(
-    engine: &DockerEngine,
-    release: &ProjectReleaseOnHost<'_>,
+    daemon: &DaemonClient,
+    version: &ProjectVersion<'_>,
     name: &str,
 ) -> Option<String> {
-    let image = engine
+    let image = daemon
         .docker
-        .inspect_image(&release.project.image_name(name))
+        .inspect_image(&version.project.image_name(name))
         .await;
     Some(image.ok()?.id)
 }
 
-async fn load_release_record(engine: &DockerEngine) -> Result<StateForNextDeploy, Error> {
-    let store = PlacementStore::open(&engine.docker, &engine.project).await?;
+async fn load_record(daemon: &DaemonClient) -> Result<StateForNextDeploy, Error> {
+    let store = PlacementStore::open(&daemon.docker, &daemon.project).await?;
     Ok(StateForNextDeploy::read(
         store.stored_placement_body(),
-        &snapshots::list_snapshots(&engine.docker, &engine.project).await?,
+        &snapshots::list_snapshots(&daemon.docker, &daemon.project).await?,
     ))
 }
 
@@ -356,8 +353,8 @@ async fn load_release_record(engine: &DockerEngine) -> Result<StateForNextDeploy
 ///
 /// Also updates the list of tags whose pulled image was overwritten by a local build: a tag is
 /// dropped from it once it no longer points to the built image.
-async fn remove_superseded_images(engine: &DockerEngine, record: &mut StateForNextDeploy) {
-    let docker = &engine.docker;
+async fn remove_superseded_images(daemon: &DaemonClient, record: &mut StateForNextDeploy) {
+    let docker = &daemon.docker;
     for (tag, id) in std::mem::take(&mut record.overwritten_tags) {
         if docker
             .inspect_image(&tag)

@@ -3,29 +3,29 @@
 use problem::Error;
 
 use super::{
-    changes::DeployChanges, dry_run, effects::ContainerEngine as _, engine::DockerEngine, memory,
-    neighbours, record::StateForNextDeploy, release::ProjectReleaseOnHost, snapshots,
+    changes::DeployChanges, daemon_client::DaemonClient, dry_run, effects::DaemonApi as _, memory,
+    neighbours, record::StateForNextDeploy, snapshots, version::ProjectVersion,
 };
 use crate::{
-    engine::PlacementStore, errors::DockerErrorContext as _, options::DeployOptions,
+    daemon::PlacementStore, errors::DockerErrorContext as _, options::DeployOptions,
     project::LocalContainer,
 };
 
 pub async fn collect_deploy_changes(
-    engine: &DockerEngine,
-    release: &ProjectReleaseOnHost<'_>,
+    daemon: &DaemonClient,
+    version: &ProjectVersion<'_>,
     options: &DeployOptions,
 ) -> Result<DeployChanges, Error> {
-    let (docker, containers) = (&engine.docker, release.plan.containers);
+    let (docker, containers) = (&daemon.docker, version.plan.containers);
     let stored = async {
-        let snapshots = snapshots::list_snapshots(docker, &engine.project).await?;
+        let snapshots = snapshots::list_snapshots(docker, &daemon.project).await?;
         Ok((
             snapshots,
-            PlacementStore::open(docker, &engine.project).await?,
+            PlacementStore::open(docker, &daemon.project).await?,
         ))
     };
     let (mut changes, (snapshots, store)) = tokio::try_join!(
-        dry_run::predict_changes(engine, release, !options.dry_run),
+        dry_run::predict_changes(daemon, version, !options.dry_run),
         stored
     )?;
     changes.record = StateForNextDeploy::read(store.stored_placement_body(), &snapshots);
@@ -35,23 +35,23 @@ pub async fn collect_deploy_changes(
         if options.recreate.contains(&container.service) {
             changes.outdated.insert(container.id.clone());
         }
-        if let Some(listeners) = engine.listening_sockets(container) {
+        if let Some(listeners) = daemon.listening_sockets(container) {
             changes.listeners.insert(container.id.clone(), listeners);
         }
     }
     // IP addresses can change even if no container is outdated. A stopped service may start, or a
     // `SidecarDirect` service may get an ingress (a stand-in for its published ports).
     let may_change_address = |name: &str| {
-        let is_down = !release
+        let is_down = !version
             .containers_before_deploy(name)
             .any(LocalContainer::is_up);
-        release.allows_calls_without_stand_in(name)
+        version.allows_direct_calls(name)
             || changes.record.pending_addresses.contains_key(name)
             || (is_down && changes.record.addresses.contains_key(name))
     };
-    if !changes.outdated.is_empty() || release.services().any(may_change_address) {
+    if !changes.outdated.is_empty() || version.services().any(may_change_address) {
         changes.memory = memory::measure_memory(containers);
-        let found = neighbours::find_shared_networks(docker, release, &changes.record).await;
+        let found = neighbours::find_shared_networks(docker, version, &changes.record).await;
         changes.shared_networks = found.context("cannot inspect the networks")?;
     }
     Ok(changes)

@@ -16,10 +16,10 @@ mod batches;
 mod build_context;
 mod build_log;
 pub mod changes;
+pub mod daemon_client;
 mod desired_state;
 pub(crate) mod dry_run;
 pub mod effects;
-pub mod engine;
 pub mod images;
 pub mod inspect;
 pub mod logs;
@@ -28,18 +28,18 @@ mod memory;
 pub(crate) mod neighbours;
 pub(crate) mod ports;
 pub mod record;
-pub mod release;
 pub mod rollout;
 mod settings;
 pub mod snapshots;
 mod stage;
 mod steps;
+pub mod version;
 
 pub use net::linux::project_lock as lock;
 
 pub use self::{
     changes::DeployChanges,
-    engine::DockerEngine,
-    release::{DeployStep, ProjectReleaseOnHost, ReplacementStrategy, ServiceReplacement},
+    daemon_client::DaemonClient,
     rollout::Rollout,
+    version::{DeployStep, ProjectVersion, ReplacementStrategy, ServiceReplacement},
 };

@@ -8,26 +8,23 @@
 use std::net::IpAddr;
 
 use discovery::docker::{compose::SERVICE_LABEL, project::STAND_IN_LABEL};
-use docker::{Container, DockerClient, EngineError, Network};
+use docker::{Container, DaemonError, DockerClient, Network};
 use ipnet::{IpNet, Ipv4Net};
 
-use super::{
-    changes::NetworkSharedWithDirectCallers, record::StateForNextDeploy,
-    release::ProjectReleaseOnHost,
-};
-use crate::engine::forwarder;
+use super::{changes::NeighbourNetwork, record::StateForNextDeploy, version::ProjectVersion};
+use crate::daemon::forwarder;
 
 pub(super) async fn find_shared_networks(
     docker: &DockerClient,
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     record: &StateForNextDeploy,
-) -> Result<Vec<NetworkSharedWithDirectCallers>, EngineError> {
+) -> Result<Vec<NeighbourNetwork>, DaemonError> {
     let mut shared = Vec::new();
     let mut running = docker.clone().list_containers().await?.containers;
     running.retain(Container::is_running);
-    for (key, network) in &release.project.networks {
+    for (key, network) in &version.project.networks {
         let described = match docker.inspect_network(&network.name).await {
-            Err(EngineError::NotFound { .. }) => continue,
+            Err(DaemonError::NotFound { .. }) => continue,
             described => described?,
         };
         let subnets = described.subnets().filter_map(|subnet| subnet.parse().ok());
@@ -35,38 +32,38 @@ pub(super) async fn find_shared_networks(
         let bridge = (described.driver == "bridge").then_some(&network.name);
         let is_member = |other: &&Container| {
             other
-                .network_names_and_addresses()
+                .addresses_by_network()
                 .any(|(name, _)| name == network.name)
         };
         let others = Vec::from_iter(running.iter().filter(is_member));
-        for service in release.services() {
-            let mut addresses = last_known_ip_addresses(release, record, service);
+        for service in version.services() {
+            let mut addresses = last_known_ip_addresses(version, record, service);
             addresses.retain(|address| subnets.iter().any(|subnet| subnet.contains(address)));
-            let was_down = release.service(service).networks.contains_key(key)
-                && may_have_stopped_since_deploy(release, record, service);
+            let was_down = version.service(service).networks.contains_key(key)
+                && may_have_stopped(version, record, service);
             if addresses.is_empty() && !was_down {
                 continue;
             }
             let callers = others
                 .iter()
-                .filter(|other| may_cache_service_ip(release, other, service));
+                .filter(|other| may_cache_service_ip(version, other, service));
             let neighbours = Vec::from_iter(callers.map(|other| other.display_name().to_owned()));
             if neighbours.is_empty() {
                 continue;
             }
             let forwarders = others.iter().filter(|other| {
-                forwarder::forwarded_service(other) == Some((&release.project.name, service))
+                forwarder::forwarded_service(other) == Some((&version.project.name, service))
             });
-            shared.push(NetworkSharedWithDirectCallers {
+            shared.push(NeighbourNetwork {
                 service: service.to_owned(),
                 neighbours,
                 bridge: bridge
-                    .filter(|_| are_last_ip_addresses_certain(release, record, service))
+                    .filter(|_| are_last_ips_certain(version, record, service))
                     .cloned(),
                 subnets: subnets.clone(),
                 addresses,
                 was_down,
-                forwarders_max: additional_forwarders_max(&described, &others)
+                forwarders_max: forwarder_capacity(&described, &others)
                     + forwarders.clone().count(),
                 forwarders: forwarders.clone().map(|one| one.id.clone()).collect(),
                 temporary_addresses: forwarders.flat_map(|one| one.addresses()).collect(),
@@ -79,7 +76,7 @@ pub(super) async fn find_shared_networks(
 /// Returns how many more forwarders fit in a network. A forwarder is a container that takes over a
 /// service's temporary IP address and forwards its connections. Together they may take half of the
 /// network's free IP addresses.
-fn additional_forwarders_max(network: &Network, members: &[&Container]) -> usize {
+fn forwarder_capacity(network: &Network, members: &[&Container]) -> usize {
     let ranges = network
         .ipam_pools()
         .filter_map(|pool| pool.range.as_ref().or(pool.subnet.as_ref())?.parse().ok());
@@ -100,19 +97,19 @@ fn additional_forwarders_max(network: &Network, members: &[&Container]) -> usize
 }
 
 pub(crate) fn last_known_ip_addresses(
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     record: &StateForNextDeploy,
     service: &str,
 ) -> Vec<IpAddr> {
     if let Some(pending) = record.pending_addresses.get(service) {
         return pending.clone();
     }
-    let running = release
+    let running = version
         .containers_before_deploy(service)
         .filter(|one| one.is_up());
     let present = Vec::from_iter(running.flat_map(|container| container.addresses.clone()));
     match record.addresses.get(service) {
-        Some(recorded) if present.is_empty() && release.should_record_ip_addresses(service) => {
+        Some(recorded) if present.is_empty() && version.should_record_ips(service) => {
             recorded.clone()
         }
         _ => present,
@@ -122,25 +119,25 @@ pub(crate) fn last_known_ip_addresses(
 /// Whether the service's last IP addresses are known for certain. They can be uncertain if the
 /// service is down now, since a restart after the last deploy could have changed them. In that case
 /// the recorded addresses are no better a guess than the lowest free addresses of the network.
-fn are_last_ip_addresses_certain(
-    release: &ProjectReleaseOnHost<'_>,
+fn are_last_ips_certain(
+    version: &ProjectVersion<'_>,
     record: &StateForNextDeploy,
     service: &str,
 ) -> bool {
-    let mut containers = release.containers_before_deploy(service);
-    release.allows_calls_without_stand_in(service)
+    let mut containers = version.containers_before_deploy(service);
+    version.allows_direct_calls(service)
         || record.pending_addresses.contains_key(service)
         || containers.any(|container| container.is_up() || container.has_started_once)
 }
 
 /// Whether the service may have stopped since the last deploy. A container releases its IP address
 /// whenever it stops.
-fn may_have_stopped_since_deploy(
-    release: &ProjectReleaseOnHost<'_>,
+fn may_have_stopped(
+    version: &ProjectVersion<'_>,
     record: &StateForNextDeploy,
     service: &str,
 ) -> bool {
-    let mut containers = release.containers_before_deploy(service).peekable();
+    let mut containers = version.containers_before_deploy(service).peekable();
     if let Some(pending) = record.pending_addresses.get(service) {
         // An earlier deploy of the service did not finish. Unless the service has all its old IP
         // addresses back, treat it as having stopped. A caller that restarted meanwhile may have
@@ -153,14 +150,14 @@ fn may_have_stopped_since_deploy(
         return !pending.iter().all(is_held);
     }
     match containers.peek() {
-        _ if !release.allows_calls_without_stand_in(service) => false,
+        _ if !version.allows_direct_calls(service) => false,
         Some(_) => containers.any(|container| !container.is_up() || container.restarts > 0),
         None => record.addresses.contains_key(service),
     }
 }
 
 fn may_cache_service_ip(
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     container: &Container,
     service: &str,
 ) -> bool {
@@ -168,19 +165,19 @@ fn may_cache_service_ip(
     if label(STAND_IN_LABEL).is_some() || forwarder::forwarded_service(container).is_some() {
         return false;
     }
-    if label("com.docker.compose.project") == Some(&release.project.name) {
+    if label("com.docker.compose.project") == Some(&version.project.name) {
         // The project's own containers may cache the address of a stand-in, since they call it.
         // That does not apply to a stand-in that only serves the published ports of a local
         // service, because it is called only on those ports.
-        let is_stand_in = release.service_owning_override_entry(service).is_none()
-            && release
+        let is_stand_in = version.override_entry_owner(service).is_none()
+            && version
                 .containers_before_deploy(service)
                 .all(|old| old.is_stand_in);
-        return (is_stand_in || release.allows_calls_without_stand_in(service))
+        return (is_stand_in || version.allows_direct_calls(service))
             && label(SERVICE_LABEL) != Some(service);
     }
     // The caller is outside the project. If the service has labels or variables for Traefik, Caddy
     // or nginx-proxy, assume that the caller is that reverse proxy, which notices address changes
     // itself.
-    !release.service(service).has_proxy_settings()
+    !version.service(service).has_proxy_settings()
 }

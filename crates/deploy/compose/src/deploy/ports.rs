@@ -17,7 +17,7 @@ pub(crate) type Ports = BTreeSet<u16>;
 /// The TCP ports that one version of a service declared, listened on and received calls at.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ReleasePortUsage {
+pub(crate) struct PortUsage {
     /// Ports declared in the Compose file.
     pub(crate) declared: Ports,
     /// The declared ports plus those that the image exposes.
@@ -39,7 +39,7 @@ pub(crate) struct RequiredListeningPorts {
     any: bool,
 }
 
-impl ReleasePortUsage {
+impl PortUsage {
     /// Returns the ports on which the next version's containers must listen. `self` describes the
     /// previous version; `declared` and `exposed` are the ports of the next one.
     pub(crate) fn required_ports(
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     /// Reads words such as `80do`: the port is `d`eclared, in the `i`mage, `o`pen or `c`alled.
-    fn release(words: &str) -> ReleasePortUsage {
+    fn usage(words: &str) -> PortUsage {
         let with = |letters: &[char]| {
             let marked = words
                 .split_whitespace()
@@ -172,7 +172,7 @@ mod tests {
                 .map(|word| word.trim_matches(char::is_alphabetic).parse().unwrap())
                 .collect()
         };
-        ReleasePortUsage {
+        PortUsage {
             declared: with(&['d']),
             exposed: with(&['d', 'i']),
             open: with(&['o']),
@@ -181,9 +181,9 @@ mod tests {
     }
 
     fn mismatch(old: &str, new: &str) -> Option<String> {
-        let new = release(new);
+        let new = usage(new);
         let listeners: Vec<_> = new.open.iter().map(|port| ([0; 4], *port).into()).collect();
-        release(old)
+        usage(old)
             .required_ports(&new.declared, &new.exposed)
             .describe_mismatch(&listeners)
     }
@@ -238,7 +238,7 @@ mod tests {
             mismatch("80do", "80d 9o").unwrap(),
             "it listens on port 9, but the old container listened on port 80"
         );
-        let required = release("80do").required_ports(&[80].into(), &Ports::new());
+        let required = usage("80do").required_ports(&[80].into(), &Ports::new());
         let mismatch = required
             .describe_mismatch(&["127.0.0.1:80".parse().unwrap()])
             .unwrap();

@@ -7,11 +7,11 @@ use std::{
     net::IpAddr,
 };
 
-use discovery::docker::placement::ProjectPlacementLabelBody;
+use discovery::docker::placement::PlacementLabelBody;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{ports::ReleasePortUsage, snapshots::ContainerSnapshot};
+use super::{ports::PortUsage, snapshots::ContainerSnapshot};
 
 /// Per-service state that one deploy leaves for the next.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ use super::{ports::ReleasePortUsage, snapshots::ContainerSnapshot};
 pub struct StateForNextDeploy {
     /// The ports of each service's last working version. The next version is checked against them,
     /// even if no old container is left.
-    pub(crate) ports: BTreeMap<String, ReleasePortUsage>,
+    pub(crate) ports: BTreeMap<String, PortUsage>,
     /// The services whose new containers have neither passed their checks nor been rolled back.
     /// Each maps to the IDs of its *predecessors*: the containers that served before, which a
     /// rollback restores.
@@ -51,10 +51,7 @@ pub struct StateForNextDeploy {
 impl StateForNextDeploy {
     /// Reads the stored record, or rebuilds it from container snapshots. There is no stored record
     /// if version 0.5.0 deployed last, or if the volume that held it was pruned.
-    pub(crate) fn read(
-        body: Option<&ProjectPlacementLabelBody>,
-        snapshots: &[ContainerSnapshot],
-    ) -> Self {
+    pub(crate) fn read(body: Option<&PlacementLabelBody>, snapshots: &[ContainerSnapshot]) -> Self {
         if let Some(record) =
             body.and_then(|body| sys::json::decode(&body.releases.to_string()).ok())
         {
@@ -71,17 +68,17 @@ impl StateForNextDeploy {
         record
     }
 
-    pub(super) fn write_to(&self, body: &mut ProjectPlacementLabelBody) {
+    pub(super) fn write_to(&self, body: &mut PlacementLabelBody) {
         body.releases = json!(self);
         body.portless = self
             .ports
             .keys()
-            .filter(|service| self.is_known_to_have_no_ports(service))
+            .filter(|service| self.is_known_portless(service))
             .cloned()
             .collect();
     }
 
-    pub(crate) fn is_known_to_have_no_ports(&self, service: &str) -> bool {
+    pub(crate) fn is_known_portless(&self, service: &str) -> bool {
         self.ports
             .get(service)
             .is_some_and(|ports| ports.open.is_empty() && ports.declared.is_empty())

@@ -10,7 +10,7 @@ use crate::project::{
 };
 
 /// Docker's default for `stop_grace_period`.
-pub(super) const DEFAULT_STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub(super) const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Swarm's default for `update_config.monitor`.
 const DEFAULT_MONITOR_PERIOD: Duration = Duration::from_secs(5);
 
@@ -30,7 +30,7 @@ impl ComposeService {
     }
 
     /// Time for which a new container has to stay healthy.
-    pub(super) fn configured_monitor_period(&self) -> Duration {
+    pub(super) fn monitor_period(&self) -> Duration {
         let monitor = self.deploy.update_config.monitor.as_deref();
         monitor
             .and_then(parse_duration)
@@ -42,11 +42,11 @@ impl ComposeService {
         let period = self.stop_grace_period.as_deref();
         period
             .and_then(parse_duration)
-            .unwrap_or(DEFAULT_STOP_GRACE_PERIOD)
+            .unwrap_or(DEFAULT_GRACE_PERIOD)
     }
 
     /// Returns the services in `depends_on` that must be healthy before this service starts.
-    pub(super) fn dependencies_required_healthy(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn healthy_prerequisites(&self) -> impl Iterator<Item = &str> {
         let dependencies = self.depends_on.iter();
         let healthy = dependencies.filter(|(_, dependency)| {
             dependency.condition == Condition::Healthy && dependency.is_required()
@@ -58,12 +58,12 @@ impl ComposeService {
         self.deploy.update_config.order
     }
 
-    pub(super) fn has_rollback_failure_action(&self) -> bool {
+    pub(super) fn rolls_back_on_failure(&self) -> bool {
         self.deploy.update_config.failure_action == FailureAction::Rollback
     }
 
     /// Whether a published host port or port range is too small for this many containers.
-    pub(super) fn has_too_few_host_ports_for(&self, containers: usize) -> bool {
+    pub(super) fn lacks_host_ports_for(&self, containers: usize) -> bool {
         self.ports.iter().any(|port| {
             let published = port.published.as_str();
             let (first, last) = published.split_once('-').unwrap_or((published, published));
@@ -71,19 +71,19 @@ impl ComposeService {
         })
     }
 
-    pub(super) fn host_ports_allow_only_one_replica(&self) -> bool {
-        self.has_too_few_host_ports_for(2)
+    pub(super) fn ports_allow_one_replica(&self) -> bool {
+        self.lacks_host_ports_for(2)
     }
 
     /// Returns the reason, if any, why new containers cannot run alongside `old` existing ones.
-    pub(super) fn reason_against_start_first(&self, old: usize) -> Option<&'static str> {
+    pub(super) fn start_first_blocker(&self, old: usize) -> Option<&'static str> {
         let has_fixed_address = self
             .networks
             .values()
             .any(|network| network.has_fixed_address() || network.mac_address.is_some());
         if self.container_name.is_some() {
             Some("it has a container_name")
-        } else if self.has_too_few_host_ports_for(old.max(1) + self.replicas()) {
+        } else if self.lacks_host_ports_for(old.max(1) + self.replicas()) {
             Some("it publishes a fixed host port")
         } else if has_fixed_address || self.mac_address.is_some() {
             Some("it has a fixed IP or MAC address")

@@ -12,12 +12,12 @@ use std::{collections::BTreeMap, path::Path};
 
 use api_types::selection::short_id;
 use discovery::docker::project::ROLLBACK_SNAPSHOT_LABEL;
-use docker::{ContainerInspect, DockerClient, EngineError, Filter};
+use docker::{ContainerInspect, DaemonError, DockerClient, Filter};
 use problem::Error;
 use serde_json::{Value, json};
 
 use crate::{
-    engine::{self, project_label},
+    daemon::{self, project_label},
     errors::DockerErrorContext as _,
     project::{LocalContainer, MountSource},
 };
@@ -68,14 +68,14 @@ pub async fn pin_images(docker: &DockerClient, project: &str) -> Result<(), Erro
     {
         return Ok(());
     }
-    let containers = engine::list_project_containers(docker, project).await?;
+    let containers = daemon::list_project_containers(docker, project).await?;
     for container in containers.iter().filter(|container| !container.is_stand_in) {
         match docker
             .tag_image(&container.image_id, PINNED_IMAGE_REPOSITORY, &container.id)
             .await
         {
             // The image is already gone, which only matters if a snapshot is needed.
-            Err(EngineError::NotFound { .. }) => {}
+            Err(DaemonError::NotFound { .. }) => {}
             tagged => tagged.context(what)?,
         }
     }
@@ -99,7 +99,7 @@ pub async fn unpin_images(docker: &DockerClient) -> Result<(), Error> {
             && !names
                 .iter()
                 .any(|other| other.starts_with(&format!("{SNAPSHOT_REPOSITORY}/{id}")))
-            && let Err(EngineError::NotFound { .. }) = docker.inspect_container(id).await
+            && let Err(DaemonError::NotFound { .. }) = docker.inspect_container(id).await
         {
             docker.remove_image(name).await.context(what)?;
         }
@@ -120,7 +120,7 @@ impl ContainerSnapshot {
     pub(super) async fn take(
         docker: &DockerClient,
         container: &LocalContainer,
-    ) -> Result<Self, EngineError> {
+    ) -> Result<Self, DaemonError> {
         let id = &container.id;
         let label = docker.inspect_container_json(id).await?.to_string();
         // Keep the image tag, because the cluster shows it as the service's version.
@@ -129,7 +129,7 @@ impl ContainerSnapshot {
         let repository = format!("{SNAPSHOT_REPOSITORY}/{id}");
         let snapshot = Self::parse(&format!("{repository}:{tag}"), &label)?;
         docker
-            .commit_container_to_image(id, &repository, tag, (ROLLBACK_SNAPSHOT_LABEL, &label))
+            .commit_container(id, &repository, tag, (ROLLBACK_SNAPSHOT_LABEL, &label))
             .await?;
         Ok(snapshot)
     }
@@ -149,7 +149,7 @@ impl ContainerSnapshot {
         &self,
         docker: &DockerClient,
         restored_ids: &mut BTreeMap<String, String>,
-    ) -> Result<String, EngineError> {
+    ) -> Result<String, DaemonError> {
         let (settings, further_networks) = self.create_request(restored_ids);
         let id = docker
             .create_container(&self.container.name, settings)

@@ -1,13 +1,13 @@
 //! Restricts a host's steps to one *stage*: the part of a deploy that `sidecar up` asks the host to
 //! run now. Does no I/O.
 
-use super::release::{DeployStep, ProjectReleaseOnHost};
+use super::version::{DeployStep, ProjectVersion};
 use crate::options::{DeployStage, DeployStageKind};
 
-impl<'a> ProjectReleaseOnHost<'a> {
+impl<'a> ProjectVersion<'a> {
     /// Returns the local service that an entry of the override file belongs to. This is the entry
     /// itself or, for a stand-in that publishes a service's ports, that service.
-    pub fn service_owning_override_entry(&self, name: &str) -> Option<&'a str> {
+    pub fn override_entry_owner(&self, name: &str) -> Option<&'a str> {
         let mut here = self.plan.local.iter().chain(&self.plan.tools).copied();
         here.find(|owner| *owner == name || self.plan.ingress_name(owner) == name)
     }
@@ -20,7 +20,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
         name: &'a str,
         steps: &mut Vec<DeployStep<'a>>,
     ) {
-        let Some(owner) = self.service_owning_override_entry(name) else {
+        let Some(owner) = self.override_entry_owner(name) else {
             // Keep a stand-in's steps in every stage: callers need it from the first stage on.
             return;
         };
@@ -38,7 +38,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
                 *steps = vec![DeployStep::Check(vec![name])];
             }
             DeployStageKind::Check => steps.clear(),
-            DeployStageKind::Start | DeployStageKind::Release => {
+            DeployStageKind::Start | DeployStageKind::Rollout => {
                 steps.retain(|step| is_subject(owner) || has_subject(step));
             }
         }
@@ -46,7 +46,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
 
     /// Drops the removals of orphans (services no longer in the Compose file), except those that
     /// free something which a service of this stage needs. The last stage keeps all removals.
-    pub(super) fn restrict_orphan_steps_to_stage(
+    pub(super) fn restrict_orphan_steps(
         &self,
         stage: &DeployStage,
         steps: &[DeployStep<'a>],
@@ -56,7 +56,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
         if stage.kind == DeployStageKind::Remove {
             return;
         }
-        let starts_local = |step: &DeployStep<'_>| matches!(step, DeployStep::Start(names) if names.iter().any(|name| self.is_real_service_container(name)));
+        let starts_local = |step: &DeployStep<'_>| matches!(step, DeployStep::Start(names) if names.iter().any(|name| self.runs_real_service(name)));
         if !steps.iter().any(starts_local) {
             first.clear();
         }

@@ -13,16 +13,16 @@ use docker::ContainerState;
 use super::{
     batches,
     changes::DeployChanges,
-    release::{DeployStep, ProjectReleaseOnHost, ReplacementStrategy, ServiceReplacement},
+    version::{DeployStep, ProjectVersion, ReplacementStrategy, ServiceReplacement},
 };
 use crate::{
     options::DeployStageKind,
     project::{
-        LocalContainer, MOUNTED_FILES_CHECKSUM_LABEL, mount::DataPersistence, sections::UpdateOrder,
+        FILES_CHECKSUM_LABEL, LocalContainer, mount::DataPersistence, sections::UpdateOrder,
     },
 };
 
-impl<'a> ProjectReleaseOnHost<'a> {
+impl<'a> ProjectVersion<'a> {
     /// Plans this host's steps. Also marks as outdated, in `changes`, the containers that must
     /// restart with a dependency.
     pub fn plan_steps(&self, changes: &mut DeployChanges) -> Vec<DeployStep<'a>> {
@@ -63,7 +63,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
                     .map(|job| (job, vec![DeployStep::Job(job)])),
             );
         }
-        let (mut first, mut last) = self.orphan_stop_and_removal_steps(changes);
+        let (mut first, mut last) = self.orphan_steps(changes);
         let Some(stage) = &changes.stage else {
             return [first, batches::order_steps(self, changes, actions), last].concat();
         };
@@ -74,7 +74,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
         steps.retain(|step| {
             stage.kind != DeployStageKind::Start || !matches!(step, DeployStep::Check(_))
         });
-        self.restrict_orphan_steps_to_stage(stage, &steps, &mut first, &mut last);
+        self.restrict_orphan_steps(stage, &steps, &mut first, &mut last);
         [first, steps, last].concat()
     }
 
@@ -90,14 +90,14 @@ impl<'a> ProjectReleaseOnHost<'a> {
             let before = changes.outdated.len();
             for name in self
                 .services()
-                .filter(|name| self.is_real_service_container(name) && !self.is_job(name))
+                .filter(|name| self.runs_real_service(name) && !self.is_job(name))
             {
                 let mut dependencies = self.service(name).depends_on.iter();
                 let restarts = dependencies
                     .any(|(other, dependency)| dependency.restart && is_changed(other, changes));
                 if restarts
                     || is_changed(name, changes)
-                    || self.ingress_changed_by_deploy(name, changes).is_some()
+                    || self.changed_ingress(name, changes).is_some()
                 {
                     let services = self.services_replaced_with(name, changes);
                     // Mark the containers as outdated only if a dependency restarts the service, or
@@ -130,11 +130,8 @@ impl<'a> ProjectReleaseOnHost<'a> {
                 && !changes.outdated.contains(&container.id)
                 && container.last_run >= self.last_data_move_time()
         };
-        let mounts_files = self.is_real_service_container(job)
-            && self
-                .service(job)
-                .label(MOUNTED_FILES_CHECKSUM_LABEL)
-                .is_none()
+        let mounts_files = self.runs_real_service(job)
+            && self.service(job).label(FILES_CHECKSUM_LABEL).is_none()
             && self
                 .service(job)
                 .volumes
@@ -185,7 +182,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
         let is_replaced = has_old
             || !changes.record.rollback_container_ids(name).is_empty()
             || changes.record.pending_addresses.contains_key(name);
-        if wanted > 0 && self.is_real_service_container(name) && is_replaced {
+        if wanted > 0 && self.runs_real_service(name) && is_replaced {
             return vec![DeployStep::Replace(vec![
                 self.plan_replacement(name, changes),
             ])];
@@ -201,10 +198,10 @@ impl<'a> ProjectReleaseOnHost<'a> {
         if current.len() < wanted {
             steps.push(DeployStep::Start(vec![name]));
         } else if wanted > 0
-            && self.is_real_service_container(name)
+            && self.runs_real_service(name)
             && !current
                 .iter()
-                .all(|container| self.passed_deploy_and_is_healthy(container, changes))
+                .all(|container| self.is_verified_and_healthy(container, changes))
         {
             steps.push(DeployStep::Check(vec![name]));
         }
@@ -213,14 +210,10 @@ impl<'a> ProjectReleaseOnHost<'a> {
 
     /// Whether a container passed the checks of the deploy that created it, and was healthy or
     /// drained when this run began.
-    fn passed_deploy_and_is_healthy(
-        &self,
-        container: &LocalContainer,
-        changes: &DeployChanges,
-    ) -> bool {
+    fn is_verified_and_healthy(&self, container: &LocalContainer, changes: &DeployChanges) -> bool {
         let name = &container.service;
-        let is_unchecked = changes.record.is_known_to_have_no_ports(name)
-            && !self.has_user_health_check(container);
+        let is_unchecked =
+            changes.record.is_known_portless(name) && !self.has_user_health_check(container);
         let is_acceptable =
             |instance: &Instance| instance.is_alive() || instance.is_draining() || is_unchecked;
         let is_instance = self.is_announced_to_cluster(name) && container.has_labels;
@@ -232,7 +225,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
 
     fn plan_replacement(&self, name: &'a str, changes: &DeployChanges) -> ServiceReplacement<'a> {
         let services = self.services_replaced_with(name, changes);
-        let strategy = if self.ingress_changed_by_deploy(name, changes).is_some() {
+        let strategy = if self.changed_ingress(name, changes).is_some() {
             ReplacementStrategy::StopFirst("its published ports move to another container")
         } else if services.len() > 1 {
             ReplacementStrategy::StopFirst("other containers share its namespaces or volumes")
@@ -249,7 +242,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
             .filter(|container| container.is_up() && changes.outdated.contains(&container.id));
         let reason = match (
             service.update_order(),
-            service.reason_against_start_first(old.count()),
+            service.start_first_blocker(old.count()),
         ) {
             // Only Compose's own recreation passes an anonymous volume on to the new container.
             _ if self.is_stateful(name) && self.has_anonymous_volume(name) => "it is stateful",
@@ -257,21 +250,21 @@ impl<'a> ProjectReleaseOnHost<'a> {
             (UpdateOrder::Unstated, _) if service.is_stateful() => "it is stateful",
             // Even with `SidecarData=false`, two servers must not write to one mount source.
             (UpdateOrder::Unstated, _)
-                if self.plan.container_data_persistence(name) != DataPersistence::Stateless =>
+                if self.plan.container_persistence(name) != DataPersistence::Stateless =>
             {
                 "it has a writable mount"
             }
             (_, Some(blocker)) => blocker,
             (UpdateOrder::StartFirst, None) => return ReplacementStrategy::StartFirst,
-            _ if self.allows_calls_without_stand_in(name) => {
+            _ if self.allows_direct_calls(name) => {
                 "clients connect to it directly, so it must keep its IP address"
             }
-            _ if !self.declares_or_listens_on_port(name, changes) => {
+            _ if !self.has_any_port(name, changes) => {
                 "it has no port, and may be a scheduler that must not run twice"
             }
             // The ingress label implies `order: start-first`.
             _ if self.ingress_of(name).is_some() => return ReplacementStrategy::StartFirst,
-            _ if changes.has_address_caching_callers(name) => {
+            _ if changes.has_caching_callers(name) => {
                 return ReplacementStrategy::ViaTemporary;
             }
             _ => return ReplacementStrategy::StartFirst,
@@ -281,7 +274,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
 
     /// Whether the Compose file declares a port for the service, or its process listens on one.
     /// `EXPOSE` is ignored, as it may be meant for another service with the same image.
-    pub(super) fn declares_or_listens_on_port(&self, name: &str, changes: &DeployChanges) -> bool {
+    pub(super) fn has_any_port(&self, name: &str, changes: &DeployChanges) -> bool {
         let listens = |container: &LocalContainer| {
             !self
                 .open_ports(container, changes.listeners.get(&container.id))
@@ -308,7 +301,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
     /// Returns the service's ingress (the stand-in that publishes its ports) if this deploy changes
     /// it. That is the case if the ingress takes over the published ports, hands them back, or is
     /// outdated. The service and its ingress are then rolled back together.
-    fn ingress_changed_by_deploy(&self, name: &str, changes: &DeployChanges) -> Option<&'a str> {
+    fn changed_ingress(&self, name: &str, changes: &DeployChanges) -> Option<&'a str> {
         let ingress = self.ingress_of(name)?;
         let is_wanted = self.replica_count(ingress) > 0;
         let takes_ports = is_wanted
@@ -326,7 +319,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
     /// namespaces or volumes, directly or indirectly.
     fn services_replaced_with(&self, name: &'a str, changes: &DeployChanges) -> Vec<&'a str> {
         let mut services = vec![name];
-        services.extend(self.ingress_changed_by_deploy(name, changes));
+        services.extend(self.changed_ingress(name, changes));
         let is_running = |other: &&str| !self.is_job(other) && self.replica_count(other) > 0;
         while let Some(joiner) = self.services().filter(is_running).find(|other| {
             !services.contains(other)
@@ -342,10 +335,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
     /// Returns two lists of steps for orphans (services no longer in the Compose file). The first
     /// list runs before all other steps, and stops the orphans whose port, name or data a renamed
     /// service may need. The second list runs after all other steps, and removes the orphans.
-    fn orphan_stop_and_removal_steps(
-        &self,
-        changes: &DeployChanges,
-    ) -> (Vec<DeployStep<'a>>, Vec<DeployStep<'a>>) {
+    fn orphan_steps(&self, changes: &DeployChanges) -> (Vec<DeployStep<'a>>, Vec<DeployStep<'a>>) {
         let (mut first, mut last) = (Vec::new(), Vec::new());
         for orphan in self
             .orphan_containers()
@@ -356,7 +346,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
             if last.contains(&removal) {
                 continue;
             }
-            if self.is_orphan_container_name_needed(orphan)
+            if self.is_orphan_name_needed(orphan)
                 || orphan.has_fixed_port_or_address()
                 || orphan.has_writable_mount
             {
@@ -367,7 +357,7 @@ impl<'a> ProjectReleaseOnHost<'a> {
         (first, last)
     }
 
-    pub(super) fn is_orphan_container_name_needed(&self, orphan: &LocalContainer) -> bool {
+    pub(super) fn is_orphan_name_needed(&self, orphan: &LocalContainer) -> bool {
         let mut services = self.project.services.values();
         services.any(|service| service.container_name.as_ref() == Some(&orphan.name))
     }

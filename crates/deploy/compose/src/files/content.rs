@@ -23,13 +23,13 @@ pub const OWNER_EXECUTE_BIT: u32 = 0o100;
 pub const HASHED_FILE_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileContentIdAndMode {
+pub struct FileVersion {
     pub id: String,
     /// The permissions, or [`SYMLINK_MODE`].
     pub mode: u32,
 }
 
-impl FileContentIdAndMode {
+impl FileVersion {
     /// Hashes the file or symlink at `path`. Returns `None` if there is neither.
     pub fn from_path(path: &Path) -> io::Result<Option<Self>> {
         let metadata = match path.symlink_metadata() {
@@ -81,11 +81,11 @@ pub fn add_to_hash(hash: &mut Context, mut source: impl Read) -> io::Result<()> 
 
 /// Creates a directory and its parents with mode 0755, regardless of the umask, so that containers
 /// of any user can read them.
-pub fn create_world_readable_directory(path: &Path) -> io::Result<()> {
+pub fn create_readable_dir(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.is_dir()) else {
         return Ok(());
     };
-    create_world_readable_directory(parent)?;
+    create_readable_dir(parent)?;
     fs::create_dir(path).map_err(prefix_error_with_path(path))?;
     copy_owner(parent, path);
     fs::set_permissions(path, Permissions::from_mode(0o755)).map_err(prefix_error_with_path(path))
@@ -95,7 +95,7 @@ pub fn make_private_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    create_world_readable_directory(path)?;
+    create_readable_dir(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(prefix_error_with_path(path))
 }
 
@@ -112,7 +112,7 @@ pub fn blob_id_or_size(path: &Path) -> Option<String> {
     match path.metadata() {
         Ok(file) if file.len() > HASHED_FILE_BYTES_MAX => Some(file.len().to_string()),
         Ok(_) => Some(
-            FileContentIdAndMode::from_path(&path.canonicalize().ok()?)
+            FileVersion::from_path(&path.canonicalize().ok()?)
                 .ok()?
                 .unwrap_or_default()
                 .id,

@@ -13,14 +13,14 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{StaleOrCorruptFilePolicy, StateFile},
+    files::state_file::{RecoveryPolicy, StateFile},
     json,
 };
 
 use super::{
-    content::{self, FileContentIdAndMode},
+    content::{self, FileVersion},
     environment::ForwardedVariables,
-    history::DeployAndVariableHistory,
+    history::ProjectHistory,
     manifest::Manifest,
     root::{self, ConfinedDirectory, content_of},
     sqlite::SqliteJournalActivity,
@@ -31,7 +31,7 @@ const UPLOAD_RECORD_FILE: StateFile = StateFile {
     name: "sent.json",
     version: 1,
     bytes_max: 256 << 20,
-    kind: StaleOrCorruptFilePolicy::Secret,
+    recovery: RecoveryPolicy::Secret,
     consequence_if_lost: "`sidecar up` no longer replaces files that are not in Git",
 };
 /// Number of deleted files that a host remembers.
@@ -40,13 +40,13 @@ const DELETED_FILES_MAX: usize = 1000;
 const FILE_CONTENTS_DIRECTORY: &str = "contents";
 /// Subdirectory with backups of host files that were overwritten by files listed under `include` in
 /// `sidecar.yaml`.
-pub(super) const OVERWRITTEN_FILE_BACKUPS_DIRECTORY: &str = "replaced";
+pub(super) const BACKUPS_DIRECTORY: &str = "replaced";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UploadRecord {
     pub manifest: Manifest,
-    pub history: DeployAndVariableHistory,
+    pub history: ProjectHistory,
     pub(super) changes: Vec<FileChange>,
     /// The files that an upload has deleted and none has sent since, oldest first. A service cannot
     /// have consumed these, so they may return to a data directory.
@@ -92,10 +92,10 @@ crate::tuple_struct! {
 pub(super) struct FileChange {
     pub(super) path: String,
     /// The content that the old containers use, which a rollback restores.
-    pub(super) before: Option<FileContentIdAndMode>,
+    pub(super) before: Option<FileVersion>,
     /// The content found on disk, which differs from `before` after a killed run.
-    pub(super) found: Option<FileContentIdAndMode>,
-    pub(super) after: Option<FileContentIdAndMode>,
+    pub(super) found: Option<FileVersion>,
+    pub(super) after: Option<FileVersion>,
     /// The services that mount the file and have not yet passed their checks with the new content.
     pub(super) services: Vec<String>,
     /// Whether `after` has been written, and not rolled back since.
@@ -124,11 +124,7 @@ impl UploadRecord {
         }
     }
 
-    pub fn record_unfinished_data_copy(
-        &mut self,
-        copy: UnfinishedDataCopy,
-        state: FailedMoveCopyState,
-    ) {
+    pub fn record_unfinished_copy(&mut self, copy: UnfinishedDataCopy, state: FailedMoveCopyState) {
         self.fingerprints.remove(&copy.source);
         self.copy_states.insert(copy.source.clone(), state);
         if !self.copies.contains(&copy) {
@@ -137,7 +133,7 @@ impl UploadRecord {
     }
 
     /// Updates the list of deleted files, after `path` has got this content.
-    fn note_file_change(&mut self, path: &str, content: Option<&FileContentIdAndMode>) {
+    fn note_file_change(&mut self, path: &str, content: Option<&FileVersion>) {
         self.deleted.retain(|other| other != path);
         // Build output has new names in each version, which would push out all others.
         if content.is_none() && !self.manifest.is_under_include_path(path) {
@@ -148,7 +144,7 @@ impl UploadRecord {
     }
 
     /// Notes that `path` has this content now, which completes a change that leads to it.
-    fn note_content(&mut self, path: &str, content: Option<&FileContentIdAndMode>) {
+    fn note_content(&mut self, path: &str, content: Option<&FileVersion>) {
         if let Some(position) = self.position_of_change(path) {
             let change = &mut self.changes[position];
             change.is_applied = change.after.as_ref() == content;
@@ -165,7 +161,7 @@ impl UploadRecord {
         Some(&self.changes[self.position_of_change(path)?])
     }
 
-    pub fn was_content_uploaded(&self, path: &str, found: &FileContentIdAndMode) -> bool {
+    pub fn was_content_uploaded(&self, path: &str, found: &FileVersion) -> bool {
         self.manifest
             .entry(path)
             .is_some_and(|entry| entry.content.id == found.id)
@@ -271,7 +267,7 @@ impl ProjectDirectory {
 
     /// Records that these services now run on this host, so the data that an unfinished move copied
     /// for them counts as their real data.
-    pub fn mark_moved_data_as_in_use(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
+    pub fn mark_moved_data_in_use(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
         let UploadRecord {
             copies,
             copy_states,
@@ -292,7 +288,7 @@ impl ProjectDirectory {
 
     /// Updates the files that `services` mount for a deploy phase: a rollback restores their old
     /// contents, and the other phases write the new ones. `None` means all services.
-    pub fn update_mounted_files_for_phase(
+    pub fn update_mounted_files(
         &mut self,
         phase: MountedFileUpdatePhase,
         services: Option<&[&str]>,
@@ -331,10 +327,10 @@ impl ProjectDirectory {
         for change in &mut self.record.changes {
             change.services.retain(|name| !is_selected(name));
         }
-        self.forget_applied_file_changes()
+        self.forget_applied_changes()
     }
 
-    pub(super) fn forget_applied_file_changes(&mut self) -> io::Result<()> {
+    pub(super) fn forget_applied_changes(&mut self) -> io::Result<()> {
         self.record
             .changes
             .retain(|change| !change.services.is_empty());
@@ -345,8 +341,8 @@ impl ProjectDirectory {
     /// from which to copy a content. After a success, the caller saves the record.
     pub(super) fn apply_file_changes(
         &mut self,
-        due: &[(&FileChange, Option<&FileContentIdAndMode>)],
-        source: &dyn Fn(&str, &FileContentIdAndMode) -> PathBuf,
+        due: &[(&FileChange, Option<&FileVersion>)],
+        source: &dyn Fn(&str, &FileVersion) -> PathBuf,
     ) -> io::Result<()> {
         self.write_files(due, source).inspect_err(|_| {
             // The next deploy needs to know which files were changed before the error. That error
@@ -357,8 +353,8 @@ impl ProjectDirectory {
 
     fn write_files(
         &mut self,
-        due: &[(&FileChange, Option<&FileContentIdAndMode>)],
-        source: &dyn Fn(&str, &FileContentIdAndMode) -> PathBuf,
+        due: &[(&FileChange, Option<&FileVersion>)],
+        source: &dyn Fn(&str, &FileVersion) -> PathBuf,
     ) -> io::Result<()> {
         let root =
             ConfinedDirectory::new(self.root.clone(), self.record.uploaded_and_pending_paths());
@@ -409,7 +405,7 @@ impl ProjectDirectory {
 
     /// Whether the host's file at `path` has content from a checkout: either the content that was
     /// uploaded earlier, or the content in the `next` manifest.
-    pub(super) fn file_matches_checkout_version(&self, path: &str, next: &Manifest) -> bool {
+    pub(super) fn matches_checkout(&self, path: &str, next: &Manifest) -> bool {
         let Ok(Some(found)) = content_of(&self.root.join(path)) else {
             return false;
         };
@@ -420,14 +416,14 @@ impl ProjectDirectory {
     }
 
     pub(super) fn detect_sqlite_use(&self, path: &str, next: &Manifest) -> SqliteJournalActivity {
-        SqliteJournalActivity::detect_from_journal_files(&self.root, path, |journal| {
-            self.file_matches_checkout_version(journal, next)
+        SqliteJournalActivity::detect(&self.root, path, |journal| {
+            self.matches_checkout(journal, next)
         })
     }
 
     pub(super) fn store_content_by_blob_id(
         &self,
-        content: &FileContentIdAndMode,
+        content: &FileVersion,
         source: &Path,
     ) -> io::Result<()> {
         let path = format!("{FILE_CONTENTS_DIRECTORY}/{}", content.id);
@@ -441,7 +437,7 @@ impl ProjectDirectory {
         let file = self.root.join(path);
         let id = content_of(&file)?.unwrap_or_default().id;
         self.state_directory()?.write_file(
-            &format!("{OVERWRITTEN_FILE_BACKUPS_DIRECTORY}/{path}.{id:.8}"),
+            &format!("{BACKUPS_DIRECTORY}/{path}.{id:.8}"),
             &mut root::open(&file)?,
             0o600,
         )

@@ -179,10 +179,7 @@ pub fn ignored_files(directory: &Path) -> io::Result<Vec<String>> {
 
 /// Like [`ignored_files`], but lists the untracked files that `ignore_file` in `directory` does not
 /// match.
-pub fn untracked_files_not_ignored_by(
-    directory: &Path,
-    ignore_file: &Path,
-) -> io::Result<Vec<String>> {
+pub fn untracked_not_ignored_by(directory: &Path, ignore_file: &Path) -> io::Result<Vec<String>> {
     // Pass the ignore file to Git by name. Patterns passed as arguments would be relative to the
     // repository root instead of `directory`.
     let name = ignore_file.file_name().unwrap_or_default().display();

@@ -15,7 +15,7 @@ const PAST_DEPLOYS_MAX: usize = 50;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct DeployAndVariableHistory {
+pub struct ProjectHistory {
     /// The values of variables that the installed version does not list. Compose does not get them,
     /// but a return to the previous version may need them.
     pub(super) unlisted: ForwardedVariables,
@@ -43,7 +43,7 @@ pub struct PastDeploy {
     pub is_mismatched: bool,
 }
 
-impl DeployAndVariableHistory {
+impl ProjectHistory {
     /// Returns all stored variables: the `listed` ones (those in `sidecar.yaml`) and the unlisted
     /// ones.
     pub(super) fn all_variables(&self, listed: &ForwardedVariables) -> ForwardedVariables {
@@ -82,7 +82,7 @@ impl DeployAndVariableHistory {
 
     /// Keeps the values of variables that the `next` version no longer lists, in case of a
     /// rollback.
-    pub(super) fn keep_dropped_variable_values(
+    pub(super) fn keep_dropped_values(
         &mut self,
         listed: &ForwardedVariables,
         next: &ForwardedVariables,
@@ -91,7 +91,7 @@ impl DeployAndVariableHistory {
         self.unlisted.0.retain(|name, _| !next.0.contains_key(name));
     }
 
-    pub fn forget_variables_not_in_sidecar_yaml(&mut self) {
+    pub fn forget_unlisted(&mut self) {
         for name in std::mem::take(&mut self.unlisted).0.keys() {
             self.commits.remove(name);
         }
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn only_different_deploys_push_out_the_oldest() {
-        let mut history = DeployAndVariableHistory::default();
+        let mut history = ProjectHistory::default();
         for number in 0..120 {
             history.add_deploy(PastDeploy {
                 number,

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    content::{FileContentIdAndMode, SYMLINK_MODE},
+    content::{FileVersion, SYMLINK_MODE},
     environment::ForwardedVariables,
     mount::MountInProjectDirectory,
     tree::{is_gitkeep_like_file, is_under_any_path, parent_directories, relative_path},
@@ -22,7 +22,7 @@ pub struct Manifest {
     /// The Compose files (`-f`). `env_files` has the values of `--env-file`.
     pub files: Vec<String>,
     pub env_files: Vec<String>,
-    pub labels: Vec<SidecarYamlContainerLabel>,
+    pub labels: Vec<ManifestLabel>,
     /// The files, sorted by path.
     pub entries: Vec<ManifestEntry>,
     /// The env files and secrets that the project uses but the sender's checkout lacks. Each host
@@ -40,7 +40,7 @@ pub struct Manifest {
 
 crate::tuple_struct! {
     /// A container label derived from `sidecar.yaml`.
-    pub struct SidecarYamlContainerLabel {
+    pub struct ManifestLabel {
         pub service: String,
         pub name: String,
         pub value: String,
@@ -59,7 +59,7 @@ crate::tuple_struct! {
 #[serde(default)]
 pub struct ManifestEntry {
     pub path: String,
-    pub content: FileContentIdAndMode,
+    pub content: FileVersion,
     /// Whether Git tracks the file, or a Compose file or `include` in `sidecar.yaml` names it. Any
     /// other file may be data that containers wrote on the uploading machine.
     pub is_declared: bool,
@@ -169,7 +169,7 @@ impl Manifest {
 
     /// For each mount whose path goes through one of the project's symlinks, adds a second mount
     /// with the resolved path to `mounts`.
-    pub fn add_symlink_resolved_mounts(&self, mounts: &mut Vec<MountInProjectDirectory>) {
+    pub fn add_resolved_mounts(&self, mounts: &mut Vec<MountInProjectDirectory>) {
         let behind = |mount: &MountInProjectDirectory| {
             Some(MountInProjectDirectory {
                 path: self.resolve_link(&mount.path)?,
@@ -182,11 +182,7 @@ impl Manifest {
 
     /// Returns a fingerprint of the files that a service mounts, or an empty string if there are
     /// none.
-    pub fn mounted_files_fingerprint(
-        &self,
-        service: &str,
-        mounts: &[MountInProjectDirectory],
-    ) -> String {
+    pub fn mounts_fingerprint(&self, service: &str, mounts: &[MountInProjectDirectory]) -> String {
         let mut text = String::new();
         for ManifestEntry {
             path,

@@ -35,7 +35,7 @@ pub use self::{
         FailedMoveCopyState, MountedFileUpdatePhase, ProjectDirectory, UnfinishedDataCopy,
     },
     environment::ForwardedVariables,
-    manifest::{Manifest, ManifestEntry, ProjectSymlink, SidecarYamlContainerLabel},
+    manifest::{Manifest, ManifestEntry, ManifestLabel, ProjectSymlink},
     mount::MountInProjectDirectory,
     parent::UploadParentDirectory,
     root::perform_operation,

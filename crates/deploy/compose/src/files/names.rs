@@ -2,15 +2,15 @@
 //! Compose.
 
 /// The Compose file names that Compose tries by default. It reads the first that exists, and does
-/// the same with `DEFAULT_OVERRIDE_FILE_NAMES`.
-pub const DEFAULT_COMPOSE_FILE_NAMES: [&str; 4] = [
+/// the same with `DEFAULT_OVERRIDE_FILES`.
+pub const DEFAULT_COMPOSE_FILES: [&str; 4] = [
     "compose.yaml",
     "compose.yml",
     "docker-compose.yml",
     "docker-compose.yaml",
 ];
 
-pub const DEFAULT_OVERRIDE_FILE_NAMES: [&str; 4] = [
+pub const DEFAULT_OVERRIDE_FILES: [&str; 4] = [
     "compose.override.yml",
     "compose.override.yaml",
     "docker-compose.override.yml",

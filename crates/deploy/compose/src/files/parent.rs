@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use problem::{Problem, shell_quote};
 
 use super::{
-    content::FileContentIdAndMode,
+    content::FileVersion,
     manifest::{Manifest, ManifestEntry},
     tree::{STATE_DIRECTORY, relative_path},
 };
@@ -40,7 +40,7 @@ impl UploadParentDirectory<'_> {
             || manifest
                 .entries
                 .iter()
-                .any(|entry| self.has_identical_top_level_file(entry));
+                .any(|entry| self.has_identical_file(entry));
         (!belongs).then(|| {
             let root = self.root.display();
             Problem::failed(
@@ -76,10 +76,10 @@ impl UploadParentDirectory<'_> {
     /// Whether the directory has an identical copy of this top-level file, such as the Dockerfile
     /// after an `rsync` without `.git`. Dotfiles do not count, since unrelated directories often
     /// have identical ones.
-    fn has_identical_top_level_file(&self, entry: &ManifestEntry) -> bool {
+    fn has_identical_file(&self, entry: &ManifestEntry) -> bool {
         !entry.path.contains('/')
             && !entry.path.starts_with('.')
-            && matches!(FileContentIdAndMode::from_path(&self.root.join(&entry.path)), Ok(Some(found)) if found.id == entry.content.id)
+            && matches!(FileVersion::from_path(&self.root.join(&entry.path)), Ok(Some(found)) if found.id == entry.content.id)
     }
 }
 
@@ -98,7 +98,7 @@ mod tests {
             let entries =
                 ["README", "api/compose.yaml", "shared/app.conf"].map(|path| ManifestEntry {
                     path: path.into(),
-                    content: FileContentIdAndMode::from_path(&readme).unwrap().unwrap(),
+                    content: FileVersion::from_path(&readme).unwrap().unwrap(),
                     ..ManifestEntry::default()
                 });
             fs::write(&readme, "all projects of this host").unwrap();

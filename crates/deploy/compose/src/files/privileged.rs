@@ -31,7 +31,7 @@ use super::tree::prefix_error_with_path;
 #[derive(Debug, Serialize, Deserialize)]
 pub enum FileOperation {
     Read(PathBuf),
-    /// Prints the `FileContentIdAndMode` of a file.
+    /// Prints the `FileVersion` of a file.
     Identify(PathBuf),
     /// Writes stdin to the file.
     Put {
@@ -76,7 +76,7 @@ pub fn try_sudo() -> io::Result<()> {
 
 /// Whether the file at `path` has an owner or group that this user cannot assign to a replacement
 /// file.
-pub(super) fn has_owner_user_cannot_assign(path: &Path) -> bool {
+pub(super) fn has_unassignable_owner(path: &Path) -> bool {
     let is_member =
         |group: Gid| group == getegid() || getgroups().is_ok_and(|own| own.contains(&group));
     !geteuid().is_root()

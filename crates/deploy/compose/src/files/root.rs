@@ -18,11 +18,8 @@ use std::{
 use sys::{files::draft::DraftFile, json};
 
 use super::{
-    content::{
-        self, FileContentIdAndMode, SYMLINK_MODE, copy_owner, create_world_readable_directory,
-        is_not_found,
-    },
-    privileged::{FileOperation, can_sudo, has_owner_user_cannot_assign, is_write_denied},
+    content::{self, FileVersion, SYMLINK_MODE, copy_owner, create_readable_dir, is_not_found},
+    privileged::{FileOperation, can_sudo, has_unassignable_owner, is_write_denied},
     tree::{parent_directories, prefix_error_with_path, walk},
 };
 
@@ -61,10 +58,7 @@ impl ConfinedDirectory {
         Ok((!is_redirected).then(|| self.directory.join(path)))
     }
 
-    pub(super) fn content_id_and_mode(
-        &self,
-        path: &str,
-    ) -> io::Result<Option<FileContentIdAndMode>> {
+    pub(super) fn content_id_and_mode(&self, path: &str) -> io::Result<Option<FileVersion>> {
         self.resolve(path)?
             .map_or(Ok(None), |file| content_of(&file))
     }
@@ -130,7 +124,7 @@ pub fn perform_operation(operation: &FileOperation, input: &mut dyn Read) -> io:
             writeln!(
                 io::stdout(),
                 "{}",
-                json::encode_to_string(&FileContentIdAndMode::from_path(path)?)
+                json::encode_to_string(&FileVersion::from_path(path)?)
             )
         }
         FileOperation::Put { path, mode } => write_atomically(path, input, *mode),
@@ -144,7 +138,7 @@ pub fn perform_operation(operation: &FileOperation, input: &mut dyn Read) -> io:
 fn perform_or_sudo(operation: &FileOperation, input: &mut dyn Read) -> io::Result<()> {
     let needs_root = match operation {
         FileOperation::Put { path, .. } => {
-            is_parent_read_only(path) || has_owner_user_cannot_assign(path)
+            is_parent_read_only(path) || has_unassignable_owner(path)
         }
         FileOperation::Remove(path) | FileOperation::RemoveEmptyDirectory(path) => {
             is_parent_read_only(path)
@@ -175,8 +169,8 @@ pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     }
 }
 
-pub(super) fn content_of(path: &Path) -> io::Result<Option<FileContentIdAndMode>> {
-    match FileContentIdAndMode::from_path(path) {
+pub(super) fn content_of(path: &Path) -> io::Result<Option<FileVersion>> {
+    match FileVersion::from_path(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && can_sudo() => {
             let output = FileOperation::Identify(path.to_owned()).run_as_root(&mut io::empty())?;
             Ok(serde_json::from_slice(&output)?)
@@ -191,7 +185,7 @@ fn write_atomically(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result
     let draft = path.with_file_name(TEMPORARY_FILE_NAME);
     let write = || {
         let directory = path.parent().unwrap_or(path);
-        create_world_readable_directory(directory)?;
+        create_readable_dir(directory)?;
         let is_new = path.symlink_metadata().is_err();
         if !is_new {
             remove_empty_directories(path)?;

@@ -7,7 +7,7 @@ use problem::Problem;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    content::{FileContentIdAndMode, OWNER_EXECUTE_BIT, SYMLINK_MODE},
+    content::{FileVersion, OWNER_EXECUTE_BIT, SYMLINK_MODE},
     manifest::ManifestEntry,
     sqlite::SqliteJournalActivity,
     tree::is_gitkeep_like_file,
@@ -21,14 +21,14 @@ pub(super) struct UploadPathFacts<'a> {
     /// the previous upload to this host.
     pub(super) new: Option<&'a ManifestEntry>,
     pub(super) old: Option<&'a ManifestEntry>,
-    pub(super) found: Option<&'a FileContentIdAndMode>,
+    pub(super) found: Option<&'a FileVersion>,
     /// Whether an earlier run uploaded the content that the host has now (`found`), or was allowed
     /// to replace that content.
     pub(super) was_sent: bool,
     /// Whether the file is missing on the host because an earlier upload has deleted it.
     pub(super) was_deleted: bool,
     pub(super) is_included: bool,
-    pub(super) database_use: SqliteJournalActivity,
+    pub(super) journal_activity: SqliteJournalActivity,
     /// Whether any container can write to the file, even through a mount of source code.
     pub(super) is_mounted_read_write: bool,
     /// A service that mounts exactly this file, rather than its directory, without `:ro`.
@@ -55,9 +55,9 @@ pub(super) enum FileUploadAction {
     /// The file is neither uploaded nor recorded.
     Withhold,
     /// Writes this content, or deletes the file if `None`.
-    Put(Option<FileContentIdAndMode>),
+    Put(Option<FileVersion>),
     /// Backs up content that only the host has, and then replaces it.
-    Displace(FileContentIdAndMode),
+    Displace(FileVersion),
 }
 
 /// A reason to reject the upload of a file, or to warn about it.
@@ -108,12 +108,11 @@ impl UploadPathFacts<'_> {
         if wanted.as_ref() == self.found {
             return (FileUploadAction::Keep, None);
         }
-        if let Some(problem) = self.live_data_overwrite_problem() {
+        if let Some(problem) = self.live_data_problem() {
             return (FileUploadAction::Keep, Some(problem.into()));
         }
-        let is_lost = |found: &&FileContentIdAndMode| {
-            wanted.as_ref().is_none_or(|wanted| wanted.id != found.id)
-        };
+        let is_lost =
+            |found: &&FileVersion| wanted.as_ref().is_none_or(|wanted| wanted.id != found.id);
         let Some(found) = self
             .found
             .filter(is_lost)
@@ -146,10 +145,10 @@ impl UploadPathFacts<'_> {
 
     /// Returns a problem if the upload would replace or delete a file that a service uses for data.
     /// This applies even if Git has a copy of the file.
-    fn live_data_overwrite_problem(&self) -> Option<Problem> {
+    fn live_data_problem(&self) -> Option<Problem> {
         let path = self.path;
         if self.new.is_some() {
-            return (self.database_use == SqliteJournalActivity::Written).then(|| {
+            return (self.journal_activity == SqliteJournalActivity::Written).then(|| {
                 Problem::failed(PROBLEM_CATEGORY, format!("{path} would be replaced"))
                     .with_cause("it is a SQLite database with recent writes on the host")
                     .with_remedy(
@@ -157,7 +156,7 @@ impl UploadPathFacts<'_> {
                     )
             });
         }
-        let cause = if self.database_use != SqliteJournalActivity::None {
+        let cause = if self.journal_activity != SqliteJournalActivity::None {
             "it is a SQLite database in use"
         } else if self.is_mounted_read_write && !self.was_sent {
             "it was changed there"
@@ -188,10 +187,10 @@ impl UploadPathFacts<'_> {
     /// Returns the content and mode that the file should have after the upload. If the upload
     /// changes the file's permissions, the new ones apply. Otherwise the file keeps those that it
     /// has on the host.
-    fn content_to_write(&self) -> Option<FileContentIdAndMode> {
+    fn content_to_write(&self) -> Option<FileVersion> {
         let mut wanted = self.new?.content.clone();
         let is_changed = self.old.is_some_and(|old| old.content.mode != wanted.mode);
-        let is_alike = |found: &&FileContentIdAndMode| {
+        let is_alike = |found: &&FileVersion| {
             (found.mode ^ wanted.mode) & (SYMLINK_MODE | OWNER_EXECUTE_BIT) == 0
         };
         if let Some(found) = self.found.filter(is_alike).filter(|_| !is_changed) {
@@ -206,7 +205,7 @@ impl UploadPathFacts<'_> {
     fn decide_in_writable_mount(
         &self,
         mount: WritableMount<'_>,
-        wanted: Option<&FileContentIdAndMode>,
+        wanted: Option<&FileVersion>,
     ) -> Option<(FileUploadAction, Option<UploadConflict>)> {
         let (path, directory) = (self.path, mount.path);
         let Some(new) = self.new else {
@@ -245,10 +244,10 @@ impl UploadPathFacts<'_> {
         if self.was_deleted {
             return None;
         }
-        let is_same_release = self.old.is_some_and(|old| old.content == new.content);
+        let is_same_content = self.old.is_some_and(|old| old.content == new.content);
         let is_changed_by_service =
             !self.was_sent && (self.found.is_some() || mount.data.is_some());
-        if wanted == self.found || (is_same_release && is_changed_by_service) {
+        if wanted == self.found || (is_same_content && is_changed_by_service) {
             return Some((FileUploadAction::Keep, None));
         }
         let what = format!("{path} would be uploaded into a data directory");
@@ -270,7 +269,7 @@ impl UploadPathFacts<'_> {
         ))
     }
 
-    fn overwrite_conflict(&self, found: &FileContentIdAndMode) -> Option<UploadConflict> {
+    fn overwrite_conflict(&self, found: &FileVersion) -> Option<UploadConflict> {
         let path = self.path;
         if !self.was_sent {
             let verb = if self.new.is_some() {

@@ -44,13 +44,13 @@ impl ScratchDirectory {
 
     /// Mirrors a host directory in the `view` tree using symlinks, and returns the mirror's path.
     /// Its entries can be changed without any effect on the host.
-    pub fn mirror_directory_with_symlinks(&self, directory: &Path) -> io::Result<PathBuf> {
-        self.mirror_directory_with_overrides(directory, &LinkTargets::new())
+    pub fn mirror_directory(&self, directory: &Path) -> io::Result<PathBuf> {
+        self.mirror_with_overrides(directory, &LinkTargets::new())
     }
 
     /// Makes each host path appear in the view as a symlink to its target, or hides it if the
     /// target is `None`.
-    pub(super) fn redirect_or_hide_mirrored_paths(
+    pub(super) fn redirect_paths(
         &self,
         paths: impl IntoIterator<Item = (PathBuf, Option<PathBuf>)>,
     ) -> io::Result<()> {
@@ -63,18 +63,17 @@ impl ScratchDirectory {
                 .insert(path.file_name().unwrap_or_default().to_owned(), target);
         }
         directories.iter().try_for_each(|(directory, targets)| {
-            self.mirror_directory_with_overrides(directory, targets)
-                .map(drop)
+            self.mirror_with_overrides(directory, targets).map(drop)
         })
     }
 
-    fn mirror_directory_with_overrides(
+    fn mirror_with_overrides(
         &self,
         directory: &Path,
         targets: &LinkTargets,
     ) -> io::Result<PathBuf> {
         let view = match directory.parent().zip(directory.file_name()) {
-            Some((parent, name)) => self.mirror_directory_with_symlinks(parent)?.join(name),
+            Some((parent, name)) => self.mirror_directory(parent)?.join(name),
             None => self.path.join(MIRROR_SUBDIRECTORY),
         };
         if view.is_symlink() {

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::{
     MountInProjectDirectory,
-    content::{self, FileContentIdAndMode},
+    content::{self, FileVersion},
     directory::{MountedFileUpdatePhase, ProjectDirectory},
     manifest::{Manifest, ManifestEntry, ProjectSymlink},
     scratch::ScratchDirectory,
@@ -99,7 +99,7 @@ impl Site {
         };
         for (&path, text) in files {
             write(&laptop.path().join(path), text);
-            let content = FileContentIdAndMode::from_path(&laptop.path().join(path))
+            let content = FileVersion::from_path(&laptop.path().join(path))
                 .unwrap()
                 .unwrap();
             let sender = (path == ".env").then(|| self.sender.to_owned());
@@ -112,7 +112,7 @@ impl Site {
             });
         }
         let mut upload = self.receive(manifest, laptop.path());
-        let view = upload.build_post_upload_preview().unwrap();
+        let view = upload.build_preview().unwrap();
         for (path, text) in files.iter().filter(|(_, text)| !text.starts_with(ARROW)) {
             assert_eq!(&fs::read_to_string(view.join(path)).unwrap(), text);
         }
@@ -129,14 +129,14 @@ impl Site {
         {
             return Err(conflict.problem.what.clone());
         }
-        upload.write_to_project_directory().unwrap();
+        upload.write_to_project().unwrap();
         Ok(())
     }
 
     fn follow(&self, event: MountedFileUpdatePhase) {
         ProjectDirectory::open(&self.root())
             .unwrap()
-            .update_mounted_files_for_phase(event, None)
+            .update_mounted_files(event, None)
             .unwrap();
     }
 }
@@ -373,7 +373,7 @@ fn secret_behind_a_link_is_sent_only_within_the_project() {
         write(&laptop.root().join(target).join("key"), "1");
         let entries = ["secrets", "secrets/key"].map(|path| ManifestEntry {
             path: path.into(),
-            content: FileContentIdAndMode::from_path(&laptop.root().join(path))
+            content: FileVersion::from_path(&laptop.root().join(path))
                 .unwrap()
                 .unwrap(),
             ..ManifestEntry::default()
@@ -387,12 +387,12 @@ fn secret_behind_a_link_is_sent_only_within_the_project() {
             ..Manifest::default()
         };
         let mut upload = site.receive(manifest, &laptop.root());
-        upload.build_post_upload_preview().unwrap();
+        upload.build_preview().unwrap();
         assert_eq!(
             upload.plan_file_changes(&[], &[], &[]).is_empty(),
             is_inside
         );
-        upload.write_to_project_directory().unwrap();
+        upload.write_to_project().unwrap();
         assert_eq!(site.read("secrets/key").is_some(), is_inside);
     }
 }
@@ -436,7 +436,7 @@ fn mounted_file_waits_for_the_turn_of_its_service() {
     for (service, text) in [("db", "1"), ("web", "2")] {
         ProjectDirectory::open(&site.root())
             .unwrap()
-            .update_mounted_files_for_phase(MountedFileUpdatePhase::Start, Some(&[service]))
+            .update_mounted_files(MountedFileUpdatePhase::Start, Some(&[service]))
             .unwrap();
         assert_eq!(site.read("conf/a").unwrap(), text);
     }

@@ -67,13 +67,13 @@ fn filtered_entries(
         .map(|entry| entry.and_then(|entry| Ok((entry.path().to_owned(), entry.metadata()?))))
         .filter_map(|entry| {
             entry.map_or_else(
-                |error| io_error_unless_entry_vanished(error).map(Err),
+                |error| error_unless_vanished(error).map(Err),
                 |entry| Some(Ok(entry)),
             )
         })
 }
 
-fn io_error_unless_entry_vanished(error: walkdir::Error) -> Option<io::Error> {
+fn error_unless_vanished(error: walkdir::Error) -> Option<io::Error> {
     let (path, is_root) = (error.path().map(Path::to_owned), error.depth() == 0);
     let error = prefix_error_with_path(&path.unwrap_or_default())(error.into_io_error()?);
     (is_root || error.kind() != io::ErrorKind::NotFound).then_some(error)

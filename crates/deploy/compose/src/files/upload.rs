@@ -1,4 +1,4 @@
-//! Uploads one version into the project's directory. Only [`Upload::write_to_project_directory`]
+//! Uploads one version into the project's directory. Only [`Upload::write_to_project`]
 //! modifies that directory.
 
 use std::{
@@ -14,12 +14,12 @@ use problem::Problem;
 use sys::text::format_list;
 
 use super::{
-    content::{self, FileContentIdAndMode},
-    directory::{FileChange, OVERWRITTEN_FILE_BACKUPS_DIRECTORY, ProjectDirectory, UploadRecord},
+    content::{self, FileVersion},
+    directory::{BACKUPS_DIRECTORY, FileChange, ProjectDirectory, UploadRecord},
     git,
     manifest::{EntryBehindSymlink, Manifest, ManifestEntry},
     mount::MountInProjectDirectory,
-    privileged::{can_sudo, has_owner_user_cannot_assign},
+    privileged::{can_sudo, has_unassignable_owner},
     root::{self, ConfinedDirectory, TEMPORARY_FILE_NAME, content_of},
     rule::{FileUploadAction, UploadConflict, UploadPathFacts, WritableMount},
     scratch::{FILES_SUBDIRECTORY, ScratchDirectory},
@@ -44,7 +44,7 @@ pub struct Upload {
     linked: Vec<EntryBehindSymlink>,
     /// The host's content at each path of this upload and the previous one. An unreadable file has
     /// no ID.
-    found: Vec<(String, Option<FileContentIdAndMode>)>,
+    found: Vec<(String, Option<FileVersion>)>,
     /// The planned changes, each with whether it is deferred until its services are deployed.
     changes: Vec<(FileChange, bool)>,
     /// The host's own files that will be replaced by files listed under `include` in
@@ -80,7 +80,7 @@ impl Upload {
         let mut paths = directory.record.uploaded_and_pending_paths();
         paths.extend(manifest.paths());
         if old.project.is_empty() {
-            paths.extend(symlinks_replaced_by_directories(root, &manifest));
+            paths.extend(replaced_symlinks(root, &manifest));
         }
         let installed = ConfinedDirectory::new(root.to_owned(), paths.clone());
         let mut found = Vec::new();
@@ -107,7 +107,7 @@ impl Upload {
                         && file.is_some() => {}
                 _ => {
                     let content = file.and_then(|file| {
-                        identify_host_file_content(&file, manifest.entry(&path), &directory.record)
+                        identify_host_file(&file, manifest.entry(&path), &directory.record)
                     });
                     found.push((path, content));
                 }
@@ -134,7 +134,7 @@ impl Upload {
     /// The upload's files, each with the content that the host currently has.
     fn entries_with_host_content(
         &self,
-    ) -> impl Iterator<Item = (&ManifestEntry, Option<&FileContentIdAndMode>)> {
+    ) -> impl Iterator<Item = (&ManifestEntry, Option<&FileVersion>)> {
         self.found
             .iter()
             .filter_map(|(path, found)| Some((self.manifest.entry(path)?, found.as_ref())))
@@ -177,14 +177,14 @@ impl Upload {
 
     /// Builds a view of the project's directory as it will be after the upload, and returns its
     /// path.
-    pub fn build_post_upload_preview(&self) -> io::Result<PathBuf> {
+    pub fn build_preview(&self) -> io::Result<PathBuf> {
         let root = &self.directory.root;
         let deleted = self
             .found
             .iter()
             .filter(|(path, found)| found.is_some() && self.manifest.entry(path).is_none());
         self.scratch
-            .redirect_or_hide_mirrored_paths(deleted.map(|(path, _)| (root.join(path), None)))?;
+            .redirect_paths(deleted.map(|(path, _)| (root.join(path), None)))?;
         let received = self
             .files_missing_on_host()
             .into_iter()
@@ -196,23 +196,23 @@ impl Upload {
             .entries_with_host_content()
             .filter(|(entry, _)| entry.content.mode == content::SYMLINK_MODE)
             .map(|(entry, _)| {
-                let link = self.received_or_existing_file_path(&entry.path);
+                let link = self.new_content_path(&entry.path);
                 (entry, fs::read_link(&link).unwrap_or(link))
             });
-        self.scratch.redirect_or_hide_mirrored_paths(
+        self.scratch.redirect_paths(
             links
                 .chain(files)
                 .map(|(entry, target)| (root.join(&entry.path), Some(target))),
         )?;
         self.scratch
-            .redirect_or_hide_mirrored_paths([(root.join(STATE_DIRECTORY), None)])?;
+            .redirect_paths([(root.join(STATE_DIRECTORY), None)])?;
         let record = UploadRecord {
             manifest: self.manifest.clone(),
             changes: Vec::new(),
             ..self.directory.record.clone()
         };
         let view = ProjectDirectory {
-            root: self.scratch.mirror_directory_with_symlinks(root)?,
+            root: self.scratch.mirror_directory(root)?,
             record,
         };
         view.save()?;
@@ -220,9 +220,7 @@ impl Upload {
     }
 
     /// The env files and secrets that only the host has.
-    pub fn host_only_env_and_secret_files(
-        &self,
-    ) -> impl Iterator<Item = (&String, FileContentIdAndMode)> {
+    pub fn host_only_files(&self) -> impl Iterator<Item = (&String, FileVersion)> {
         self.manifest.absent.iter().filter_map(|path| {
             Some((
                 path,
@@ -233,15 +231,15 @@ impl Upload {
 
     /// Copies the files that the host already had into the scratch directory, so that a build has
     /// all of them.
-    pub fn copy_host_files_to_scratch(&self) -> io::Result<()> {
-        let of_release = self
+    pub fn copy_to_scratch(&self) -> io::Result<()> {
+        let of_upload = self
             .entries_with_host_content()
             .map(|(entry, _)| (&entry.path, entry.content.mode));
         let of_host = self
-            .host_only_env_and_secret_files()
+            .host_only_files()
             .map(|(path, content)| (path, content.mode));
-        for (path, mode) in of_release.chain(of_host) {
-            let source = self.received_or_existing_file_path(path);
+        for (path, mode) in of_upload.chain(of_host) {
+            let source = self.new_content_path(path);
             if self
                 .received
                 .resolve(path)?
@@ -261,7 +259,7 @@ impl Upload {
 
     /// Returns the location of a path's new content: the scratch directory if it was received, else
     /// the project directory.
-    fn received_or_existing_file_path(&self, path: &str) -> PathBuf {
+    fn new_content_path(&self, path: &str) -> PathBuf {
         let received = self.scratch.file_path(path);
         if received.symlink_metadata().is_ok() {
             received
@@ -297,7 +295,7 @@ impl Upload {
                     .is_some_and(|found| self.directory.record.was_content_uploaded(path, found)),
                 was_deleted: found.is_none() && self.directory.record.deleted.contains(path),
                 is_included: self.manifest.is_under_include_path(path),
-                database_use: self.directory.detect_sqlite_use(path, &self.manifest),
+                journal_activity: self.directory.detect_sqlite_use(path, &self.manifest),
                 is_mounted_read_write: mounts_of_file().any(|mount| mount.may_be_empty),
                 file_writer: mounts_of_file()
                     .find(|mount| mount.may_be_empty && mount.path == *path)
@@ -306,7 +304,7 @@ impl Upload {
                     WritableMount {
                         service: &mount.service,
                         path: &mount.path,
-                        is_untouched: self.existed_before_first_mount(path, mount),
+                        is_untouched: self.predates_first_mount(path, mount),
                         is_used_here: mounts_of_file()
                             .any(|mount| chosen.contains(&&*mount.service)),
                         data: data
@@ -319,7 +317,7 @@ impl Upload {
             let (action, conflict) =
                 facts.decide_action(&|id| git::repository_has_object(&self.directory.root, id));
             conflicts.extend(conflict);
-            update_manifest_for_action(&mut manifest, &facts, &action);
+            update_manifest(&mut manifest, &facts, &action);
             let after = match action {
                 FileUploadAction::Put(after) => after,
                 FileUploadAction::Displace(after) => {
@@ -335,24 +333,21 @@ impl Upload {
                 FileUploadAction::Keep | FileUploadAction::Withhold => continue,
             };
             if found.is_none() && after.is_some() {
-                conflicts.extend(self.file_vs_directory_conflict(path));
+                conflicts.extend(self.file_type_conflict(path));
             }
-            conflicts.extend(
-                self.missing_privilege_problem(&facts)
-                    .map(UploadConflict::from),
-            );
+            conflicts.extend(self.privilege_problem(&facts).map(UploadConflict::from));
             let mounts_of_file: Vec<_> = mounts_of_file().collect();
             let change = self.build_file_change(&facts, after, &mounts_of_file, chosen, running);
-            let waits = !change.services.is_empty()
-                && !self.must_write_before_service_deploy(&facts, &mounts_of_file);
+            let waits =
+                !change.services.is_empty() && !self.must_write_early(&facts, &mounts_of_file);
             self.changes.push((change, waits));
         }
         self.manifest = manifest;
-        couple_nested_path_changes(&mut self.changes);
+        couple_nested_changes(&mut self.changes);
         if !self.displaced.is_empty() {
             let what = format!(
                 "`include` in sidecar.yaml replaces the host's own {}; a backup is saved in \
-                 {STATE_DIRECTORY}/{OVERWRITTEN_FILE_BACKUPS_DIRECTORY}",
+                 {STATE_DIRECTORY}/{BACKUPS_DIRECTORY}",
                 format_list(&self.displaced)
             );
             conflicts.push(Problem::warning("files", what).into());
@@ -367,7 +362,7 @@ impl Upload {
     }
 
     /// Reports a problem if changing this file needs root, and the login user cannot use sudo.
-    fn missing_privilege_problem(&self, facts: &UploadPathFacts<'_>) -> Option<Problem> {
+    fn privilege_problem(&self, facts: &UploadPathFacts<'_>) -> Option<Problem> {
         let (path, file) = (facts.path, self.directory.root.join(facts.path));
         let is_private = facts.found.is_some_and(|found| found.mode & 0o004 == 0);
         let problem = if root::is_parent_read_only(&file) {
@@ -378,7 +373,7 @@ impl Upload {
                     file.parent()?.display()
                 ),
             )
-        } else if is_private && facts.new.is_some() && has_owner_user_cannot_assign(&file) {
+        } else if is_private && facts.new.is_some() && has_unassignable_owner(&file) {
             Problem::warning(
                 "files",
                 format!(
@@ -400,10 +395,7 @@ impl Upload {
         EntryBehindSymlink { offered, real_path }: &EntryBehindSymlink,
     ) -> Option<UploadConflict> {
         let path = &offered.path;
-        let view = self
-            .scratch
-            .mirror_directory_with_symlinks(&self.directory.root)
-            .ok();
+        let view = self.scratch.mirror_directory(&self.directory.root).ok();
         let on_host = view.and_then(|view| content_following_links(&view.join(path)));
         let differs = on_host.is_none_or(|content| content.id != offered.content.id);
         (real_path.is_none() && differs).then(|| {
@@ -425,7 +417,7 @@ impl Upload {
     fn build_file_change(
         &self,
         facts: &UploadPathFacts<'_>,
-        after: Option<FileContentIdAndMode>,
+        after: Option<FileVersion>,
         mounts_of_file: &[&MountInProjectDirectory],
         chosen: &[&str],
         running: &[&str],
@@ -466,7 +458,7 @@ impl Upload {
     /// Whether a file must be written before the deploy reaches its service. This is the case if
     /// Compose itself reads the file, or if the file's mount source does not exist yet and would be
     /// mistaken for a data directory.
-    fn must_write_before_service_deploy(
+    fn must_write_early(
         &self,
         facts: &UploadPathFacts<'_>,
         mounts_of_file: &[&MountInProjectDirectory],
@@ -479,7 +471,7 @@ impl Upload {
 
     /// Whether a file is older than the service's first use of the mount. Such a file was written
     /// by a user rather than by a container.
-    fn existed_before_first_mount(&self, path: &str, mount: &MountInProjectDirectory) -> bool {
+    fn predates_first_mount(&self, path: &str, mount: &MountInProjectDirectory) -> bool {
         let root = &self.directory.root;
         let (Ok(file), Ok(project)) = (root.join(path).metadata(), root.metadata()) else {
             return false;
@@ -497,14 +489,13 @@ impl Upload {
 
     /// Whether uploads control the file at `path`, as opposed to it being one of the host's own
     /// files.
-    pub fn is_path_controlled_by_uploads(&self, path: &str) -> bool {
+    pub fn controls_path(&self, path: &str) -> bool {
         let is_hosts_own = self.manifest.excludes(path)
             || self.manifest.absent.iter().any(|absent| absent == path);
-        !is_hosts_own
-            && (self.manifest.entry(path).is_some() || self.is_declared_or_uploaded_file(path))
+        !is_hosts_own && (self.manifest.entry(path).is_some() || self.is_declared_or_uploaded(path))
     }
 
-    fn is_declared_or_uploaded_file(&self, path: &str) -> bool {
+    fn is_declared_or_uploaded(&self, path: &str) -> bool {
         self.manifest
             .entry(path)
             .is_some_and(|entry| entry.is_declared)
@@ -515,7 +506,7 @@ impl Upload {
     /// Finds a file that is not part of the project, which marks the mount as a data directory.
     fn find_non_project_file(&self, mount: &str) -> Option<String> {
         self.first_file_not_matching(mount, name_may_be_service_data, |file| {
-            self.is_declared_or_uploaded_file(file)
+            self.is_declared_or_uploaded(file)
         })
     }
 
@@ -541,7 +532,7 @@ impl Upload {
     }
 
     /// Reports a conflict if the host has a file where the upload has a directory, or the reverse.
-    fn file_vs_directory_conflict(&self, path: &str) -> Option<UploadConflict> {
+    fn file_type_conflict(&self, path: &str) -> Option<UploadConflict> {
         // A project symlink in the path will be replaced, so its target does not matter.
         self.installed.resolve(path).ok()??;
         let file =
@@ -549,9 +540,8 @@ impl Upload {
         if file.is_none() && !self.directory.root.join(path).exists() {
             return None;
         }
-        let is_deleted = |file: &str| {
-            self.is_declared_or_uploaded_file(file) && self.manifest.entry(file).is_none()
-        };
+        let is_deleted =
+            |file: &str| self.is_declared_or_uploaded(file) && self.manifest.entry(file).is_none();
         let foreign = self.first_file_not_matching(file.unwrap_or(path), |_| true, is_deleted)?;
         Some(
             Problem::failed(
@@ -567,10 +557,7 @@ impl Upload {
 
     /// Whether `path` contains only project files, in their previous or new version.
     pub fn has_only_project_files(&self, path: &str) -> bool {
-        let is_unwritten = |file: &str| {
-            self.directory
-                .file_matches_checkout_version(file, &self.manifest)
-        };
+        let is_unwritten = |file: &str| self.directory.matches_checkout(file, &self.manifest);
         self.first_file_not_matching(path, |_| true, is_unwritten)
             .is_none()
     }
@@ -585,7 +572,7 @@ impl Upload {
 
     /// Stores this run's variable values in `record`, without changing its files or its list of
     /// variables.
-    pub fn store_env_values_in_record(&self, record: &mut UploadRecord) {
+    pub fn store_env_values(&self, record: &mut UploadRecord) {
         record.history.store_variables(
             &mut record.manifest.environment,
             &self.manifest.environment,
@@ -594,13 +581,13 @@ impl Upload {
     }
 
     /// Whether the upload has changes to files or to the manifest that
-    /// [`Upload::write_to_project_directory`] has not yet written to the project directory.
+    /// [`Upload::write_to_project`] has not yet written to the project directory.
     pub fn has_unwritten_changes(&self) -> bool {
         !self.is_installed
             && (!self.changes.is_empty() || self.manifest != self.directory.record.manifest)
     }
 
-    pub fn write_to_project_directory(&mut self) -> io::Result<()> {
+    pub fn write_to_project(&mut self) -> io::Result<()> {
         if !self.has_unwritten_changes() {
             return Ok(());
         }
@@ -615,10 +602,7 @@ impl Upload {
             }
             for (content, source) in [
                 (&change.found, path),
-                (
-                    &change.after,
-                    self.received_or_existing_file_path(&change.path),
-                ),
+                (&change.after, self.new_content_path(&change.path)),
             ] {
                 if let Some(content) = content.as_ref().filter(|_| !change.services.is_empty()) {
                     directory.store_content_by_blob_id(content, &source)?;
@@ -628,11 +612,11 @@ impl Upload {
         self.displaced
             .iter()
             .try_for_each(|path| directory.back_up_host_file(path))?;
-        self.store_env_values_in_record(&mut directory.record);
+        self.store_env_values(&mut directory.record);
         let UploadRecord {
             history, manifest, ..
         } = &mut directory.record;
-        history.keep_dropped_variable_values(&manifest.environment, &self.manifest.environment);
+        history.keep_dropped_values(&manifest.environment, &self.manifest.environment);
         manifest.clone_from(&self.manifest);
         directory.record.changes = self
             .changes
@@ -644,15 +628,15 @@ impl Upload {
         let due: Vec<_> = due
             .map(|(change, _)| (change, change.after.as_ref()))
             .collect();
-        directory.apply_file_changes(&due, &|path, _| self.received_or_existing_file_path(path))?;
+        directory.apply_file_changes(&due, &|path, _| self.new_content_path(path))?;
         self.is_installed = true;
-        directory.forget_applied_file_changes()
+        directory.forget_applied_changes()
     }
 }
 
 /// Makes the changes consistent when a directory becomes a file or symlink, or the reverse: the
 /// path must change at the same time as the files below it. `changes` must be sorted by path.
-fn couple_nested_path_changes(changes: &mut [(FileChange, bool)]) {
+fn couple_nested_changes(changes: &mut [(FileChange, bool)]) {
     let mut groups = BTreeMap::<usize, Vec<usize>>::new();
     for (index, (change, _)) in changes.iter().enumerate() {
         let position = |path: &str| {
@@ -684,7 +668,7 @@ fn couple_nested_path_changes(changes: &mut [(FileChange, bool)]) {
 /// Lists the paths at which the upload has a directory, but the host's own Git checkout has a
 /// tracked symlink. Such a link is left over from an earlier commit rather than made by the host's
 /// owner.
-fn symlinks_replaced_by_directories(root: &Path, manifest: &Manifest) -> Vec<String> {
+fn replaced_symlinks(root: &Path, manifest: &Manifest) -> Vec<String> {
     let directories: BTreeSet<_> = manifest
         .entries
         .iter()
@@ -708,7 +692,7 @@ fn parent_became_symlink(root: &Path, path: &str, last_deploy: Option<SystemTime
 /// Updates the manifest according to what the upload does with a file. A file that is not written
 /// to the host is dropped from the manifest. An unchanged secret stays attributed to the checkout
 /// that first uploaded it.
-fn update_manifest_for_action(
+fn update_manifest(
     manifest: &mut Manifest,
     facts: &UploadPathFacts<'_>,
     action: &FileUploadAction,
@@ -726,24 +710,24 @@ fn update_manifest_for_action(
     }
 }
 
-/// Returns the [`FileContentIdAndMode`] of a file on the host. If the path is a symlink that was
+/// Returns the [`FileVersion`] of a file on the host. If the path is a symlink that was
 /// made on the host, such as one to a shared `.env`, and its target matches the upload's file, the
 /// target's content is returned.
-fn identify_host_file_content(
+fn identify_host_file(
     file: &Path,
     new: Option<&ManifestEntry>,
     record: &UploadRecord,
-) -> Option<FileContentIdAndMode> {
+) -> Option<FileVersion> {
     // Without Git, the upload may include all the files of a database. Read such undeclared files
     // without `sudo`, which would cost one process per file.
     let may_be_data =
         new.is_some_and(|new| !new.is_declared && record.manifest.entry(&new.path).is_none());
     let read = if may_be_data {
-        FileContentIdAndMode::from_path
+        FileVersion::from_path
     } else {
         content_of
     };
-    let found = read(file).unwrap_or_else(|_| Some(FileContentIdAndMode::default()))?;
+    let found = read(file).unwrap_or_else(|_| Some(FileVersion::default()))?;
     let linked = new
         .filter(|new| {
             found.mode == content::SYMLINK_MODE && !record.was_content_uploaded(&new.path, &found)
@@ -752,6 +736,6 @@ fn identify_host_file_content(
     linked.or(Some(found))
 }
 
-fn content_following_links(path: &Path) -> Option<FileContentIdAndMode> {
+fn content_following_links(path: &Path) -> Option<FileVersion> {
     content_of(&path.canonicalize().ok()?).ok()?
 }

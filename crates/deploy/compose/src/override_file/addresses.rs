@@ -41,7 +41,7 @@ impl StandInAddresses {
     }
 
     /// Fails if a network had no free address for a stand-in.
-    pub fn require_enough_free_addresses(&self) -> Result<(), Error> {
+    pub fn require_enough(&self) -> Result<(), Error> {
         let Some(network) = &self.exhausted_network else {
             return Ok(());
         };
@@ -113,13 +113,13 @@ fn stand_ins_needing_address(plan: &Plan<'_>, network: &str, subnet: IpNet) -> V
             continue;
         };
         if plan.adjacent_stand_ins.contains(name.as_str()) {
-            names.push(plan.stand_in_beside_service_name(name));
+            names.push(plan.extra_stand_in_name(name));
         }
         if plan.has_ingress(name) {
             names.push(plan.ingress_name(name));
         }
         let has_address = plan.project.is_private_network(network)
-            && attachment.has_fixed_address_in_family(subnet.addr());
+            && attachment.has_fixed_ip_in_family(subnet.addr());
         if plan.placement.stand_ins.contains_key(name) && !has_address {
             names.push(name.clone());
         }

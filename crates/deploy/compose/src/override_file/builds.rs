@@ -17,10 +17,7 @@ const ADDITIONAL_CONTEXTS_KEY: &str = "additional_contexts";
 /// Returns the settings to add to the `build` section of a service that runs on this host, or null
 /// if there are none.
 pub(crate) fn build_overrides(plan: &Plan<'_>, name: &str) -> Value {
-    match (
-        build_defined_by_remote_service(plan, name),
-        &plan.project.services[name].build,
-    ) {
+    match (remote_build(plan, name), &plan.project.services[name].build) {
         (Some(build), _) => redirect_remote_contexts(plan, build, build.whole.clone()),
         (None, Some(build)) => redirect_remote_contexts(plan, build, Value::Null),
         (None, None) => Value::Null,
@@ -29,16 +26,14 @@ pub(crate) fn build_overrides(plan: &Plan<'_>, name: &str) -> Value {
 
 /// Returns build-only services. Each builds the image of a remote service for a `service:NAME`
 /// context.
-pub(crate) fn image_builder_service_entries(plan: &Plan<'_>) -> BTreeMap<String, OverrideEntry> {
+pub(crate) fn builder_entries(plan: &Plan<'_>) -> BTreeMap<String, OverrideEntry> {
     let (services, mut builders) = (&plan.project.services, BTreeMap::new());
     let here = plan.local.union(&plan.tools);
     let mut open: Vec<_> = here
-        .filter_map(|name| {
-            build_defined_by_remote_service(plan, name).or_else(|| services[*name].build.as_ref())
-        })
+        .filter_map(|name| remote_build(plan, name).or_else(|| services[*name].build.as_ref()))
         .collect();
     while let Some(build) = open.pop() {
-        for (_, name) in build_contexts_of_remote_services(plan, build) {
+        for (_, name) in remote_build_contexts(plan, build) {
             let base = &services[name];
             let build = base.build.as_ref();
             let settings = OverrideEntry {
@@ -61,10 +56,7 @@ pub(crate) fn image_builder_service_entries(plan: &Plan<'_>) -> BTreeMap<String,
 }
 
 /// Returns the build of a service's image, if only a service on another host defines it.
-fn build_defined_by_remote_service<'a>(
-    plan: &Plan<'a>,
-    name: &str,
-) -> Option<&'a WithRawJson<Build>> {
+fn remote_build<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a WithRawJson<Build>> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let image = service
         .image
@@ -78,14 +70,14 @@ fn build_defined_by_remote_service<'a>(
     {
         return None;
     }
-    let (_, builder) = builders.min_by_key(|(name, _)| !plan.is_part_of_running_project(name))?;
+    let (_, builder) = builders.min_by_key(|(name, _)| !plan.is_in_running_project(name))?;
     builder.build.as_ref()
 }
 
 /// Redirects each additional context of `build` that refers to a remote service to one of the
-/// [`image_builder_service_entries`], and adds the result to `settings`.
+/// [`builder_entries`], and adds the result to `settings`.
 fn redirect_remote_contexts(plan: &Plan<'_>, build: &Build, mut settings: Value) -> Value {
-    for (context, name) in build_contexts_of_remote_services(plan, build) {
+    for (context, name) in remote_build_contexts(plan, build) {
         settings[ADDITIONAL_CONTEXTS_KEY][context] =
             json!(format!("service:{}", builder_service_name(plan, name)));
     }
@@ -94,10 +86,7 @@ fn redirect_remote_contexts(plan: &Plan<'_>, build: &Build, mut settings: Value)
 
 /// Returns the additional build contexts of the form `service:NAME` whose service does not run on
 /// this host, as (context, service).
-fn build_contexts_of_remote_services<'a>(
-    plan: &Plan<'_>,
-    build: &'a Build,
-) -> Vec<(&'a str, &'a str)> {
+fn remote_build_contexts<'a>(plan: &Plan<'_>, build: &'a Build) -> Vec<(&'a str, &'a str)> {
     let contexts = build.additional_contexts.iter();
     contexts
         .filter_map(|(context, source)| {

@@ -11,14 +11,14 @@ use serde_json::json;
 
 use super::renewal::stand_in_image;
 use crate::{
-    engine::image, override_file::override_entry::OverrideEntry, plan::Plan, project::Project,
+    daemon::image, override_file::override_entry::OverrideEntry, plan::Plan, project::Project,
     rules::order::reachable_from, stand_in::JOB_LOCK_SUBCOMMAND,
 };
 
 /// Makes a job wait for its lock container, and returns that container's settings.
 ///
 /// `job` has the job's override settings, and `container` the settings common to all stand-ins.
-pub(crate) fn add_lock_container_dependency(
+pub(crate) fn add_lock_dependency(
     plan: &Plan<'_>,
     name: &str,
     job: &mut OverrideEntry,
@@ -45,7 +45,7 @@ pub(crate) fn add_lock_container_dependency(
             .insert(other.clone(), dependency.whole.clone());
     }
     container.depends_on.extend(job.depends_on.clone());
-    if !plan.starts_regardless_of_profile(name) {
+    if !plan.starts_despite_profile(name) {
         container.profiles.clone_from(&service.profiles);
     }
 

@@ -14,25 +14,23 @@ pub mod renewal;
 pub mod unmanaged;
 
 use discovery::docker::project::{
-    PROJECT_SERVICE_LIST_LABEL, SERVICE_NAME_LABEL, STAND_IN_LABEL, STATEFUL_LABEL,
+    SERVICE_LIST_LABEL, SERVICE_NAME_LABEL, STAND_IN_LABEL, STATEFUL_LABEL,
     STATEFUL_LABEL_COPY_VALUE,
 };
-use net::linux::stand_in::{
-    LISTED_PARTNER_SERVICES_MAX, PARTNER_SERVICE_ARGUMENT_PREFIX, format_port,
-};
+use net::linux::stand_in::{LISTED_PARTNERS_MAX, PARTNER_PREFIX, format_port};
 use serde_json::json;
 
 use self::{
     addresses::StandInAddresses,
     override_entry::OverrideEntry,
-    recreation::is_recreation_caused_by_sidecar,
-    renewal::{has_outdated_stand_in_image, stand_in_grace_period, stand_in_image},
+    recreation::is_recreated_by_sidecar,
+    renewal::{has_outdated_image, stand_in_grace_period, stand_in_image},
 };
 use crate::{
-    engine::image,
+    daemon::image,
     plan::{
         PersistedStandInSettings, Plan,
-        links::{external_links, link_aliases, links_target_remote_service_stand_in},
+        links::{external_links, link_aliases, links_to_remote_stand_in},
     },
     project::{
         Project,
@@ -46,7 +44,7 @@ use crate::{
 
 /// Number of words in a stand-in's entry point before its list of ports. These words are the
 /// binary, the subcommand and the service name.
-const ENTRYPOINT_ARGS_BEFORE_PORTS: usize = 3;
+const ARGS_BEFORE_PORTS: usize = 3;
 
 /// Renders the override file. `directory` is the host path of the directory with the proxy's
 /// socket.
@@ -58,7 +56,7 @@ pub fn render_override_file(plan: &Plan<'_>, directory: &str) -> String {
         if plan.runs_here(name) {
             let mut settings = local_service_entry(plan, name);
             if plan.is_job_needing_lock(name) {
-                let lock = jobs::add_lock_container_dependency(
+                let lock = jobs::add_lock_dependency(
                     plan,
                     name,
                     &mut settings,
@@ -68,7 +66,7 @@ pub fn render_override_file(plan: &Plan<'_>, directory: &str) -> String {
                 text += &lock.to_yaml(&plan.job_lock_helper_name(name), "");
             }
             text += &settings.to_yaml(name, "");
-            if plan.starts_regardless_of_profile(name) && !service.profiles.is_empty() {
+            if plan.starts_despite_profile(name) && !service.profiles.is_empty() {
                 text += "    profiles: !reset []\n";
             }
             if plan.has_ingress(name) {
@@ -78,7 +76,7 @@ pub fn render_override_file(plan: &Plan<'_>, directory: &str) -> String {
             let settings = match plan.placement.stand_ins.get(name) {
                 Some(placement) => addresses.add_addresses_to_entry(
                     name,
-                    remote_service_stand_in_entry(base(name), plan, name, placement),
+                    remote_stand_in_entry(base(name), plan, name, placement),
                 ),
                 None if plan.is_job_skipped_on_guest(name) => {
                     skipped_job_entry(base(name), plan, name)
@@ -93,12 +91,10 @@ pub fn render_override_file(plan: &Plan<'_>, directory: &str) -> String {
             }
         }
         if plan.placement.doubled.contains(name) {
-            let added = plan.stand_in_beside_service_name(name);
+            let added = plan.extra_stand_in_name(name);
             let settings = match plan.adjacent_stand_ins.contains(name.as_str()) {
-                true => addresses.add_addresses_to_entry(
-                    &added,
-                    stand_in_beside_service_entry(base(name), plan, name),
-                ),
+                true => addresses
+                    .add_addresses_to_entry(&added, extra_stand_in_entry(base(name), plan, name)),
                 false => base(name).scaled_to_zero(),
             };
             text += &settings.to_yaml(&added, "");
@@ -112,7 +108,7 @@ pub fn render_override_file(plan: &Plan<'_>, directory: &str) -> String {
             text += &base(name).scaled_to_zero().to_yaml(&added, "");
         }
     }
-    for (name, settings) in builds::image_builder_service_entries(plan) {
+    for (name, settings) in builds::builder_entries(plan) {
         text += &settings.to_yaml(&name, "");
     }
     text
@@ -143,7 +139,7 @@ fn local_service_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
         ..OverrideEntry::default()
     };
     settings.set_label(SERVICE_NAME_LABEL, &cluster_service_name(project, name));
-    settings.set_label(PROJECT_SERVICE_LIST_LABEL, &announced.join(","));
+    settings.set_label(SERVICE_LIST_LABEL, &announced.join(","));
     if plan.placement.copies.contains(name) {
         settings.set_label(STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE);
     } else if service.label(STATEFUL_LABEL).is_none() && service.first_data_mount().is_some() {
@@ -170,10 +166,10 @@ fn local_service_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     for callee in project
         .callees(name)
         .chain([name])
-        .filter(|callee| plan.is_part_of_running_project(callee))
+        .filter(|callee| plan.is_in_running_project(callee))
     {
         if plan.adjacent_stand_ins.contains(callee) {
-            settings.start_after(&plan.stand_in_beside_service_name(callee));
+            settings.start_after(&plan.extra_stand_in_name(callee));
         }
         if plan.placement.stand_ins.contains_key(callee) && !service.depends_on.contains_key(callee)
         {
@@ -186,7 +182,7 @@ fn local_service_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     for (callee, _) in service.links.iter().map(|link| split_link(link)) {
         if let Some(dependency) = service.depends_on.get(callee)
             && plan.adjacent_stand_ins.contains(callee)
-            && (!plan.runs_here(callee) || is_recreation_caused_by_sidecar(plan, callee))
+            && (!plan.runs_here(callee) || is_recreated_by_sidecar(plan, callee))
         {
             let mut copy = dependency.whole.clone();
             copy["restart"] = json!(false);
@@ -197,8 +193,7 @@ fn local_service_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     // container before it creates this one.
     for other in project.container_name_conflicts(name) {
         if !plan.runs_here(other)
-            && (plan.is_part_of_running_project(other)
-                || plan.service_that_took_hostname(other).is_some())
+            && (plan.is_in_running_project(other) || plan.hostname_successor(other).is_some())
         {
             settings.start_after(other);
         }
@@ -273,11 +268,11 @@ fn set_image_and_grace_period(settings: &mut OverrideEntry, plan: &Plan<'_>, nam
 
 /// Settings for a stand-in that replaces a remote service, for all containers and reverse proxies
 /// on this host.
-fn remote_service_stand_in_entry(
+fn remote_stand_in_entry(
     mut settings: OverrideEntry,
     plan: &Plan<'_>,
     name: &str,
-    placement: &PersistedStandInSettings,
+    persisted: &PersistedStandInSettings,
 ) -> OverrideEntry {
     let (project, service) = (plan.project, &plan.project.services[name]);
     set_image_and_grace_period(&mut settings, plan, name);
@@ -286,11 +281,11 @@ fn remote_service_stand_in_entry(
         Some(container) => {
             let kept = container.entrypoint.iter();
             args.extend(
-                kept.filter(|word| word.starts_with(PARTNER_SERVICE_ARGUMENT_PREFIX))
+                kept.filter(|word| word.starts_with(PARTNER_PREFIX))
                     .cloned(),
             );
         }
-        None => args.extend(shared_hostname_service_args(project, name)),
+        None => args.extend(partner_args(project, name)),
     }
     for (label, value) in &service.labels {
         settings
@@ -313,7 +308,7 @@ fn remote_service_stand_in_entry(
         .declared_and_implied_ports(name)
         .into_iter()
         .map(format_port);
-    settings.expose = ports.chain(placement.image_ports.iter().cloned()).collect();
+    settings.expose = ports.chain(persisted.image_ports.iter().cloned()).collect();
     for (network, attachment) in &service.networks {
         // Copy the service's network settings only in a network that is private to this host. In
         // any other network, the service itself may be using its fixed address.
@@ -323,24 +318,24 @@ fn remote_service_stand_in_entry(
                 .insert(network.clone(), attachment.whole.clone());
         }
         let mut names = Vec::from_iter(attachment.aliases().chain(shared_name).map(str::to_owned));
-        if links_target_remote_service_stand_in(plan, name) {
+        if links_to_remote_stand_in(plan, name) {
             names.extend(link_aliases(plan, name, network));
         }
         settings.set_aliases(network, names);
     }
     if plan.adjacent_stand_ins.contains(name) {
-        settings.start_after(&plan.stand_in_beside_service_name(name));
+        settings.start_after(&plan.extra_stand_in_name(name));
     }
     if service.networks.is_empty() {
         settings.network_mode = Some("none");
     }
-    if !placement.is_active {
+    if !persisted.is_active {
         settings.profiles.clone_from(&service.profiles);
     }
-    if placement.has_check {
+    if persisted.has_check {
         // An older stand-in binary reports each failure only once. With such a binary, a single
         // failed check must therefore mark the container as unhealthy.
-        let retries = if has_outdated_stand_in_image(plan, name) {
+        let retries = if has_outdated_image(plan, name) {
             1
         } else {
             HEALTHCHECK_RETRIES
@@ -354,39 +349,26 @@ fn remote_service_stand_in_entry(
 
 /// Settings for the extra stand-in that runs in addition to a service's own container. Only
 /// containers with a link to this stand-in use it.
-fn stand_in_beside_service_entry(
-    mut settings: OverrideEntry,
-    plan: &Plan<'_>,
-    name: &str,
-) -> OverrideEntry {
+fn extra_stand_in_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> OverrideEntry {
     let service = &plan.project.services[name];
     for network in service.networks.keys() {
         settings.set_aliases(network, link_aliases(plan, name, network));
     }
-    set_image_and_grace_period(
-        &mut settings,
-        plan,
-        &plan.stand_in_beside_service_name(name),
-    );
+    set_image_and_grace_period(&mut settings, plan, &plan.extra_stand_in_name(name));
     let args = &mut settings.entrypoint;
-    let retained = plan.container_kept_by_plan(&plan.stand_in_beside_service_name(name));
+    let retained = plan.container_kept_by_plan(&plan.extra_stand_in_name(name));
     match retained.filter(|container| !container.entrypoint.is_empty()) {
         // Keep the existing container's arguments, so that Compose does not recreate it. An
         // outdated list of ports does no harm, because the stand-in opens more ports when the proxy
         // asks for them. Neither does a missing `partner` argument for a new service with the same
         // hostname, because the new service's stand-in names this service instead.
         Some(kept) => {
-            args.truncate(ENTRYPOINT_ARGS_BEFORE_PORTS);
-            args.extend(
-                kept.entrypoint
-                    .iter()
-                    .skip(ENTRYPOINT_ARGS_BEFORE_PORTS)
-                    .cloned(),
-            );
+            args.truncate(ARGS_BEFORE_PORTS);
+            args.extend(kept.entrypoint.iter().skip(ARGS_BEFORE_PORTS).cloned());
         }
-        None => args.extend(shared_hostname_service_args(plan.project, name)),
+        None => args.extend(partner_args(plan.project, name)),
     }
-    if !plan.is_part_of_running_project(name) {
+    if !plan.is_in_running_project(name) {
         settings.profiles.clone_from(&service.profiles);
     }
     settings.hide_from_traefik();
@@ -398,7 +380,7 @@ fn stand_in_beside_service_entry(
 fn ingress_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> OverrideEntry {
     let service = &plan.project.services[name];
     set_image_and_grace_period(&mut settings, plan, &plan.ingress_name(name));
-    settings.entrypoint.truncate(ENTRYPOINT_ARGS_BEFORE_PORTS);
+    settings.entrypoint.truncate(ARGS_BEFORE_PORTS);
     settings
         .entrypoint
         .extend(service.published_ports().map(format_port));
@@ -419,19 +401,14 @@ fn ingress_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> Ov
 
 /// Returns the stand-in's arguments that list its *partners*: the services that share one of its
 /// hostnames.
-fn shared_hostname_service_args(project: &Project, name: &str) -> Vec<String> {
+fn partner_args(project: &Project, name: &str) -> Vec<String> {
     let names = project.host_names(name);
     let partners = project
         .callees(name)
         .filter(|other| !project.host_names(other).is_disjoint(&names));
     partners
-        .take(LISTED_PARTNER_SERVICES_MAX)
-        .map(|other| {
-            format!(
-                "{PARTNER_SERVICE_ARGUMENT_PREFIX}{}",
-                cluster_service_name(project, other)
-            )
-        })
+        .take(LISTED_PARTNERS_MAX)
+        .map(|other| format!("{PARTNER_PREFIX}{}", cluster_service_name(project, other)))
         .collect()
 }
 

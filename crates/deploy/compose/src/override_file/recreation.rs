@@ -28,13 +28,13 @@ use api_types::Instance;
 
 use crate::{
     plan::{
-        Plan, StaleContainerSettingsProblem,
-        links::{NameResolution, resolve_hostnames_for_caller},
+        Plan, StaleSettingsProblem,
+        links::{NameResolution, hostnames_for_caller},
     },
     project::{LocalContainer, Project, mount::DataPersistence, targets::hostname_link_target},
 };
 
-/// Which containers are recreated to fix a [`StaleContainerSettingsProblem`].
+/// Which containers are recreated to fix a [`StaleSettingsProblem`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RecreateScope {
     All,
@@ -45,17 +45,13 @@ enum RecreateScope {
 /// Decides which containers are recreated so that they get the current settings. `hashes` are the
 /// config hashes that Compose computes if every container keeps its existing links and inferred
 /// settings.
-pub fn plan_container_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
+pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
     plan.hashes.clone_from(hashes);
     let services = &plan.project.services;
     for name in plan.containers.iter().map(|container| &container.service) {
         // If a service joins another container's namespaces or volumes, `up` puts that container's
         // ID into the settings. The hashes then always differ, so do not compare them.
-        let is_joined = plan.runs_here(name)
-            && services[name]
-                .namespace_and_volume_providers()
-                .next()
-                .is_some();
+        let is_joined = plan.runs_here(name) && services[name].joined_services().next().is_some();
         let is_same = |container: &LocalContainer| {
             is_joined || hashes.get(name).is_none_or(|hash| *hash == container.hash)
         };
@@ -70,8 +66,8 @@ pub fn plan_container_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String,
         issues.dedup();
         // Data that is marked as disposable counts too, because even a cache should not be lost
         // needlessly.
-        let has_data = services_recreated_together(plan, name)
-            .any(|name| plan.container_data_persistence(name) != DataPersistence::Stateless);
+        let has_data = recreation_group(plan, name)
+            .any(|name| plan.container_persistence(name) != DataPersistence::Stateless);
         match issues.first() {
             Some((recreate, issue))
                 if *recreate == RecreateScope::All
@@ -87,11 +83,11 @@ pub fn plan_container_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String,
     let joiners = plan
         .recreated
         .keys()
-        .flat_map(|name| services_recreated_together(plan, name));
+        .flat_map(|name| recreation_group(plan, name));
     for name in Vec::from_iter(joiners) {
         plan.recreated.entry(name).or_default();
     }
-    plan.infer_ports_and_worker_roles();
+    plan.infer_ports_and_workers();
 }
 
 /// Adds to the plan the recreations that Compose before 2.29.3 causes: those versions recreate a
@@ -116,7 +112,7 @@ pub fn plan_dependent_recreations(plan: &mut Plan<'_>, overridden_project: &Proj
             plan.recreated
                 .entry(name)
                 .or_default()
-                .get_or_insert_with(|| StaleContainerSettingsProblem::Dependency(other.to_owned()));
+                .get_or_insert_with(|| StaleSettingsProblem::Dependency(other.to_owned()));
         }
     }
 }
@@ -128,17 +124,14 @@ pub(crate) fn has_current_settings(plan: &Plan<'_>, container: &LocalContainer) 
 }
 
 /// Whether `docker compose up` recreates a service for a reason that sidecar introduces: the
-/// service moves between hosts, or it has a [`StaleContainerSettingsProblem`].
-pub(crate) fn is_recreation_caused_by_sidecar(plan: &Plan<'_>, name: &str) -> bool {
+/// service moves between hosts, or it has a [`StaleSettingsProblem`].
+pub(crate) fn is_recreated_by_sidecar(plan: &Plan<'_>, name: &str) -> bool {
     plan.is_moving_between_hosts(name) || plan.recreated.get(name).is_some_and(Option::is_some)
 }
 
 /// Returns a service, plus the local services that join its namespaces or volumes. Compose
 /// recreates them all together.
-fn services_recreated_together<'a>(
-    plan: &Plan<'a>,
-    name: &'a str,
-) -> impl Iterator<Item = &'a str> {
+fn recreation_group<'a>(plan: &Plan<'a>, name: &'a str) -> impl Iterator<Item = &'a str> {
     let local = plan.local.iter().copied();
     let joiners = local.filter(move |local| plan.project.joins_namespaces_of(local, name));
     joiners.chain([name])
@@ -147,24 +140,18 @@ fn services_recreated_together<'a>(
 fn stale_settings_issues<'a>(
     plan: &Plan<'a>,
     name: &'a str,
-) -> Vec<(RecreateScope, StaleContainerSettingsProblem)> {
+) -> Vec<(RecreateScope, StaleSettingsProblem)> {
     let Some(container) = plan.container_kept_by_plan(name) else {
         return Vec::new();
     };
-    let (resolutions, mut issues) = (resolve_hostnames_for_caller(plan, name), Vec::new());
+    let (resolutions, mut issues) = (hostnames_for_caller(plan, name), Vec::new());
     for (host, target) in &container.links {
         let resolution = resolutions.get(host.as_str());
         issues.extend(
             match direct_service_behind_link(plan, host, target, resolution) {
-                Some(callee) => direct_call_via_stand_in_issue(plan, name, host, callee),
-                None => recreate_scope_for_stale_link(plan, name, host, target, resolution).map(
-                    |recreate| {
-                        (
-                            recreate,
-                            StaleContainerSettingsProblem::WrongLink(host.clone()),
-                        )
-                    },
-                ),
+                Some(callee) => direct_call_issue(plan, name, host, callee),
+                None => stale_link_scope(plan, name, host, target, resolution)
+                    .map(|recreate| (recreate, StaleSettingsProblem::WrongLink(host.clone()))),
             },
         );
     }
@@ -182,7 +169,7 @@ fn stale_settings_issues<'a>(
     issues.extend(unknown.into_iter().map(|port| {
         (
             RecreateScope::WithoutData,
-            StaleContainerSettingsProblem::UnknownPort(port),
+            StaleSettingsProblem::UnknownPort(port),
         )
     }));
     issues
@@ -198,31 +185,31 @@ fn direct_service_behind_link<'a>(
 ) -> Option<&'a str> {
     let mut services = resolution?.services.iter().copied();
     services.find(|callee| {
-        plan.is_local_with_sidecar_direct_label(callee)
+        plan.is_local_and_direct(callee)
             && plan.adjacent_stand_ins.contains(callee)
             && (target == hostname_link_target(host) || target == *callee)
     })
 }
 
-fn direct_call_via_stand_in_issue(
+fn direct_call_issue(
     plan: &Plan<'_>,
     caller: &str,
     host: &str,
     callee: &str,
-) -> Option<(RecreateScope, StaleContainerSettingsProblem)> {
+) -> Option<(RecreateScope, StaleSettingsProblem)> {
     let service = &plan.project.services[caller];
-    let issue = StaleContainerSettingsProblem::NeedlessStandIn(callee.to_owned());
+    let issue = StaleSettingsProblem::NeedlessStandIn(callee.to_owned());
     if service.depends_on.contains_key(callee) || service.mentions_host(host) {
         return Some((RecreateScope::All, issue));
     }
     // If the caller has data, report this issue only in the deploy in which the callee gets the
     // label `SidecarDirect`. Such a caller is usually a database, which calls few services.
-    let should_report = plan.container_data_persistence(caller) == DataPersistence::Stateless
+    let should_report = plan.container_persistence(caller) == DataPersistence::Stateless
         || !plan.container_has_direct_label(callee);
     should_report.then_some((RecreateScope::WithoutData, issue))
 }
 
-fn recreate_scope_for_stale_link(
+fn stale_link_scope(
     plan: &Plan<'_>,
     caller: &str,
     host: &str,
@@ -259,7 +246,7 @@ fn call_routing_issue(
     host: &str,
     resolution: &NameResolution<'_>,
     callee: &str,
-) -> Option<(RecreateScope, StaleContainerSettingsProblem)> {
+) -> Option<(RecreateScope, StaleSettingsProblem)> {
     let (project, link) = (plan.project, caller.links.get(host));
     let is_dependent = project.services[&caller.service]
         .depends_on
@@ -268,10 +255,10 @@ fn call_routing_issue(
     if link.is_none() && has_better_link && plan.placement.direct.contains(callee) {
         return Some((
             RecreateScope::All,
-            StaleContainerSettingsProblem::NoLink(callee.to_owned()),
+            StaleSettingsProblem::NoLink(callee.to_owned()),
         ));
     }
-    if caller.is_running && invalidates_callers_cached_ip(plan, callee, link) {
+    if caller.is_running && invalidates_cached_ip(plan, callee, link) {
         let recreate = match has_better_link {
             true if is_dependent && plan.is_moving_between_hosts(callee) => RecreateScope::All,
             true => RecreateScope::WithoutData,
@@ -279,7 +266,7 @@ fn call_routing_issue(
         };
         return Some((
             recreate,
-            StaleContainerSettingsProblem::NewAddress(callee.to_owned()),
+            StaleSettingsProblem::NewAddress(callee.to_owned()),
         ));
     }
     if link.is_some() || !has_better_link || !plan.local.contains(callee) {
@@ -294,22 +281,17 @@ fn call_routing_issue(
             .next()
             .map(|_| RecreateScope::None)?
     };
-    let is_worth_a_note = is_dependent
-        || plan.container_data_persistence(&caller.service) == DataPersistence::Stateless;
-    is_worth_a_note.then(|| {
-        (
-            recreate,
-            StaleContainerSettingsProblem::NoLink(callee.to_owned()),
-        )
-    })
+    let is_worth_a_note =
+        is_dependent || plan.container_persistence(&caller.service) == DataPersistence::Stateless;
+    is_worth_a_note.then(|| (recreate, StaleSettingsProblem::NoLink(callee.to_owned())))
 }
 
 /// Whether `up` invalidates the IP address that a caller may have cached for `callee`, by replacing
 /// the container behind that address. `link` is the caller's link for `callee`, if it has one. A
 /// new version of a local service does not count, because plain Compose has the same effect.
-fn invalidates_callers_cached_ip(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
+fn invalidates_cached_ip(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
     let adjacent_stand_in =
-        link.and_then(|_| plan.newest_container(&plan.stand_in_beside_service_name(callee)));
+        link.and_then(|_| plan.newest_container(&plan.extra_stand_in_name(callee)));
     adjacent_stand_in
         .or_else(|| plan.newest_container(callee))
         .is_some_and(|container| {
@@ -324,8 +306,8 @@ fn invalidates_callers_cached_ip(plan: &Plan<'_>, callee: &str, link: Option<&St
 /// The ports that a service's instances announce to the cluster.
 fn announced_ports(plan: &Plan<'_>, name: &str) -> BTreeSet<String> {
     plan.cluster
-        .instances_of(plan.project.cluster_wide_service_name(name))
-        .flat_map(Instance::private_ports_behind_stand_ins)
+        .instances_of(plan.project.cluster_wide_name(name))
+        .flat_map(Instance::ports_behind_stand_ins)
         .map(|port| format!("{}/{}", port.port, port.kind))
         .collect()
 }

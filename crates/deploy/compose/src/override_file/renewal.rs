@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::{
-    engine::image,
+    daemon::image,
     plan::Plan,
     project::{ComposeService, LocalContainer},
 };
@@ -15,11 +15,11 @@ use crate::{
 /// has stopped.
 const GRACE_PERIOD_MARGIN: Duration = Duration::from_secs(5);
 /// How long a container must run before Docker considers its restart successful.
-const DOCKER_RESTART_SUCCESS_UPTIME: Duration = Duration::from_secs(10);
+const RESTART_SUCCESS_UPTIME: Duration = Duration::from_secs(10);
 
 /// Marks outdated stand-ins for recreation. If `is_requested` is true, it marks all of them.
 /// Otherwise it marks only those that have failed, for example because their image is damaged.
-pub fn mark_stand_ins_for_recreation(plan: &mut Plan<'_>, is_requested: bool) {
+pub fn mark_outdated_stand_ins(plan: &mut Plan<'_>, is_requested: bool) {
     for stand_in in outdated_stand_ins(plan) {
         if is_requested || has_stand_in_failed(plan, stand_in) {
             plan.recreated.insert(&stand_in.service, None);
@@ -31,11 +31,11 @@ pub fn mark_stand_ins_for_recreation(plan: &mut Plan<'_>, is_requested: bool) {
 /// container is outdated if it has an older binary, or if its grace period is so short that Docker
 /// would kill it before its callers on shutdown.
 pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
-    let needed = grace_period_for_new_stand_ins(plan);
+    let needed = new_grace_period(plan);
     let is_outdated = |container: &&LocalContainer| {
         let name = &container.service;
         container.is_stand_in
-            && (has_outdated_stand_in_image(plan, name)
+            && (has_outdated_image(plan, name)
                 || stand_in_grace_period(plan, name).is_some_and(|period| period < needed))
     };
     plan.containers.iter().filter(is_outdated).collect()
@@ -52,12 +52,12 @@ pub(crate) fn stand_in_image<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
 
 /// Whether any stand-in keeps an image of an older version. If so, no container may be using the
 /// current stand-in image, and an image prune could delete it.
-pub fn any_stand_in_keeps_older_image(plan: &Plan<'_>) -> bool {
+pub fn any_keeps_older_image(plan: &Plan<'_>) -> bool {
     let mut containers = plan.containers.iter();
-    containers.any(|one| one.is_stand_in && has_outdated_stand_in_image(plan, &one.service))
+    containers.any(|one| one.is_stand_in && has_outdated_image(plan, &one.service))
 }
 
-pub(crate) fn has_outdated_stand_in_image(plan: &Plan<'_>, name: &str) -> bool {
+pub(crate) fn has_outdated_image(plan: &Plan<'_>, name: &str) -> bool {
     stand_in_image(plan, name) != image::STAND_IN_IMAGE
 }
 
@@ -65,9 +65,9 @@ pub(crate) fn has_outdated_stand_in_image(plan: &Plan<'_>, name: &str) -> bool {
 pub(crate) fn stand_in_grace_period(plan: &Plan<'_>, name: &str) -> Option<Duration> {
     match plan.container_kept_by_plan(name) {
         // A stand-in with an older image has no `stop_grace_period`, so Docker's default applies.
-        Some(_) if has_outdated_stand_in_image(plan, name) => None,
+        Some(_) if has_outdated_image(plan, name) => None,
         Some(container) => container.stop_timeout,
-        None => Some(grace_period_for_new_stand_ins(plan)),
+        None => Some(new_grace_period(plan)),
     }
 }
 
@@ -79,13 +79,13 @@ fn has_stand_in_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     }
     let times = plan.project.scan.at.zip(container.last_run);
     container.restarts > 0
-        && times.is_some_and(|(now, start)| now.since(start) < DOCKER_RESTART_SUCCESS_UPTIME)
+        && times.is_some_and(|(now, start)| now.since(start) < RESTART_SUCCESS_UPTIME)
 }
 
 /// Returns the `stop_grace_period` for new stand-ins: the longest grace period of any service in
 /// the project, plus a margin. Remote services count too, since any of them may move to this host.
 /// The value is rounded down to whole seconds, as Docker stores it.
-fn grace_period_for_new_stand_ins(plan: &Plan<'_>) -> Duration {
+fn new_grace_period(plan: &Plan<'_>) -> Duration {
     let periods = plan
         .project
         .services

@@ -17,7 +17,7 @@ use crate::{
 ///
 /// `active` are the services that Compose starts. Returns the services that keep being treated as
 /// one-off tools; see [`Placement::kept_tools`].
-pub fn mark_services_enabled_by_profile(
+pub fn mark_profile_services(
     project: &mut Project,
     active: &BTreeSet<String>,
     chosen: &BTreeSet<String>,
@@ -47,8 +47,8 @@ pub fn mark_services_enabled_by_profile(
 
 /// Warns of the services that an active profile would start with plain Compose, and that no host
 /// runs.
-pub fn unplaced_profile_services_warning(plan: &Plan<'_>) -> Option<Problem> {
-    let mut names = plan.services_running_on_no_host();
+pub fn unplaced_profile_warning(plan: &Plan<'_>) -> Option<Problem> {
+    let mut names = plan.unplaced_services();
     names.retain(|name| plan.project.services[*name].is_switched_on);
     (!names.is_empty()).then(|| {
         Problem::warning("compose", format!("no host runs {}", names.join(", ")))
@@ -61,7 +61,7 @@ pub fn unplaced_profile_services_warning(plan: &Plan<'_>) -> Option<Problem> {
 /// mistake. That is the case if the last deploy did not assign the service to this host, and
 /// another host runs the service and has its data. A stand-in may replace such a container without
 /// `--force`.
-pub fn is_unplanned_stateful_container(plan: &Plan<'_>, container: &LocalContainer) -> bool {
+pub fn is_stateful_duplicate(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     let (name, previous) = (&container.service, &plan.previous);
     let has_home = || {
         let mut others = plan.remote_instances(name);
@@ -76,11 +76,8 @@ pub fn is_unplanned_stateful_container(plan: &Plan<'_>, container: &LocalContain
 }
 
 /// Warns that Compose started a second container of a stateful service (see
-/// [`is_unplanned_stateful_container`]), and says where the data that it wrote stays.
-pub fn duplicate_stateful_container_warning(
-    plan: &Plan<'_>,
-    container: &LocalContainer,
-) -> Problem {
+/// [`is_stateful_duplicate`]), and says where the data that it wrote stays.
+pub fn duplicate_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
     let name = &container.service;
     let anonymous = container.anonymous_volume.as_ref();
     let anonymous = anonymous.map(|id| format!("the anonymous volume {id}"));
@@ -105,7 +102,7 @@ pub fn duplicate_stateful_container_warning(
 
 /// Whether the user's own `docker compose up` reads the override file. `as_loaded` is the project
 /// as that command sees it, and `intended` is the project with the override file applied.
-pub fn compose_reads_override_file(as_loaded: &Project, intended: &Project) -> bool {
+pub fn compose_reads_override(as_loaded: &Project, intended: &Project) -> bool {
     fn service_name_and_stand_in_labels(service: &ComposeService) -> [Option<&str>; 2] {
         [
             service.label(SERVICE_NAME_LABEL),
@@ -123,10 +120,7 @@ pub fn compose_reads_override_file(as_loaded: &Project, intended: &Project) -> b
 /// Returns the stateful services that plain `docker compose up` would start although they should
 /// not run here: the cluster would not know them, or they would run alongside another host's
 /// instance. `as_loaded` is the project as that command sees it.
-pub fn stateful_services_started_by_mistake<'a>(
-    plan: &Plan<'_>,
-    as_loaded: &'a Project,
-) -> Vec<&'a str> {
+pub fn stray_stateful_services<'a>(plan: &Plan<'_>, as_loaded: &'a Project) -> Vec<&'a str> {
     let is_unplanned = |name: &str, service: &ComposeService| {
         let planned = plan.project.services.get(name);
         let is_started =
@@ -149,7 +143,7 @@ pub fn stateful_services_started_by_mistake<'a>(
 
 /// Whether the user passes the override file to Compose explicitly, judging by the newest
 /// container.
-pub fn user_passes_override_file(
+pub fn user_passes_override(
     target: &OverrideFile,
     files: &ComposeFiles,
     previous: &Placement,
@@ -182,7 +176,7 @@ pub fn user_passes_override_file(
 
 /// Warns if no host runs some services, but a project with another name and the same services is
 /// running. It may be this project under a different name.
-pub fn same_services_other_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
+pub fn similar_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
     let project = plan.project;
     if project.has_explicit_name {
         return Vec::new();
@@ -205,23 +199,17 @@ pub fn same_services_other_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
         if !is_wanted || plan.runs_elsewhere(name) || plan.remote_host_with_data(name).is_some() {
             continue;
         }
-        let qualified = project.cluster_wide_service_name(name);
+        let qualified = project.cluster_wide_name(name);
         let mut instances = plan.cluster.instances.iter();
         let other = instances.find(|other| {
             let announced = other.project.iter().flat_map(|part| &part.services);
             let announced = announced.map(String::as_str);
             !other.is_removed_by_live_host()
                 && other.hostname != plan.cluster.hostname
-                && routes::may_be_same_compose_service(
-                    &qualified,
-                    &services,
-                    &other.name,
-                    announced,
-                )
+                && routes::may_be_same_service(&qualified, &services, &other.name, announced)
         });
-        let warning = other.map(|other| {
-            routes::runs_under_other_project_problem(&qualified, &other.name, &other.hostname)
-        });
+        let warning = other
+            .map(|other| routes::other_project_problem(&qualified, &other.name, &other.hostname));
         if let Some(warning) = warning
             && !warnings
                 .iter()

@@ -25,7 +25,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The newest container of a service, unless that is a stand-in.
-    pub fn newest_non_stand_in_container(&self, name: &str) -> Option<&'a LocalContainer> {
+    pub fn newest_real_container(&self, name: &str) -> Option<&'a LocalContainer> {
         self.newest_container(name).filter(|own| !own.is_stand_in)
     }
 
@@ -38,14 +38,14 @@ impl<'a> Plan<'a> {
     }
 
     /// The container that last ran a service on this host, even if it has been removed.
-    pub fn current_or_removed_container(&self, name: &str) -> Option<&LocalContainer> {
-        self.newest_non_stand_in_container(name)
+    pub fn last_container(&self, name: &str) -> Option<&LocalContainer> {
+        self.newest_real_container(name)
             .or_else(|| self.container_saved_by_down(name))
     }
 
     /// The containers whose restart policy `sidecar down` has suspended, and that run after this
     /// plan. Each comes with its original policy.
-    pub fn restart_policies_to_restore(&self) -> Vec<(&'a LocalContainer, RestartPolicy)> {
+    pub fn policies_to_restore(&self) -> Vec<(&'a LocalContainer, RestartPolicy)> {
         let mut resumed = Vec::new();
         for name in &self.local {
             let policy = self.project.services[*name].restart_policy();
@@ -97,7 +97,7 @@ impl<'a> Plan<'a> {
 
     /// Classifies the data of a service's current container. A service that keeps no container on
     /// this host counts as stateless.
-    pub(crate) fn container_data_persistence(&self, name: &str) -> DataPersistence {
+    pub(crate) fn container_persistence(&self, name: &str) -> DataPersistence {
         match self.newest_container(name) {
             Some(container) if !container.is_stand_in && self.runs_here(name) => {
                 self.project.services[name].data_persistence(container.anonymous_volume.is_some())
@@ -106,7 +106,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub(crate) fn infer_ports_and_worker_roles(&mut self) {
+    pub(crate) fn infer_ports_and_workers(&mut self) {
         for name in &self.local | &self.tools {
             let guesses = match self
                 .container_kept_by_plan(name)
@@ -115,7 +115,7 @@ impl<'a> Plan<'a> {
                 Some(kept) => kept.clone(),
                 None => InferredServiceSettings {
                     ports: self.formatted_undeclared_ports(name),
-                    is_worker: self.project.is_worker_without_healthcheck(name),
+                    is_worker: self.project.is_unchecked_worker(name),
                 },
             };
             // A worker gets a label that makes the agent always consider it healthy. So stop

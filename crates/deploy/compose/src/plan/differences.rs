@@ -35,10 +35,10 @@ const BYPASS_STAND_IN_ADVICE: &str =
 
 pub fn multi_host_caveats(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::from_iter(ip_allow_list_note(plan));
-    notes.extend(clustered_service_source_ip_note(plan));
+    notes.extend(clustered_service_note(plan));
     for name in plan
         .service_names()
-        .filter(|name| plan.is_part_of_running_project(name))
+        .filter(|name| plan.is_in_running_project(name))
     {
         notes.extend(passive_ftp_note(plan, name));
         notes.extend(host_network_note(plan, name));
@@ -66,15 +66,12 @@ pub fn trusted_proxy_hostname_note(plan: &Plan<'_>, name: &str) -> Option<String
                 .host_names(proxy)
                 .iter()
                 .any(|host| words.contains(host));
-            if is_trusted
-                && !(plan.is_called_without_stand_in(name)
-                    && plan.is_called_without_stand_in(proxy))
-            {
+            if is_trusted && !(plan.is_called_directly(name) && plan.is_called_directly(proxy)) {
                 return Some(format!(
                     "{name} trusts {proxy} by name in {variable}, but connections through sidecar \
                      come from another address, so {name} will not see the visitors' addresses. \
                      Run both on one host, and {}.",
-                    plan.fix_advice_wording().how_to_enable_direct_calls()
+                    plan.fix_advice_wording().how_to_call_directly()
                 ));
             }
         }
@@ -89,8 +86,8 @@ fn ip_allow_list_note(plan: &Plan<'_>) -> Option<String> {
     let mut callers = Vec::new();
     for (name, service) in &project.services {
         let is_served_here =
-            |callee| plan.local.contains(callee) && !plan.is_called_without_stand_in(callee);
-        if plan.is_part_of_running_project(name)
+            |callee| plan.local.contains(callee) && !plan.is_called_directly(callee);
+        if plan.is_in_running_project(name)
             && service
                 .networks
                 .values()
@@ -113,14 +110,14 @@ fn ip_allow_list_note(plan: &Plan<'_>) -> Option<String> {
 /// a cluster may identify each other by the source address of a connection, and a stand-in changes
 /// that address. Services with locally built images are skipped, because they run the user's own
 /// code.
-fn clustered_service_source_ip_note(plan: &Plan<'_>) -> Option<String> {
+fn clustered_service_note(plan: &Plan<'_>) -> Option<String> {
     let project = plan.project;
     let mut members = BTreeSet::new();
     for (name, service) in &project.services {
         if service.image.is_none()
             || service.build.is_some()
             || project.is_job(name)
-            || !plan.is_part_of_running_project(name)
+            || !plan.is_in_running_project(name)
         {
             continue;
         }
@@ -130,7 +127,7 @@ fn clustered_service_source_ip_note(plan: &Plan<'_>) -> Option<String> {
                 && project
                     .host_names(callee)
                     .iter()
-                    .any(|host| lists_host_as_cluster_peer(service, host))
+                    .any(|host| lists_as_cluster_peer(service, host))
             {
                 members.extend([name.as_str(), callee]);
             }
@@ -151,7 +148,7 @@ fn clustered_service_source_ip_note(plan: &Plan<'_>) -> Option<String> {
 
 /// Whether a service names `host` in a clustering setting. Other mentions do not count, because a
 /// worker often refers to the server whose image it shares without being its peer.
-fn lists_host_as_cluster_peer(service: &ComposeService, host: &str) -> bool {
+fn lists_as_cluster_peer(service: &ComposeService, host: &str) -> bool {
     let variables = service
         .environment
         .iter()
@@ -170,7 +167,7 @@ fn lists_host_as_cluster_peer(service: &ComposeService, host: &str) -> bool {
 fn is_behind_stand_in(plan: &Plan<'_>, name: &str) -> bool {
     let has_stand_in =
         plan.adjacent_stand_ins.contains(name) || plan.placement.stand_ins.contains_key(name);
-    has_stand_in && !plan.is_called_without_stand_in(name)
+    has_stand_in && !plan.is_called_directly(name)
 }
 
 fn passive_ftp_note(plan: &Plan<'_>, name: &str) -> Option<String> {

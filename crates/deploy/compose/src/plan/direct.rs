@@ -9,7 +9,7 @@ use crate::plan::Plan;
 
 impl Plan<'_> {
     /// Whether a service runs on this host with the label `SidecarDirect`.
-    pub(crate) fn is_local_with_sidecar_direct_label(&self, name: &str) -> bool {
+    pub(crate) fn is_local_and_direct(&self, name: &str) -> bool {
         self.local.contains(name) && self.project.services[name].has_sidecar_direct_label()
     }
 

@@ -1,7 +1,7 @@
 //! The hosts that have the data of a service, as far as the cluster knows. Does no I/O.
 
 use api_types::{Home, Instance};
-use discovery::docker::{inventory::HostProjectServicesAndVolumes, placement::StatefulService};
+use discovery::docker::{inventory::HostInventory, placement::StatefulService};
 
 use super::Plan;
 use crate::project::{MountSource, mount::DataPersistence, servers::RemovedService};
@@ -40,7 +40,7 @@ impl<'a> Plan<'a> {
     /// Returns the instances on other hosts that have their own copy of the service's data. Returns
     /// none if this host is the home (the holder of the current data). Without a recorded home, the
     /// oldest instance's host counts as the home.
-    pub fn remote_instances_with_own_data_copy(&self, name: &str) -> Vec<&'a Instance> {
+    pub fn remote_data_copies(&self, name: &str) -> Vec<&'a Instance> {
         if self.cluster.is_guest {
             return Vec::new();
         }
@@ -56,7 +56,7 @@ impl<'a> Plan<'a> {
         }
         let all = self
             .cluster
-            .instances_of(self.project.cluster_wide_service_name(name));
+            .instances_of(self.project.cluster_wide_name(name));
         let own = all.filter(|own| own.hostname == self.cluster.hostname && !own.is_tombstone());
         let oldest = own.map(|own| (&own.created, &own.hostname)).min();
         let is_older =
@@ -80,8 +80,7 @@ impl<'a> Plan<'a> {
         // a stand-in's `data_host` may still name that host.
         let has_deleted = |host: &str| {
             let inventory = self.cluster.inventories.for_host(host);
-            inventory
-                .is_some_and(|inventory| !self.inventory_has_or_places_service(name, inventory))
+            inventory.is_some_and(|inventory| !self.inventory_claims_service(name, inventory))
         };
         let is_deleted =
             |record: &Instance| record.is_removed_by_live_host() && has_deleted(&record.hostname);
@@ -99,22 +98,18 @@ impl<'a> Plan<'a> {
 
     /// Whether another host's list of services and volumes shows that the host has data of this
     /// service, or is meant to run the service.
-    pub(crate) fn inventory_has_or_places_service(
-        &self,
-        name: &str,
-        inventory: &HostProjectServicesAndVolumes,
-    ) -> bool {
+    pub(crate) fn inventory_claims_service(&self, name: &str, inventory: &HostInventory) -> bool {
         inventory.chosen.iter().any(|chosen| chosen == name)
-            || self.find_data_entry_in_inventory(name, inventory).is_some()
+            || self.find_inventory_entry(name, inventory).is_some()
     }
 
     /// Looks up a service's data in another host's list of services and volumes. The entry may be
     /// under the service's current name, or under an earlier name that the Compose file no longer
     /// has.
-    pub(crate) fn find_data_entry_in_inventory(
+    pub(crate) fn find_inventory_entry(
         &self,
         name: &str,
-        inventory: &HostProjectServicesAndVolumes,
+        inventory: &HostInventory,
     ) -> Option<StatefulService> {
         let (project, service) = (self.project, &self.project.services[name]);
         let is_meant = |other: &&StatefulService| {
@@ -168,7 +163,7 @@ impl<'a> Plan<'a> {
 
     fn home_record(&self, name: &str) -> Option<&'a Home> {
         let homes = self.cluster.homes.as_ref()?;
-        homes.for_service(&self.project.cluster_wide_service_name(name))
+        homes.for_service(&self.project.cluster_wide_name(name))
     }
 }
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     plan::Plan,
-    project::targets::{hostname_link_target, network_alias_of_link_target, split_link},
+    project::targets::{hostname_link_target, link_target_alias, split_link},
 };
 
 /// What a hostname resolves to for one caller.
@@ -26,7 +26,7 @@ pub(crate) struct NameResolution<'a> {
 }
 
 /// Returns the hostnames under which `caller` can reach services other than jobs.
-pub(crate) fn resolve_hostnames_for_caller<'a>(
+pub(crate) fn hostnames_for_caller<'a>(
     plan: &Plan<'a>,
     caller: &'a str,
 ) -> BTreeMap<&'a str, NameResolution<'a>> {
@@ -41,7 +41,7 @@ pub(crate) fn resolve_hostnames_for_caller<'a>(
         }
     }
     let mut callees = BTreeSet::from_iter(project.callees(caller));
-    callees.retain(|callee| !plan.is_called_without_stand_in(callee));
+    callees.retain(|callee| !plan.is_called_directly(callee));
     for (name, NameResolution { services, target }) in &mut resolutions {
         *target = match services.first() {
             _ if !services.is_subset(&callees) => None,
@@ -69,8 +69,7 @@ pub(crate) fn resolve_hostnames_for_caller<'a>(
 
 /// The `external_links` of a local service or tool.
 pub(crate) fn external_links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String> {
-    let link =
-        |name: &str, target: &str| format!("{}:{name}", network_alias_of_link_target(target));
+    let link = |name: &str, target: &str| format!("{}:{name}", link_target_alias(target));
     if let Some(container) = plan.container_kept_by_plan(caller) {
         return container
             .links
@@ -78,7 +77,7 @@ pub(crate) fn external_links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String
             .map(|(name, target)| link(name, target))
             .collect();
     }
-    let resolutions = resolve_hostnames_for_caller(plan, caller).into_iter();
+    let resolutions = hostnames_for_caller(plan, caller).into_iter();
     resolutions
         .filter_map(|(name, resolution)| Some(link(name, &resolution.target?)))
         .collect()
@@ -87,7 +86,7 @@ pub(crate) fn external_links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String
 /// Returns the network aliases in `network` that other containers' links use to reach the service
 /// `name`.
 pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<String> {
-    let mut aliases = vec![network_alias_of_link_target(name)];
+    let mut aliases = vec![link_target_alias(name)];
     if stand_in_has_hostname_aliases(plan, name) {
         let names = plan
             .project
@@ -95,7 +94,7 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
         aliases.extend(
             names
                 .into_iter()
-                .map(|name| network_alias_of_link_target(&hostname_link_target(name))),
+                .map(|name| link_target_alias(&hostname_link_target(name))),
         );
     }
     aliases
@@ -104,7 +103,7 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
 /// Whether links to a remote service point to the stand-in that replaces the service, rather than
 /// to an extra stand-in with a name of its own. That is the case on a guest. It is also the case
 /// for a stand-in from version 0.4.0, whose address callers may have cached.
-pub(crate) fn links_target_remote_service_stand_in(plan: &Plan<'_>, name: &str) -> bool {
+pub(crate) fn links_to_remote_stand_in(plan: &Plan<'_>, name: &str) -> bool {
     let has_target = plan
         .container_kept_by_plan(name)
         .is_some_and(|container| container.targets.contains(name));
@@ -116,8 +115,8 @@ pub(crate) fn links_target_remote_service_stand_in(plan: &Plan<'_>, name: &str) 
 /// file.
 pub(crate) fn stand_in_name_for_links(plan: &Plan<'_>, name: &str) -> Option<String> {
     match plan.adjacent_stand_ins.contains(name) {
-        true => Some(plan.stand_in_beside_service_name(name)),
-        false => links_target_remote_service_stand_in(plan, name).then(|| name.to_owned()),
+        true => Some(plan.extra_stand_in_name(name)),
+        false => links_to_remote_stand_in(plan, name).then(|| name.to_owned()),
     }
 }
 
@@ -125,7 +124,7 @@ pub(crate) fn stand_in_name_for_links(plan: &Plan<'_>, name: &str) -> Option<Str
 /// version 0.4.0 lacks them, and is not recreated just to add them.
 fn stand_in_has_hostname_aliases(plan: &Plan<'_>, name: &str) -> bool {
     let container = match plan.adjacent_stand_ins.contains(name) {
-        true => plan.container_kept_by_plan(&plan.stand_in_beside_service_name(name)),
+        true => plan.container_kept_by_plan(&plan.extra_stand_in_name(name)),
         false => plan.container_kept_by_plan(name),
     };
     container.is_none_or(|container| container.targets.contains(&hostname_link_target(name)))

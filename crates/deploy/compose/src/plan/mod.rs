@@ -25,12 +25,12 @@ pub(crate) mod profiles;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_types::{AgentStatus, Homes, Instance, Mode, ProjectContainersAndVolumesByHost};
-use discovery::docker::inventory::HostProjectServicesAndVolumes;
+use api_types::{AgentStatus, Homes, Instance, Mode, ProjectInventory};
+use discovery::docker::inventory::HostInventory;
 use docker::DaemonVariant;
 use problem::Problem;
 
-use self::links::links_target_remote_service_stand_in;
+use self::links::links_to_remote_stand_in;
 pub use self::placement::{PersistedStandInSettings, Placement};
 use crate::{
     options::DeployStage,
@@ -40,7 +40,7 @@ use crate::{
 
 /// Maximum total length of the names in [`Placement::announced`]. The list is kept short because
 /// every catalog record of the project includes it.
-const ANNOUNCED_SERVICE_LIST_BYTES_MAX: usize = 256;
+const ANNOUNCED_BYTES_MAX: usize = 256;
 
 /// The cluster, as this host's agent knows it.
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ pub struct ClusterFacts {
     /// Whether the agent supports job locks.
     pub has_locks: bool,
     /// The kind of daemon on this host.
-    pub engine: DaemonVariant,
+    pub daemon: DaemonVariant,
     pub status: AgentStatus,
     pub instances: Vec<Instance>,
     /// The recorded homes (which host holds each stateful service's data), or `None` if the agent
@@ -61,7 +61,7 @@ pub struct ClusterFacts {
     pub older_agents: Option<Problem>,
     /// Each host's list of this project's services and data. Fetched only if a service moves to
     /// this host, or may have exited on another.
-    pub inventories: ProjectContainersAndVolumesByHost,
+    pub inventories: ProjectInventory,
 }
 
 impl ClusterFacts {
@@ -70,9 +70,7 @@ impl ClusterFacts {
         self.instances.iter().filter(move |one| one.name == service)
     }
 
-    pub(crate) fn other_hosts_data_inventories(
-        &self,
-    ) -> impl Iterator<Item = &HostProjectServicesAndVolumes> {
+    pub(crate) fn remote_inventories(&self) -> impl Iterator<Item = &HostInventory> {
         let all = self.inventories.hosts.iter();
         all.filter(|other| other.host != self.hostname)
     }
@@ -103,13 +101,13 @@ pub struct Plan<'a> {
     /// connect to them.
     pub(crate) adjacent_stand_ins: BTreeSet<&'a str>,
     /// Services whose containers `up` recreates, each with the reason if sidecar is the cause.
-    pub recreated: BTreeMap<&'a str, Option<StaleContainerSettingsProblem>>,
+    pub recreated: BTreeMap<&'a str, Option<StaleSettingsProblem>>,
     /// Compose's config hash of each service, computed on the assumption that every existing
     /// container keeps its links and inferred settings.
     pub(crate) hashes: BTreeMap<String, String>,
     /// The problems that remain because a service's container keeps its outdated settings, each
     /// with the service's name.
-    pub stale_settings_issues: Vec<(&'a str, StaleContainerSettingsProblem)>,
+    pub stale_settings_issues: Vec<(&'a str, StaleSettingsProblem)>,
     pub placement: Placement,
     /// The previous placement; empty on the first run.
     pub previous: Placement,
@@ -122,7 +120,7 @@ pub struct Plan<'a> {
 
 /// A problem that a container has if it keeps its current settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StaleContainerSettingsProblem {
+pub enum StaleSettingsProblem {
     /// This hostname resolves to the wrong service, or not at all.
     WrongLink(String),
     /// This called service gets a new IP address. The container may have cached the old address,
@@ -174,10 +172,10 @@ impl<'a> Plan<'a> {
             arriving: names().filter(is_arriving).collect(),
             local: match cluster.is_guest {
                 true => chosen.collect(),
-                false => services_and_their_required_jobs(project, chosen.collect()),
+                false => with_required_jobs(project, chosen.collect()),
             },
             containers,
-            removed_containers: previous.saved_containers_missing_from(containers),
+            removed_containers: previous.saved_missing_from(containers),
             records: known_data_mount_records(Some(&previous), containers),
             tools: BTreeSet::new(),
             remote_tools: BTreeMap::new(),
@@ -190,7 +188,7 @@ impl<'a> Plan<'a> {
             placement: Placement {
                 project: project.name.clone(),
                 services,
-                announced: service_names_to_announce(project, &previous),
+                announced: names_to_announce(project, &previous),
                 ..Placement::default()
             },
             previous,
@@ -200,26 +198,25 @@ impl<'a> Plan<'a> {
             if plan.local.contains(name) && plan.previous.copies.contains(name) {
                 plan.placement.copies.insert(name.to_owned());
             }
-            if plan.is_local_with_sidecar_direct_label(name) || plan.previous.direct.contains(name)
-            {
+            if plan.is_local_and_direct(name) || plan.previous.direct.contains(name) {
                 plan.placement.direct.insert(name.to_owned());
             }
             if !plan.runs_here(name)
                 && !plan.remote_tools.contains_key(name)
-                && plan.service_that_took_hostname(name).is_none()
+                && plan.hostname_successor(name).is_none()
                 && let Some(stand_in) = plan.plan_stand_in(name)
             {
                 plan.placement.stand_ins.insert(name.to_owned(), stand_in);
             }
         }
         plan.plan_adjacent_stand_ins();
-        plan.infer_ports_and_worker_roles();
+        plan.infer_ports_and_workers();
         plan
     }
 
     /// Sets the proxy mode `http` for services that move to this host and have that mode on all
     /// other hosts, so that a move does not change the mode.
-    pub fn inherit_http_mode_from_other_hosts(&mut self) {
+    pub fn inherit_http_mode(&mut self) {
         for name in &self.local {
             let mut others = self.remote_instances(name).peekable();
             let is_http = others.peek().is_some() && others.all(|other| other.mode == Mode::Http);
@@ -239,13 +236,13 @@ impl<'a> Plan<'a> {
                 self.local.contains(name) || self.placement.stand_ins.contains_key(name);
             // A `SidecarDirect` service keeps an existing stand-in, because links may still point
             // to it: a stateful caller may keep its link, and a rollback may restore an old caller.
-            let may_be_linked = !self.is_local_with_sidecar_direct_label(name)
+            let may_be_linked = !self.is_local_and_direct(name)
                 || self
-                    .newest_container(&self.stand_in_beside_service_name(name))
+                    .newest_container(&self.extra_stand_in_name(name))
                     .is_some();
             if has_container
                 && may_be_linked
-                && !links_target_remote_service_stand_in(self, name)
+                && !links_to_remote_stand_in(self, name)
                 && self.has_caller(name)
             {
                 self.adjacent_stand_ins.insert(name);
@@ -264,22 +261,21 @@ impl<'a> Plan<'a> {
 
     /// Returns the services whose outgoing calls need stand-ins on this host: local services,
     /// one-off tools, and services that are about to move here.
-    fn services_calling_via_stand_ins(&self) -> impl Iterator<Item = &'a str> {
+    fn stand_in_callers(&self) -> impl Iterator<Item = &'a str> {
         self.local.union(&self.tools).chain(&self.arriving).copied()
     }
 
-    /// Whether any service in [`Plan::services_calling_via_stand_ins`] can call this service.
+    /// Whether any service in [`Plan::stand_in_callers`] can call this service.
     fn has_caller(&self, name: &str) -> bool {
         let mut callees = self
-            .services_calling_via_stand_ins()
+            .stand_in_callers()
             .flat_map(|caller| self.project.callees(caller));
         callees.any(|callee| callee == name)
     }
 
     /// Whether the callers of a service reach it without a stand-in.
-    pub fn is_called_without_stand_in(&self, name: &str) -> bool {
-        self.is_local_with_sidecar_direct_label(name)
-            || (self.cluster.is_guest && self.local.contains(name))
+    pub fn is_called_directly(&self, name: &str) -> bool {
+        self.is_local_and_direct(name) || (self.cluster.is_guest && self.local.contains(name))
     }
 
     /// Whether this host is a guest and skips the job `name`, although a local service depends on
@@ -296,7 +292,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns the name of the extra stand-in through which local callers reach a service.
-    pub fn stand_in_beside_service_name(&self, name: &str) -> String {
+    pub fn extra_stand_in_name(&self, name: &str) -> String {
         self.helper_service_name(name, "stand-in")
     }
 
@@ -334,7 +330,7 @@ impl<'a> Plan<'a> {
     /// Whether a service starts even if its profiles are inactive: the user chose it, or a local
     /// service that starts requires it. An optional job in an inactive profile counts as local, but
     /// does not start.
-    pub fn starts_regardless_of_profile(&self, name: &str) -> bool {
+    pub fn starts_despite_profile(&self, name: &str) -> bool {
         let services = &self.project.services;
         let dependants = |name| {
             let requires = move |local: &&str| {
@@ -351,7 +347,7 @@ impl<'a> Plan<'a> {
 
     /// Returns the project's services that no host runs, for example one that was just added to the
     /// Compose file.
-    pub fn services_running_on_no_host(&self) -> Vec<&'a str> {
+    pub fn unplaced_services(&self) -> Vec<&'a str> {
         let names = self.project.services.keys();
         let is_unplaced = |name: &&'a str| {
             let service = &self.project.services[*name];
@@ -359,7 +355,7 @@ impl<'a> Plan<'a> {
                 && !self.project.is_job(name)
                 && !self.cluster.is_guest;
             is_visible
-                && self.is_part_of_running_project(name)
+                && self.is_in_running_project(name)
                 && service.replicas() > 0
                 && !self.runs_here(name)
                 && !self.runs_elsewhere(name)
@@ -371,7 +367,7 @@ impl<'a> Plan<'a> {
     /// Whether the service is placed on another host and may have exited there, leaving no
     /// instance.
     fn may_have_finished_elsewhere(&self, name: &str) -> bool {
-        let others = self.cluster.other_hosts_data_inventories();
+        let others = self.cluster.remote_inventories();
         self.project.may_run_to_completion(name)
             && others
                 .flat_map(|other| &other.chosen)
@@ -386,7 +382,7 @@ impl<'a> Plan<'a> {
         let host = &self.cluster.hostname;
         let all = self
             .cluster
-            .instances_of(self.project.cluster_wide_service_name(name));
+            .instances_of(self.project.cluster_wide_name(name));
         all.filter(move |instance| instance.project.is_some() && instance.hostname != *host)
     }
 
@@ -409,7 +405,7 @@ impl<'a> Plan<'a> {
     fn plan_stand_in(&self, name: &'a str) -> Option<PersistedStandInSettings> {
         let (project, service) = (self.project, &self.project.services[name]);
         let is_dependency = self
-            .services_calling_via_stand_ins()
+            .stand_in_callers()
             .any(|caller| project.services[caller].depends_on.contains_key(name));
         // A host that runs none of the project's services gets stand-ins for all of them. However,
         // if its first service is about to move to it, the host only keeps the stand-ins that it
@@ -433,14 +429,14 @@ impl<'a> Plan<'a> {
         let mut stand_in = previous.cloned().unwrap_or_else(new);
         stand_in.data_host = self.remote_host_with_data(name).map(str::to_owned);
         stand_in.has_check |= is_dependency && (is_running || !service.has_no_replicas());
-        stand_in.is_active = self.is_part_of_running_project(name);
+        stand_in.is_active = self.is_in_running_project(name);
         if is_running
             && service.has_proxy_settings()
             && project.declared_and_implied_ports(name).is_empty()
         {
             let ports = self
                 .remote_instances(name)
-                .flat_map(Instance::private_ports_behind_stand_ins);
+                .flat_map(Instance::ports_behind_stand_ins);
             stand_in.image_ports = ports
                 .filter(|port| !port.observed)
                 .map(|port| format!("{}/{}", port.port, port.kind))
@@ -465,7 +461,7 @@ pub(crate) fn known_data_mount_records(
         .map(|previous| previous.records.clone())
         .unwrap_or_default();
     let removed = previous
-        .map(|previous| previous.saved_containers_missing_from(containers))
+        .map(|previous| previous.saved_missing_from(containers))
         .unwrap_or_default();
     for container in containers
         .iter()
@@ -481,10 +477,7 @@ pub(crate) fn known_data_mount_records(
 }
 
 /// Returns these services, and the jobs that they wait for.
-fn services_and_their_required_jobs<'a>(
-    project: &'a Project,
-    mut open: Vec<&'a str>,
-) -> BTreeSet<&'a str> {
+fn with_required_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a str> {
     let mut all = BTreeSet::new();
     while let Some(name) = open.pop() {
         if let Some(service) = project.services.get(name)
@@ -500,7 +493,7 @@ fn services_and_their_required_jobs<'a>(
 /// Returns the list of the project's service names that its containers announce to the cluster in a
 /// label. The previous list is kept as long as all its services exist, so that adding a service
 /// changes no container's label.
-fn service_names_to_announce(project: &Project, previous: &Placement) -> BTreeSet<String> {
+fn names_to_announce(project: &Project, previous: &Placement) -> BTreeSet<String> {
     let earlier = &previous.announced;
     if !earlier.is_empty()
         && earlier
@@ -512,7 +505,7 @@ fn service_names_to_announce(project: &Project, previous: &Placement) -> BTreeSe
     let (mut names, mut bytes) = (BTreeSet::new(), 0);
     for name in project.services.keys() {
         bytes += name.len() + 1;
-        if bytes <= ANNOUNCED_SERVICE_LIST_BYTES_MAX {
+        if bytes <= ANNOUNCED_BYTES_MAX {
             names.insert(name.clone());
         }
     }

@@ -121,7 +121,7 @@ pub(crate) struct InferredServiceSettings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) ports: Vec<String>,
     /// Whether the service looks like a background worker without a health check; see
-    /// `Project::is_worker_without_healthcheck`.
+    /// `Project::is_unchecked_worker`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_worker: bool,
 }
@@ -138,7 +138,7 @@ impl Placement {
 
     /// Returns the placement to store after `sidecar down --volumes`. It keeps only the services
     /// that still have data on this host.
-    pub fn retain_services_with_data(
+    pub fn retain_with_data(
         mut self,
         remaining: &[Volume],
         is_empty: fn(&MountSource) -> bool,
@@ -182,10 +182,7 @@ impl Placement {
 
     /// Returns the containers that `sidecar down` saved, for those services that have no container
     /// in `present`.
-    pub(crate) fn saved_containers_missing_from(
-        &self,
-        present: &[LocalContainer],
-    ) -> Vec<LocalContainer> {
+    pub(crate) fn saved_missing_from(&self, present: &[LocalContainer]) -> Vec<LocalContainer> {
         let is_removed = |saved: &&SavedContainerMetadata| {
             present.iter().all(|other| other.service != saved.service)
         };
@@ -202,20 +199,19 @@ impl Placement {
 
     /// Records that the user has overridden a check.
     pub fn record_check_overridden(&mut self, check: PreflightCheckId) {
-        self.overridden_sentences
-            .extend(check.v0_4_forced_check_sentence());
+        self.overridden_sentences.extend(check.legacy_sentence());
         self.overridden.insert(check);
     }
 
     pub fn was_failed_check_forced(&self, check: &PreflightCheckId) -> bool {
-        let sentence = check.v0_4_forced_check_sentence();
+        let sentence = check.legacy_sentence();
         self.overridden.contains(check)
             || sentence.is_some_and(|sentence| self.overridden_sentences.contains(&sentence))
     }
 
     /// Warns if the Compose files differ from the previous run's. A forgotten `-f` would replace
     /// production settings with development ones.
-    pub fn changed_compose_files_warning(&self, files: &[String]) -> Option<Problem> {
+    pub fn changed_files_warning(&self, files: &[String]) -> Option<Problem> {
         (!self.files.is_empty() && self.files != files).then(|| {
             Problem::warning(
                 "compose",

@@ -17,16 +17,15 @@ use crate::{plan::Plan, rules::order::reachable_from};
 impl<'a> Plan<'a> {
     /// Whether a service counts as part of the running project. A service in a Compose profile does
     /// not always count, since the user may never enable that profile.
-    pub fn is_part_of_running_project(&self, name: &str) -> bool {
+    pub fn is_in_running_project(&self, name: &str) -> bool {
         self.is_enabled_or_runs_elsewhere(name)
-            || (self.was_part_of_running_project(name)
-                && self.service_that_took_hostname(name).is_none())
+            || (self.was_in_running_project(name) && self.hostname_successor(name).is_none())
     }
 
     /// Returns the service that took over one of this service's hostnames, as after switching from
     /// the profile `cpu` to `gpu`. A stand-in for the old service would get half of the calls.
-    pub fn service_that_took_hostname(&self, name: &str) -> Option<&'a str> {
-        if self.is_enabled_or_runs_elsewhere(name) || !self.was_part_of_running_project(name) {
+    pub fn hostname_successor(&self, name: &str) -> Option<&'a str> {
+        if self.is_enabled_or_runs_elsewhere(name) || !self.was_in_running_project(name) {
             return None;
         }
         let (project, names) = (self.project, self.project.host_names(name));
@@ -72,24 +71,21 @@ impl<'a> Plan<'a> {
             .map(|instance| &*instance.hostname)
             .min();
         match self.remote_host_with_data(needed).or(running) {
-            Some(host) => format!(
-                "{}, such as {host}",
-                project.cluster_wide_service_name(needed)
-            ),
-            None => project.cluster_wide_service_name(needed),
+            Some(host) => format!("{}, such as {host}", project.cluster_wide_name(needed)),
+            None => project.cluster_wide_name(needed),
         }
     }
 
     fn is_enabled_or_runs_elsewhere(&self, name: &str) -> bool {
         let service = &self.project.services[name];
         service.is_enabled_by_profiles()
-            || self.starts_regardless_of_profile(name)
+            || self.starts_despite_profile(name)
             || self.runs_elsewhere(name)
     }
 
     /// Whether a service counted as part of the running project before this deploy. Such a service
     /// keeps that status, because Compose replaces only the containers of active services.
-    fn was_part_of_running_project(&self, name: &str) -> bool {
+    fn was_in_running_project(&self, name: &str) -> bool {
         let stand_in = self.previous.stand_ins.get(name);
         // A running container with network aliases for links does not count. Sidecar also gives
         // those aliases to services that are only meant for `docker compose run`.
@@ -116,10 +112,10 @@ impl<'a> Plan<'a> {
             };
             !self.local.contains(name)
                 && !self.is_enabled_or_runs_elsewhere(name)
-                && !self.was_part_of_running_project(name)
+                && !self.was_in_running_project(name)
                 && project.declared_and_implied_ports(name).is_empty()
                 && !is_server()
-                && !self.is_used_as_address_by_others(name)
+                && !self.is_addressed_by_others(name)
         });
         let depends_on = |name: &str| project.services[name].depends_on.keys().map(String::as_str);
         let servers = self
@@ -136,7 +132,7 @@ impl<'a> Plan<'a> {
     /// Whether another service's settings contain this service's address. Always false for a
     /// service that already has a real container here. Such a service must remain a one-off command
     /// on this host, because there may be no other host that runs it.
-    fn is_used_as_address_by_others(&self, name: &str) -> bool {
+    fn is_addressed_by_others(&self, name: &str) -> bool {
         let (project, hosts) = (self.project, self.project.host_names(name));
         let mut others = project.callees(name).map(|other| &project.services[other]);
         self.newest_container(name)
@@ -160,10 +156,10 @@ impl<'a> Plan<'a> {
             let is_required = project.services[name]
                 .required_dependencies()
                 .any(|required| required == *other);
-            let may_own_files = self.is_part_of_running_project(other)
+            let may_own_files = self.is_in_running_project(other)
                 || (has_other_volume && !commands.contains(other));
-            (is_required && (project.is_job(other) || !self.is_part_of_running_project(other)))
-                || (may_own_files && !project.shared_mounts_and_namespaces(name, other).is_empty())
+            (is_required && (project.is_job(other) || !self.is_in_running_project(other)))
+                || (may_own_files && !project.shared_host_resources(name, other).is_empty())
         };
         let others = project.service_names();
         match others
@@ -189,8 +185,6 @@ impl<'a> Plan<'a> {
             .volumes
             .iter()
             .filter(|mount| mount.is_named_volume());
-        volumes.any(|volume| {
-            !local().any(|local| project.mounts_share_host_local_files(volume, local))
-        })
+        volumes.any(|volume| !local().any(|local| project.mounts_share_local_files(volume, local)))
     }
 }

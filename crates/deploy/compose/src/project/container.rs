@@ -14,8 +14,8 @@ use discovery::{
         compose::SERVICE_LABEL,
         placement::CONFIG_FILES_LABEL,
         project::{
-            BYPASSES_STAND_IN_LABEL, PROJECT_SERVICE_LIST_LABEL, SERVICE_NAME_LABEL,
-            STAND_IN_LABEL, STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE,
+            BYPASSES_STAND_IN_LABEL, SERVICE_LIST_LABEL, SERVICE_NAME_LABEL, STAND_IN_LABEL,
+            STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE,
         },
     },
     parse_bool,
@@ -32,7 +32,7 @@ use crate::project::{
 /// The longest time that Compose takes from creating a container to starting it. If a container's
 /// start time is later than that, it was restarted manually or by a reboot, which Docker's restart
 /// count does not show.
-const CREATE_TO_FIRST_START_TIME_MAX: Duration = Duration::from_secs(20);
+const FIRST_START_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// A container of the project on this host, running or not.
 #[derive(Debug, Clone, Default)]
@@ -137,7 +137,7 @@ impl LocalContainer {
             is_out_of_memory: state.exit_code != 0 && state.is_out_of_memory == Some(true),
             has_started_once: container.restart_count == 0
                 && parse_docker_time(&state.started_at)
-                    .is_some_and(|at| at.since(created) < CREATE_TO_FIRST_START_TIME_MAX),
+                    .is_some_and(|at| at.since(created) < FIRST_START_DELAY_MAX),
             restarts: container.restart_count,
             restart_policy: container.restart_policy(),
             health: state.health.status,
@@ -182,7 +182,7 @@ impl LocalContainer {
                 .find(|mount| mount.is_writable_non_temp_volume() && mount.is_anonymous())
                 .map(|mount| mount.name.clone()),
             has_labels: config.label(SERVICE_NAME_LABEL).is_some(),
-            announced: label(PROJECT_SERVICE_LIST_LABEL)
+            announced: label(SERVICE_LIST_LABEL)
                 .split_terminator(',')
                 .map(str::to_owned)
                 .collect(),
@@ -201,7 +201,7 @@ impl LocalContainer {
                 .collect(),
             targets: networks
                 .aliases()
-                .filter_map(|alias| targets::strip_stand_in_alias_suffix(alias, project))
+                .filter_map(|alias| targets::strip_alias_suffix(alias, project))
                 .collect(),
             addresses: networks.addresses().collect(),
             fixed_addresses,

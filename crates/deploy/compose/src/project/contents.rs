@@ -19,7 +19,7 @@ use crate::{
 
 /// Maximum number of files and directories that one scan reads. A volume with more entries is
 /// assumed to hold data.
-const SCANNED_DIRECTORY_ENTRIES_MAX: usize = 10_000;
+const SCANNED_ENTRIES_MAX: usize = 10_000;
 const TAR_BLOCK_BYTES: usize = 512;
 /// Extensions of the files that log rotation compresses.
 const ROTATED_LOG_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
@@ -28,7 +28,7 @@ const ROTATED_LOG_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
 /// write to a volume, so unlike in a project directory, a `.git` or `.env` counts as data.
 pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io::Result<bool> {
     let mut header = [0; TAR_BLOCK_BYTES];
-    for _ in 0..SCANNED_DIRECTORY_ENTRIES_MAX {
+    for _ in 0..SCANNED_ENTRIES_MAX {
         archive.read_exact(&mut header).await?;
         if header == [0; TAR_BLOCK_BYTES] {
             return Ok(false);
@@ -142,7 +142,7 @@ fn ends_with_newline(mut file: File) -> bool {
 }
 
 fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Result<()> {
-    for entry in sample_data_entries(root, SCANNED_DIRECTORY_ENTRIES_MAX) {
+    for entry in sample_data_entries(root, SCANNED_ENTRIES_MAX) {
         let (path, metadata) = entry?;
         if !metadata.is_dir() && (path != root || metadata.len() > 0) {
             visit(&path, &metadata);
@@ -163,7 +163,7 @@ pub fn resolve_symlinks(path: &Path) -> PathBuf {
 }
 
 /// Whether a mount source may hold data. A text file, a socket and a directory of scripts do not.
-pub(super) fn may_be_data_rather_than_config(path: &Path) -> bool {
+pub(super) fn may_hold_data(path: &Path) -> bool {
     match path.metadata() {
         Ok(metadata) if metadata.is_file() => {
             // A text file is configuration or a script. A database file is empty at first, and

@@ -7,7 +7,7 @@ use super::{ComposeService, MountRole, ServiceMount, contents::has_log_directory
 
 /// Files that describe or configure the host itself, such as its CA certificates. They are matched
 /// against the end of a mount's source path.
-const HOST_SYSTEM_FILE_SUFFIXES: [&str; 11] = [
+const SYSTEM_FILE_SUFFIXES: [&str; 11] = [
     "certs/ca-certificates.crt",
     "group",
     "hostname",
@@ -23,7 +23,7 @@ const HOST_SYSTEM_FILE_SUFFIXES: [&str; 11] = [
 
 /// Directories that belong to the host when mounted as a whole. Paths below them may belong to a
 /// project.
-const HOST_OWNED_TOP_DIRECTORIES: [&str; 10] = [
+const HOST_DIRECTORIES: [&str; 10] = [
     "/etc", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/tmp", "/var", "/var/lib",
 ];
 /// Directories that belong to the operating system or to Docker, together with everything below
@@ -55,11 +55,7 @@ impl ServiceMount {
 impl ComposeService {
     /// Whether `mount` exposes the host itself rather than project files. Certificates under `/etc`
     /// count as project files.
-    pub fn mount_exposes_host_system(
-        &self,
-        mount: &ServiceMount,
-        project_directory: &Path,
-    ) -> bool {
+    pub fn mount_exposes_host(&self, mount: &ServiceMount, project_directory: &Path) -> bool {
         let path = Path::new(&mount.source);
         let is_monitor = self
             .volumes
@@ -72,10 +68,8 @@ impl ComposeService {
             MountRole::System if !path.starts_with("/etc") => true,
             _ => {
                 (is_monitor && !path.is_file())
-                    || HOST_SYSTEM_FILE_SUFFIXES
-                        .iter()
-                        .any(|name| path.ends_with(name))
-                    || HOST_OWNED_TOP_DIRECTORIES
+                    || SYSTEM_FILE_SUFFIXES.iter().any(|name| path.ends_with(name))
+                    || HOST_DIRECTORIES
                         .iter()
                         .any(|directory| path == Path::new(directory))
                     || SYSTEM_DIRECTORY_TREES

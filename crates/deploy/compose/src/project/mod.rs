@@ -42,7 +42,7 @@ use self::{
 
 /// The label with a checksum of a service's secrets, configs and mounted files, as uploaded by
 /// `sidecar up`.
-pub(crate) const MOUNTED_FILES_CHECKSUM_LABEL: &str = "SidecarFiles";
+pub(crate) const FILES_CHECKSUM_LABEL: &str = "SidecarFiles";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -107,7 +107,7 @@ impl Project {
     }
 
     /// Returns the cluster-wide name of a service, even one that was removed from the project.
-    pub fn cluster_wide_service_name(&self, name: &str) -> String {
+    pub fn cluster_wide_name(&self, name: &str) -> String {
         format!(
             "{}/{name}",
             self.services
@@ -223,14 +223,14 @@ impl Project {
     /// Whether a service looks like a background worker and has no health check of its own. The
     /// agent's default check, which probes the ports that the image exposes, would fail for such a
     /// service.
-    pub fn is_worker_without_healthcheck(&self, name: &str) -> bool {
-        self.looks_like_worker_of_shared_image(name) && !self.services[name].has_health_check()
+    pub fn is_unchecked_worker(&self, name: &str) -> bool {
+        self.looks_like_worker(name) && !self.services[name].has_health_check()
     }
 
     /// Whether a service looks like a background worker: it shares its image with another service
     /// but overrides the command, and nothing calls it.
-    fn looks_like_worker_of_shared_image(&self, name: &str) -> bool {
-        self.shares_image_with_other_service(name)
+    fn looks_like_worker(&self, name: &str) -> bool {
+        self.shares_image(name)
             && !self.services[name].command.is_null()
             && !self.has_ports_or_dependents(name)
     }
@@ -243,13 +243,13 @@ impl Project {
             return false;
         };
         let mut others = self.services.keys().filter(|other| *other != name);
-        (self.shares_image_with_other_service(name) || !service.entrypoint.is_null())
+        (self.shares_image(name) || !service.entrypoint.is_null())
             && !self.has_ports_or_dependents(name)
             && !others.any(|other| self.mentions_hostname_of(other, name))
     }
 
     /// Whether another service has the same image or build. Jobs do not count.
-    fn shares_image_with_other_service(&self, name: &str) -> bool {
+    fn shares_image(&self, name: &str) -> bool {
         let service = &self.services[name];
         let mut others = self
             .services
@@ -285,7 +285,7 @@ impl Project {
             .services
             .get(owner)
             .and_then(|owner| owner.container_name.as_deref());
-        let joined = self.services[user].namespace_and_volume_providers();
+        let joined = self.services[user].joined_services();
         joined.filter_map(move |(key, joined)| {
             (joined == owner || Some(joined) == container_name).then_some(key)
         })
@@ -308,7 +308,7 @@ impl Project {
 
     /// Whether two services have the same image or Dockerfile. Tags and build arguments may differ,
     /// as those of a canary do.
-    pub(crate) fn have_same_image_or_dockerfile(&self, one: &str, other: &str) -> bool {
+    pub(crate) fn have_same_image(&self, one: &str, other: &str) -> bool {
         let image = |name: &str| image_repository(&self.image_name(name)).to_owned();
         let dockerfile = |name: &str| {
             let build = self.services[name].build.as_ref()?;
@@ -319,7 +319,7 @@ impl Project {
     }
 
     /// Names the mounts and namespaces that two services share, and that cannot span hosts.
-    pub fn shared_mounts_and_namespaces(&self, name: &str, other_name: &str) -> Vec<String> {
+    pub fn shared_host_resources(&self, name: &str, other_name: &str) -> Vec<String> {
         let (service, other) = (&self.services[name], &self.services[other_name]);
         let mut things = Vec::new();
         for (user, owner) in [(name, other_name), (other_name, name)] {
@@ -334,7 +334,7 @@ impl Project {
             if other
                 .volumes
                 .iter()
-                .any(|theirs| self.mounts_share_host_local_files(mount, theirs))
+                .any(|theirs| self.mounts_share_local_files(mount, theirs))
             {
                 things.push(mount.display_name());
             }
@@ -365,7 +365,7 @@ impl Project {
     pub fn has_volume_driver(&self, mount: &ServiceMount) -> bool {
         self.volumes
             .get(&mount.source)
-            .is_some_and(Volume::has_custom_driver_or_options)
+            .is_some_and(Volume::has_custom_storage)
     }
 
     /// The labels that Compose gives a volume of the project, as `NAME=VALUE`; none for any other
@@ -419,7 +419,7 @@ impl Project {
 
     /// Returns the external networks in which a service has a static IP address. Their subnets are
     /// not in the Compose file, so the caller has to ask Docker for them.
-    pub(crate) fn external_networks_with_static_addresses(&self) -> Vec<String> {
+    pub(crate) fn static_external_networks(&self) -> Vec<String> {
         self.networks
             .iter()
             .filter(|(name, network)| {
@@ -430,7 +430,7 @@ impl Project {
     }
 
     /// Whether two mounts share files on one host, but would see different files on separate hosts.
-    pub fn mounts_share_host_local_files(&self, one: &ServiceMount, other: &ServiceMount) -> bool {
+    pub fn mounts_share_local_files(&self, one: &ServiceMount, other: &ServiceMount) -> bool {
         if one.kind != other.kind
             || one.source.is_empty()
             || !(one.may_store_service_files() || other.may_store_service_files())

@@ -8,7 +8,7 @@ use docker::{is_for_logs_or_sockets, is_temporary_files_path};
 use serde::Deserialize;
 
 use crate::project::{
-    contents::{may_be_data_rather_than_config, resolve_symlinks},
+    contents::{may_hold_data, resolve_symlinks},
     sections::{Volumes, unescape_dollars},
     storage::{DataMountRecord, MountSource},
 };
@@ -34,7 +34,7 @@ impl MountRole {
     pub(crate) fn from_bind_source(path: &Path) -> Self {
         if is_system_path(path) {
             Self::System
-        } else if may_be_data_rather_than_config(path) {
+        } else if may_hold_data(path) {
             Self::Data
         } else {
             Self::Config

@@ -104,7 +104,7 @@ impl NetworkAttachment {
     }
 
     /// Whether there is a static address of the same IP family as `address`.
-    pub(crate) fn has_fixed_address_in_family(&self, address: IpAddr) -> bool {
+    pub(crate) fn has_fixed_ip_in_family(&self, address: IpAddr) -> bool {
         match address {
             IpAddr::V4(_) => self.ipv4_address.is_some(),
             IpAddr::V6(_) => self.ipv6_address.is_some(),
@@ -289,7 +289,7 @@ pub(crate) type Volumes = HashMap<String, Volume>;
 
 impl Volume {
     /// Whether a driver or driver options may store the volume's files outside Docker's directory.
-    pub(crate) fn has_custom_driver_or_options(&self) -> bool {
+    pub(crate) fn has_custom_storage(&self) -> bool {
         self.is_on_network_storage() || !self.driver_opts.file_system.is_empty()
     }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::{
     files::{MountInProjectDirectory, ProjectDirectory, relative_path},
-    project::{MOUNTED_FILES_CHECKSUM_LABEL, Project, sections::unescape_dollars},
+    project::{FILES_CHECKSUM_LABEL, Project, sections::unescape_dollars},
 };
 
 impl Project {
@@ -22,7 +22,7 @@ impl Project {
                 }
             }
         }
-        let mounts = self.mounts_in_project_directory(directory);
+        let mounts = self.project_mount_paths(directory);
         let contents = self.services.iter().map(|(name, service)| {
             // Compose copies these secrets and configs into a new container, but does not detect
             // changes to them.
@@ -32,7 +32,7 @@ impl Project {
                     None => grant["content"].as_str().map(str::to_owned),
                 }
             });
-            manifest.mounted_files_fingerprint(name, &mounts) + &copied.collect::<String>()
+            manifest.mounts_fingerprint(name, &mounts) + &copied.collect::<String>()
         });
         let contents: Vec<_> = contents.collect();
         for (service, contents) in self
@@ -46,12 +46,12 @@ impl Project {
             let checksum = format!("{:016x}", sys::fnv1a(contents.bytes()));
             service
                 .added_labels
-                .insert(MOUNTED_FILES_CHECKSUM_LABEL.to_owned(), checksum.into());
+                .insert(FILES_CHECKSUM_LABEL.to_owned(), checksum.into());
         }
     }
 
     /// The paths in the project directory that are mounted into containers.
-    pub fn mounts_in_project_directory(
+    pub fn project_mount_paths(
         &self,
         ProjectDirectory { root, record }: &ProjectDirectory,
     ) -> Vec<MountInProjectDirectory> {
@@ -81,7 +81,7 @@ impl Project {
                     .filter_map(|grant| read_only(grant["file"].as_str()?)),
             );
         }
-        record.manifest.add_symlink_resolved_mounts(&mut mounts);
+        record.manifest.add_resolved_mounts(&mut mounts);
         mounts
     }
 }

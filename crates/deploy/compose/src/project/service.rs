@@ -168,7 +168,7 @@ impl ComposeService {
 
     /// Returns this service's first data mount that lies inside a directory which `other` mounts as
     /// source code.
-    pub fn data_mount_inside_code_mount_of(&self, other: &Self) -> Option<&ServiceMount> {
+    pub fn data_mount_in_code_of(&self, other: &Self) -> Option<&ServiceMount> {
         self.volumes.iter().find(|inner| {
             let mut outer = other.volumes.iter();
             !inner.is_source && outer.any(|outer| outer.is_source && outer.contains(inner))
@@ -200,7 +200,7 @@ impl ComposeService {
 
     /// Returns the services whose namespaces or volumes this service joins, each with the Compose
     /// key that does so.
-    pub fn namespace_and_volume_providers(&self) -> impl Iterator<Item = (&'static str, &str)> {
+    pub fn joined_services(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let modes = [
             ("network_mode", &self.network_mode),
             ("pid", &self.pid),

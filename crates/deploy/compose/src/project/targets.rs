@@ -8,21 +8,18 @@ pub(crate) const PROJECT_NAME_PLACEHOLDER: &str = "${COMPOSE_PROJECT_NAME}";
 /// it points to, without the project suffix. Returns `None` for a user-defined link.
 pub(crate) fn parse_generated_link(link: &str, project: &str) -> Option<(String, String)> {
     let (alias, name) = split_link(link);
-    Some((
-        name.to_owned(),
-        strip_stand_in_alias_suffix(alias, project)?,
-    ))
+    Some((name.to_owned(), strip_alias_suffix(alias, project)?))
 }
 
 /// Strips the project suffix from a network alias that sidecar generated. Returns `None` for a
 /// user-defined alias.
-pub(crate) fn strip_stand_in_alias_suffix(alias: &str, project: &str) -> Option<String> {
+pub(crate) fn strip_alias_suffix(alias: &str, project: &str) -> Option<String> {
     alias
         .strip_suffix(&stand_in_alias_suffix(project))
         .map(str::to_owned)
 }
 
-pub(crate) fn network_alias_of_link_target(target: &str) -> String {
+pub(crate) fn link_target_alias(target: &str) -> String {
     target.to_owned() + &stand_in_alias_suffix(PROJECT_NAME_PLACEHOLDER)
 }
 

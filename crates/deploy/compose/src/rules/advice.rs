@@ -45,7 +45,7 @@ impl FixAdviceWording {
 
     /// Returns advice on how to make `host` run `service`.
     pub fn how_to_add_service(self, service: &str, host: &str) -> String {
-        self.pick_deploy_or_up_variant(
+        self.for_command(
             format!("add {service} to the arguments of this command on {host}"),
             format!("list {service} under {host} in sidecar.yaml"),
         )
@@ -53,7 +53,7 @@ impl FixAdviceWording {
 
     /// Returns advice on how to stop running `service` on `host`.
     pub fn how_to_remove_service(self, service: &str, host: &str) -> String {
-        self.pick_deploy_or_up_variant(
+        self.for_command(
             format!("leave {service} out of the arguments of this command"),
             format!("remove {service} from {host} in sidecar.yaml"),
         )
@@ -70,7 +70,7 @@ impl FixAdviceWording {
     /// Returns advice on how to move a service's data from a host that takes no part in this
     /// deploy.
     pub fn how_to_move_data(self, service: &str, from: &str, to: &str) -> String {
-        self.pick_deploy_or_up_variant(
+        self.for_command(
             format!(
                 "to move the data, stop {service} on {from} and copy all its volumes, even empty \
                  ones, to {to}"
@@ -85,7 +85,7 @@ impl FixAdviceWording {
 
     /// Returns advice on how to mark a service's data as disposable.
     pub fn how_to_mark_disposable(self, service: &str) -> String {
-        self.pick_deploy_or_up_variant(
+        self.for_command(
             format!("give {service} the label SidecarData=false"),
             format!("set `{service}: {{data: false}}` under `services` in sidecar.yaml"),
         )
@@ -93,7 +93,7 @@ impl FixAdviceWording {
 
     /// Like [`FixAdviceWording::how_to_mark_disposable`], for all services that share a mount.
     pub fn how_to_mark_sharers_disposable(self) -> &'static str {
-        self.pick_deploy_or_up_variant(
+        self.for_command(
             "give each service the label SidecarData=false",
             "set `data: false` for each under `services` in sidecar.yaml",
         )
@@ -101,8 +101,7 @@ impl FixAdviceWording {
 
     /// Returns advice on how to resolve a conflict with another project of the same name.
     pub fn how_to_rename_project(self) -> String {
-        let rename = self
-            .pick_deploy_or_up_variant("COMPOSE_PROJECT_NAME in .env", "`name` in sidecar.yaml");
+        let rename = self.for_command("COMPOSE_PROJECT_NAME in .env", "`name` in sidecar.yaml");
         format!(
             "rename your project with {rename}; if both are the same project, use the same \
              Compose file on all hosts"
@@ -112,15 +111,15 @@ impl FixAdviceWording {
     /// Returns the label or setting that keeps published ports open during a deploy, for use in
     /// advice.
     pub fn ingress_setting_hint(self) -> &'static str {
-        self.pick_deploy_or_up_variant(
+        self.for_command(
             "the label SidecarIngress=true",
             "`ingress: true` in sidecar.yaml",
         )
     }
 
     /// Returns the advice to let containers call some services directly, without a stand-in.
-    pub fn how_to_enable_direct_calls(self) -> &'static str {
-        self.pick_deploy_or_up_variant(
+    pub fn how_to_call_directly(self) -> &'static str {
+        self.for_command(
             "give each the label SidecarDirect=true",
             "set `direct: true` for each under `services` in sidecar.yaml",
         )
@@ -128,13 +127,13 @@ impl FixAdviceWording {
 
     /// Returns the flag or setting that makes the proxy treat a service as HTTP, for use in advice.
     pub fn how_to_enable_http_mode(self, service: &str) -> String {
-        self.pick_deploy_or_up_variant(
+        self.for_command(
             format!("`--http {service}`"),
             "`http: true` in sidecar.yaml".to_owned(),
         )
     }
 
-    fn pick_deploy_or_up_variant<T>(self, deploy: T, up: T) -> T {
+    fn for_command<T>(self, deploy: T, up: T) -> T {
         if self == Self::Deploy { deploy } else { up }
     }
 }

@@ -9,7 +9,7 @@ use crate::options::DeployOptions;
 
 /// Version 0.4.0 identifies an overridden check by a sentence that describes it. This is the
 /// maximum number of hosts or services that such a sentence lists.
-const LEGACY_SENTENCE_NAMES_MAX: usize = 8;
+const LEGACY_NAMES_MAX: usize = 8;
 
 /// A failed preflight check: a reason to refuse a plan, or to warn about it. It is serialised as a
 /// [`Problem`] with one additional key for `id`, which version 0.6.0 ignores.
@@ -146,9 +146,9 @@ impl PreflightCheckId {
 
     /// Returns the sentence by which version 0.4.0 identifies this check in its list of overridden
     /// checks, or `None` if that version lacks the check. Never reword these sentences.
-    pub fn v0_4_forced_check_sentence(&self) -> Option<String> {
-        let list = |names: &[String]| format_list_up_to(names, LEGACY_SENTENCE_NAMES_MAX);
-        let words = |names: &str| format_list_up_to(names.split(' '), LEGACY_SENTENCE_NAMES_MAX);
+    pub fn legacy_sentence(&self) -> Option<String> {
+        let list = |names: &[String]| format_list_up_to(names, LEGACY_NAMES_MAX);
+        let words = |names: &str| format_list_up_to(names.split(' '), LEGACY_NAMES_MAX);
         Some(match (self.code, &self.subjects[..]) {
             (PreflightCheckCode::NoGossipKey, []) => "the agent has no gossip key".to_owned(),
             (PreflightCheckCode::AgentNotReady, []) => {

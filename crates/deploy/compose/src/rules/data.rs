@@ -28,7 +28,7 @@ pub enum ServiceDataPresence {
 
 /// What one host reports about one service.
 #[derive(Debug, Default)]
-pub struct ServiceDataReportFromHost<'a> {
+pub struct HostDataReport<'a> {
     /// The host's display name in messages. `member` is its name in the cluster.
     pub display_name: &'a str,
     pub member: &'a str,
@@ -80,11 +80,11 @@ pub enum DataPlacementConflict {
 
 pub fn decide_data_placement(
     service: &str,
-    hosts: &[ServiceDataReportFromHost<'_>],
+    hosts: &[HostDataReport<'_>],
     copying: DataMoveMode,
     advice: FixAdviceWording,
 ) -> DataPlacementDecision {
-    let positions = |test: fn(&ServiceDataReportFromHost<'_>) -> bool| {
+    let positions = |test: fn(&HostDataReport<'_>) -> bool| {
         Vec::from_iter((0..hosts.len()).filter(|host| test(&hosts[*host])))
     };
     let holders = positions(|host| host.data == ServiceDataPresence::Here);
@@ -102,7 +102,7 @@ pub fn decide_data_placement(
     match (&holders[..], &targets[..]) {
         _ if copying == DataMoveMode::Planned => DataPlacementDecision::default(),
         ([], &[target]) => {
-            let unreached = check_data_host_is_included(service, hosts, &hosts[target], advice);
+            let unreached = check_data_host_included(service, hosts, &hosts[target], advice);
             report(unreached.into_iter().chain(risks).collect())
         }
         _ if hosts
@@ -133,7 +133,7 @@ pub fn decide_data_placement(
 }
 
 /// The error for an image whose variable, such as `PGDATA`, does not point to the existing data.
-pub fn data_path_variable_mismatch_error(
+pub fn data_path_mismatch_error(
     service: &str,
     variable: &str,
     old: &str,
@@ -161,10 +161,10 @@ pub fn data_path_variable_mismatch_error(
 
 /// Fails if the host that holds the service's data takes no part in this deploy. The host that
 /// would start the service cannot detect this itself if it has not joined the cluster yet.
-fn check_data_host_is_included(
+fn check_data_host_included(
     name: &str,
-    hosts: &[ServiceDataReportFromHost<'_>],
-    target: &ServiceDataReportFromHost<'_>,
+    hosts: &[HostDataReport<'_>],
+    target: &HostDataReport<'_>,
     advice: FixAdviceWording,
 ) -> Option<FailedCheck> {
     let home = hosts.iter().find_map(|host| host.home)?;

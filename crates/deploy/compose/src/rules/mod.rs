@@ -11,8 +11,6 @@ pub mod verification;
 pub use self::{
     advice::FixAdviceWording,
     check::{FailedCheck, PreflightCheckCode, PreflightCheckId},
-    data::{DataMoveMode, ServiceDataPresence, ServiceDataReportFromHost},
-    order::{
-        DependencyGraph, PendingServiceAction, ServiceDeployAction, UndeclaredCallDeployOrder,
-    },
+    data::{DataMoveMode, HostDataReport, ServiceDataPresence},
+    order::{DependencyGraph, PendingServiceAction, ServiceDeployAction, UndeclaredCallOrder},
 };

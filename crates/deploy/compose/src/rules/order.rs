@@ -29,7 +29,7 @@ pub struct PendingServiceAction<'a> {
 
 /// How the deploy order treats a call between services that `depends_on` does not declare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UndeclaredCallDeployOrder {
+pub enum UndeclaredCallOrder {
     /// Calls that `depends_on` does not declare only decide between services that could otherwise
     /// be deployed in either order. `sidecar deploy` uses this mode.
     Advisory,
@@ -49,7 +49,7 @@ pub struct DependencyGraph<'a> {
     mentions: Edges<'a>,
     /// The transitive closure of the edges in `requires` and `mentions` together.
     uses: Edges<'a>,
-    calls: UndeclaredCallDeployOrder,
+    calls: UndeclaredCallOrder,
 }
 
 /// Returns all nodes that are reachable from `start` through at least one edge.
@@ -80,7 +80,7 @@ impl<'a> DependencyGraph<'a> {
         services: &[&'a str],
         depends_on: impl Fn(&str, &str) -> bool,
         mentions: impl Fn(&str, &str) -> bool,
-        calls: UndeclaredCallDeployOrder,
+        calls: UndeclaredCallOrder,
     ) -> Self {
         let all = || services.iter().copied();
         let direct = |test: &dyn Fn(&str, &str) -> bool| {
@@ -112,7 +112,7 @@ impl<'a> DependencyGraph<'a> {
     /// Whether a service starts after another, and stops before it.
     pub fn starts_after(&self, service: &str, other: &str) -> bool {
         has_one_way_edge(&self.requires, service, other)
-            || (self.calls == UndeclaredCallDeployOrder::Binding
+            || (self.calls == UndeclaredCallOrder::Binding
                 && has_one_way_edge(&self.uses, service, other))
     }
 
@@ -139,11 +139,11 @@ impl<'a> DependencyGraph<'a> {
                 .calls
             {
                 _ if priority_work.service == other.service => true,
-                UndeclaredCallDeployOrder::Advisory => {
+                UndeclaredCallOrder::Advisory => {
                     other.action == ServiceDeployAction::Start
                         && self.requires_or_mentions(priority_work.service, other.service)
                 }
-                UndeclaredCallDeployOrder::Binding => self.waits_for(priority_work, other),
+                UndeclaredCallOrder::Binding => self.waits_for(priority_work, other),
             };
         let mut urgent = BTreeSet::new();
         for work in pending {

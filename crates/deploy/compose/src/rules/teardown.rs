@@ -78,7 +78,7 @@ pub fn decide_volume_deletion<'a>(
     let name = volume.name;
     let is_declared = files
         .iter()
-        .any(|file| file.declares_non_external_volume(project, name));
+        .any(|file| file.declares_own_volume(project, name));
     let is_related = match volume.owner {
         Some(owner) => owner == project,
         // The volume has no project label, for example because it was copied by hand. Treat it as
@@ -127,11 +127,11 @@ impl VolumeDeclarations {
             has_unknown_name |= declared.name == VolumeName::Unknown;
         }
         let may_be_meant = self.is_incomplete
-            || (has_unknown_name && !self.declares_non_external_volume(project, volume.name));
+            || (has_unknown_name && !self.declares_own_volume(project, volume.name));
         (may_be_meant && !volume.is_own_anonymous).then_some(VolumeKeepReason::MaybeExternal)
     }
 
-    fn declares_non_external_volume(&self, project: &str, name: &str) -> bool {
+    fn declares_own_volume(&self, project: &str, name: &str) -> bool {
         self.volumes.iter().any(|(key, declared)| {
             !declared.is_external && declared.resolves_to_name(project, key, name)
         })

@@ -23,12 +23,12 @@ pub const STABILITY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// of the same length.
 const SERVICE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for more calls if some have failed, but too few to decide.
-pub const INCONCLUSIVE_ERROR_RATE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const INCONCLUSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum number of failed calls that fails a deploy. Fewer may just be clients that gave up
 /// early.
-const FAILED_CALLS_TO_FAIL_DEPLOY: u64 = 3;
+const FAILED_CALLS_THRESHOLD: u64 = 3;
 /// Maximum number of other failed services that a deploy error lists.
-const LISTED_FAILED_SERVICES_MAX: usize = 3;
+const LISTED_FAILURES_MAX: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
 pub enum VerificationScope<'a> {
@@ -84,7 +84,7 @@ impl ErrorRateVerdict {
     pub fn from_calls(calls: CallCount) -> Self {
         if calls.errors as f64 <= calls.error_limit * calls.total.max(calls.errors) as f64 {
             Self::Acceptable
-        } else if calls.errors < FAILED_CALLS_TO_FAIL_DEPLOY {
+        } else if calls.errors < FAILED_CALLS_THRESHOLD {
             Self::Doubtful
         } else {
             Self::Failing
@@ -102,7 +102,7 @@ pub fn sum_calls(all: impl IntoIterator<Item = CallCount>) -> CallCount {
         })
 }
 
-pub fn describe_failed_call_count(CallCount { total, errors, .. }: CallCount) -> String {
+pub fn describe_failed_calls(CallCount { total, errors, .. }: CallCount) -> String {
     format!("{errors} of {total} requests to it failed")
 }
 
@@ -162,9 +162,9 @@ impl<'a> StabilityVerification<'a> {
                 let is_own_fault = matches!(self.scope, VerificationScope::Peers(_))
                     || waited >= SERVICE_RECOVERY_TIMEOUT;
                 match ErrorRateVerdict::from_calls(calls) {
-                    ErrorRateVerdict::Failing => (describe_failed_call_count(calls), is_own_fault),
-                    ErrorRateVerdict::Doubtful if waited < INCONCLUSIVE_ERROR_RATE_TIMEOUT => {
-                        (describe_failed_call_count(calls), false)
+                    ErrorRateVerdict::Failing => (describe_failed_calls(calls), is_own_fault),
+                    ErrorRateVerdict::Doubtful if waited < INCONCLUSIVE_TIMEOUT => {
+                        (describe_failed_calls(calls), false)
                     }
                     ErrorRateVerdict::Doubtful | ErrorRateVerdict::Acceptable => continue,
                 }
@@ -238,9 +238,7 @@ impl<'a> FailedContainer<'a> {
 
 /// Returns a warning for each deployed service that now exits with code 0 and restarts, although it
 /// did not before. Each warning is paired with the affected container.
-pub fn clean_exit_restart_loop_warnings(
-    statuses: &[ServiceStatus],
-) -> Vec<(Problem, FailedContainer<'_>)> {
+pub fn restart_loop_warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>)> {
     let covered = statuses
         .iter()
         .filter(|status| VerificationScope::All.includes_service(status));
@@ -260,7 +258,7 @@ pub fn clean_exit_restart_loop_warnings(
 /// server may wait for a migration that no `depends_on` names. Also notes in `error` which services
 /// were already failing before the deploy. Returns the containers whose logs have not been shown
 /// yet.
-pub fn add_other_failed_services_to_error<'a>(
+pub fn add_other_failures<'a>(
     error: &mut Error,
     statuses: &'a [ServiceStatus],
 ) -> Vec<FailedContainer<'a>> {
@@ -277,7 +275,7 @@ pub fn add_other_failed_services_to_error<'a>(
         if status.baseline.was_failing() {
             failed_before.insert(&status.service);
         }
-        if failed.len() < LISTED_FAILED_SERVICES_MAX
+        if failed.len() < LISTED_FAILURES_MAX
             && let Some(container) = FailedContainer::from_difference(status, difference)
             && error.problem.subject != container.id
         {
@@ -392,7 +390,7 @@ mod tests {
             assert_eq!(verdict(verification, &statuses, 60), expected, "{scope:?}");
         }
         let mut error = Error::msg("web failed");
-        add_other_failed_services_to_error(&mut error, &statuses);
+        add_other_failures(&mut error, &statuses);
         assert_eq!(
             error.problem.cause,
             "web was already failing before this deploy"

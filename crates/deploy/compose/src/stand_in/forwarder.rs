@@ -23,7 +23,7 @@ const TARGET_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after a failed `accept`, as when file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of open connections. Further clients wait in the listen backlog.
-const FORWARDED_CONNECTIONS_MAX: usize = 8192;
+const CONNECTIONS_MAX: usize = 8192;
 
 struct Forwarder {
     targets: Vec<IpAddr>,
@@ -63,7 +63,7 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
 async fn serve(listeners: Vec<(TcpListener, u16)>, targets: Vec<IpAddr>, idle_time: Duration) {
     let forwarder = Arc::new(Forwarder {
         targets,
-        permits: Arc::new(Semaphore::new(FORWARDED_CONNECTIONS_MAX)),
+        permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
         used: Notify::new(),
     });
     let mut tasks = JoinSet::new();
@@ -71,7 +71,7 @@ async fn serve(listeners: Vec<(TcpListener, u16)>, targets: Vec<IpAddr>, idle_ti
         tasks.spawn(forwarder.clone().accept_and_forward(listener, port));
     }
     while timeout(idle_time, forwarder.used.notified()).await.is_ok()
-        || forwarder.permits.available_permits() < FORWARDED_CONNECTIONS_MAX
+        || forwarder.permits.available_permits() < CONNECTIONS_MAX
     {}
 }
 

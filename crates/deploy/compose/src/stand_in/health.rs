@@ -27,16 +27,16 @@ const HEALTH_CHECK_SOCKET_NAME: &str = "sidecar-stand-in";
 /// counts too.
 pub(crate) const HEALTHCHECK_RETRIES: u32 = 3;
 /// How long the stand-in waits before it answers a health check again although its state has not
-/// changed. This delay applies to the first such repeat, and `HEALTH_REPLY_REPEAT_INTERVAL` to
+/// changed. This delay applies to the first such repeat, and `REPEAT_INTERVAL` to
 /// later ones.
-const FIRST_HEALTH_REPEAT_DELAY: Duration = Duration::from_secs(20);
-const HEALTH_REPLY_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+const FIRST_REPEAT_DELAY: Duration = Duration::from_secs(20);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// A health check counts as late if it arrives this long after the last reply. The value is below
 /// the 30 s after which Docker gives up starting a check.
-const LATE_HEALTH_CHECK_THRESHOLD: Duration = Duration::from_secs(20);
+const LATE_CHECK_THRESHOLD: Duration = Duration::from_secs(20);
 /// Maximum number of health checks that wait for a reply. If another one arrives, the oldest is
 /// dropped and fails.
-const PENDING_HEALTH_CHECKS_MAX: usize = 16;
+const PENDING_CHECKS_MAX: usize = 16;
 
 /// Runs the stand-in's Docker health check: connects to the stand-in process, and waits for it to
 /// say whether the service is routable.
@@ -72,8 +72,8 @@ async fn serve_health_checks_on(
         tokio::select! {
             Ok(()) = is_routed_rx.changed() => {}
             accepted = listener.accept() => {
-                schedule.record_health_check_arrival(checks.len(), Instant::now());
-                if checks.len() == PENDING_HEALTH_CHECKS_MAX {
+                schedule.record_arrival(checks.len(), Instant::now());
+                if checks.len() == PENDING_CHECKS_MAX {
                     checks.remove(0);
                 }
                 checks.push(accepted?.0);
@@ -111,9 +111,9 @@ impl HealthCheckReplySchedule {
     /// Records the arrival of a health check. Resets the reply count if the check is late, or if
     /// earlier checks are still `unanswered`. In both cases Docker may have missed an earlier
     /// reply.
-    fn record_health_check_arrival(&mut self, unanswered: usize, now: Instant) {
+    fn record_arrival(&mut self, unanswered: usize, now: Instant) {
         self.replies
-            .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_HEALTH_CHECK_THRESHOLD);
+            .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_CHECK_THRESHOLD);
     }
 
     fn record_reply(&mut self, now: Instant) {
@@ -128,8 +128,8 @@ impl HealthCheckReplySchedule {
             HEALTHCHECK_RETRIES
         };
         Some(match self.replies {
-            Some((count, at)) if count == needed => at + FIRST_HEALTH_REPEAT_DELAY,
-            Some((count, at)) if count > needed => at + HEALTH_REPLY_REPEAT_INTERVAL,
+            Some((count, at)) if count == needed => at + FIRST_REPEAT_DELAY,
+            Some((count, at)) if count > needed => at + REPEAT_INTERVAL,
             _ => now,
         })
     }
@@ -149,7 +149,7 @@ mod tests {
         for (is_routed, seconds) in [(true, [0, 20, 300, 300]), (false, [0, 0, 0, 20])] {
             for pause in seconds.map(Duration::from_secs) {
                 schedule.set_service_routable(is_routed);
-                schedule.record_health_check_arrival(0, now);
+                schedule.record_arrival(0, now);
                 assert_eq!(schedule.next_reply_time(now), Some(now + pause));
                 schedule.record_reply(now);
             }
@@ -162,8 +162,8 @@ mod tests {
         schedule.set_service_routable(true);
         schedule.record_reply(start);
         schedule.record_reply(start);
-        let now = start + LATE_HEALTH_CHECK_THRESHOLD;
-        schedule.record_health_check_arrival(0, now);
+        let now = start + LATE_CHECK_THRESHOLD;
+        schedule.record_arrival(0, now);
         assert_eq!(schedule.next_reply_time(now), Some(now));
     }
 

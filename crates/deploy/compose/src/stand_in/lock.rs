@@ -4,7 +4,7 @@
 
 use std::{io, path::Path, time::Duration};
 
-use net::linux::job_lock::{AgentReply, JobLockRequest, JobOrStandInRequest};
+use net::linux::job_lock::{AgentReply, ContainerRequest, JobLockRequest};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep, timeout},
@@ -65,7 +65,7 @@ async fn retry_until_granted(request: &JobLockRequest) -> io::Result<()> {
 }
 
 async fn request_lock(request: &JobLockRequest) -> AgentReply {
-    let query = JobOrStandInRequest::Lock(request.clone());
+    let query = ContainerRequest::Lock(request.clone());
     let reply = timeout(
         LOCK_REPLY_TIMEOUT,
         query.send(Path::new(PROXY_SOCKET_DIRECTORY)),

@@ -27,9 +27,7 @@ use std::{
     time::Duration,
 };
 
-use net::linux::stand_in::{
-    Message, PROTOCOL_VERSION, StandInChannel, parse_partner_service_argument, parse_port,
-};
+use net::linux::stand_in::{Message, PROTOCOL_VERSION, StandInChannel, parse_partner, parse_port};
 use sys::backoff::Backoff;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -118,7 +116,7 @@ fn block_on(future: impl Future<Output = io::Result<()>>) -> io::Result<()> {
 
 /// Whether `docker compose run` started this container. That command attaches stdin, whereas
 /// `docker compose up` leaves stdin at `/dev/null`.
-fn is_started_by_compose_run() -> bool {
+fn is_compose_run() -> bool {
     let device = |path| std::fs::metadata(path).ok().map(|file| file.rdev());
     let devices = device("/proc/self/fd/0").zip(device("/dev/null"));
     std::process::id() == 1 && devices.is_some_and(|(input, null)| input != null)
@@ -126,17 +124,14 @@ fn is_started_by_compose_run() -> bool {
 
 async fn serve(service: &str, args: &[String]) -> io::Result<()> {
     let ports = Vec::from_iter(args.iter().filter_map(|word| parse_port(word)));
-    let partners = Vec::from_iter(
-        args.iter()
-            .filter_map(|word| parse_partner_service_argument(word)),
-    );
+    let partners = Vec::from_iter(args.iter().filter_map(|word| parse_partner(word)));
     if ports.len() + partners.len() < args.len() {
         return Err(io::Error::other(format!(
             "this container is a stand-in, which only forwards traffic and cannot run commands; \
              use a host that runs {service}"
         )));
     }
-    if is_started_by_compose_run() {
+    if is_compose_run() {
         return Err(io::Error::other(format!(
             "this container is a stand-in, which only forwards traffic; use a host that `sidecar \
              services {service}` lists"
@@ -162,16 +157,12 @@ async fn serve(service: &str, args: &[String]) -> io::Result<()> {
         }
     };
     tokio::select! {
-        error = stand_in.reconnect_to_proxy_forever() => return Err(error),
+        error = stand_in.stay_connected() => return Err(error),
         outcome = health::serve_health_checks(is_routed_rx) => outcome?,
         () = stopped => {}
     }
     if let Some(channel) = &stand_in.channel {
-        let _ = timeout(
-            CONNECTION_CLOSE_TIMEOUT,
-            channel.shut_down_and_wait_for_peer(),
-        )
-        .await;
+        let _ = timeout(CONNECTION_CLOSE_TIMEOUT, channel.shut_down_and_wait()).await;
     }
     Ok(())
 }
@@ -197,13 +188,13 @@ struct StandIn<'a> {
 impl StandIn<'_> {
     /// Connects to the proxy, and reconnects after each disconnect. Returns only if no proxy can
     /// ever connect again.
-    async fn reconnect_to_proxy_forever(&mut self) -> io::Error {
+    async fn stay_connected(&mut self) -> io::Error {
         let mut backoff = Backoff::new(RECONNECT_DELAY_MIN, RECONNECT_DELAY_MAX);
         self.log_state_change("waiting for a healthy instance");
         if StandInChannel::connect(Path::new(PROXY_SOCKET_DIRECTORY)).is_err() {
             // There is no proxy to say whether the service is up, so reopen the ports that were
             // open when the container last ran.
-            self.sockets.reopen_ports_of_previous_run();
+            self.sockets.reopen_previous_ports();
         }
         loop {
             if let Err(error) = self.serve_proxy_connection(&mut backoff).await {
@@ -219,7 +210,7 @@ impl StandIn<'_> {
             }
             // Remove the socket filters that the last proxy attached. The next proxy may be version
             // 0.4.0, which would not know that it has to remove them.
-            self.sockets.remove_syn_blocking_filters();
+            self.sockets.remove_syn_filters();
             if std::fs::metadata(PROXY_SOCKET_DIRECTORY)
                 .is_ok_and(|directory| directory.nlink() == 0)
             {

@@ -31,7 +31,7 @@ impl Sockets {
     }
 
     /// Opens the ports that the container had when it last ran.
-    pub(super) fn reopen_ports_of_previous_run(&mut self) {
+    pub(super) fn reopen_previous_ports(&mut self) {
         let earlier = std::fs::read_to_string(PORTS_FILE).unwrap_or_default();
         for port in earlier.lines().filter_map(parse_port) {
             // Ignore failure: if the service still has this port, the proxy requests it again and
@@ -40,7 +40,7 @@ impl Sockets {
         }
     }
 
-    /// Stores the open ports for [`Self::reopen_ports_of_previous_run`].
+    /// Stores the open ports for [`Self::reopen_previous_ports`].
     pub(super) fn save_open_ports_to_file(&self) {
         let lines = Vec::from_iter(self.ports().into_iter().map(format_port));
         // Ignore a full disk: the proxy requests the ports again after a restart.
@@ -59,7 +59,7 @@ impl Sockets {
     }
 
     /// Removes the socket filters that a proxy attached to delay new connections.
-    pub(super) fn remove_syn_blocking_filters(&self) {
+    pub(super) fn remove_syn_filters(&self) {
         for (_, socket) in &self.0 {
             stop_dropping_syns(socket.as_fd());
         }

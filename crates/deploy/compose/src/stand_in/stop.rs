@@ -6,7 +6,7 @@
 
 use std::{path::Path, time::Duration};
 
-use net::linux::job_lock::{AgentReply, JobOrStandInRequest};
+use net::linux::job_lock::{AgentReply, ContainerRequest};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::PROXY_SOCKET_DIRECTORY;
@@ -21,7 +21,7 @@ const STOP_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn wait_for_callers_to_stop(service: &str) {
     let signalled = Instant::now();
     loop {
-        let query = JobOrStandInRequest::MayExit {
+        let query = ContainerRequest::MayExit {
             service: service.to_owned(),
             waited: signalled.elapsed(),
         };

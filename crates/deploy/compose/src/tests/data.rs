@@ -3,13 +3,13 @@
 use std::slice;
 
 use catalog::Timestamp;
-use discovery::docker::{inventory::HostProjectServicesAndVolumes, placement::StatefulService};
+use discovery::docker::{inventory::HostInventory, placement::StatefulService};
 
 use super::*;
 use crate::{
     data::{
         data_warnings::find_data_warnings,
-        local::{moves_data_to_other_mount_source, record_mounts_in_placement},
+        local::{record_mounts, switches_mount_source},
     },
     options::DeployStage,
     project::DataMountRecord,
@@ -97,15 +97,12 @@ fn move_needs_the_data_of_every_mount() {
         volume_paths: vec!["/data".into()],
         ..StatefulService::default()
     };
-    cluster
-        .inventories
-        .hosts
-        .push(HostProjectServicesAndVolumes {
-            chosen: Vec::new(),
-            host: "there".into(),
-            services: vec![stopped],
-            volumes: Vec::new(),
-        });
+    cluster.inventories.hosts.push(HostInventory {
+        chosen: Vec::new(),
+        host: "there".into(),
+        services: vec![stopped],
+        volumes: Vec::new(),
+    });
     let (scripts, copy) = (
         ("/srv/init", MountFilesKind::Unwritten),
         ("one", MountFilesKind::Data),
@@ -230,9 +227,9 @@ fn copy_counts_if_it_is_from_after_the_stop_and_still_does_in_a_repeated_call() 
         let mut plan = Plan::new(&project, names("db"), previous.as_ref(), &cluster, &stopped);
         assert!(
             preflight::failed_checks(&plan, &stopped).is_empty()
-                && moves_data_to_other_mount_source(&plan, "db")
+                && switches_mount_source(&plan, "db")
         );
-        record_mounts_in_placement(&mut plan);
+        record_mounts(&mut plan);
         previous = Some(plan.placement);
     }
 }

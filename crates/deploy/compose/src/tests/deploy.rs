@@ -5,8 +5,8 @@ use docker::{ContainerState, ExecCommand};
 use super::*;
 use crate::{
     deploy::{
-        DeployChanges, DeployStep, ProjectReleaseOnHost, ReplacementStrategy, ServiceReplacement,
-        changes::NetworkSharedWithDirectCallers, dry_run,
+        DeployChanges, DeployStep, ProjectVersion, ReplacementStrategy, ServiceReplacement,
+        changes::NeighbourNetwork, dry_run,
     },
     options::{DeployStage, DeployStageKind},
 };
@@ -62,12 +62,12 @@ impl Host {
             cluster(&self.instances),
         );
         let plan = Plan::new(&self.project, chosen, None, &cluster, &self.containers);
-        let release = ProjectReleaseOnHost {
+        let version = ProjectVersion {
             plan: &plan,
             project: &self.project,
         };
         self.changes.outdated = names(outdated);
-        let words = release
+        let words = version
             .plan_steps(&mut self.changes)
             .into_iter()
             .map(|step| match step {
@@ -321,7 +321,7 @@ fn server_stops_only_after_its_backup_has_recovered() {
     host.containers[1] = container("green-1");
     host.changes.record.unfinished = [("green".into(), Vec::new())].into();
     host.changes.stage = Some(DeployStage {
-        kind: DeployStageKind::Release,
+        kind: DeployStageKind::Rollout,
         subjects: vec!["blue".into()],
         ..DeployStage::default()
     });
@@ -336,16 +336,14 @@ fn service_with_a_neighbour_is_replaced_alone_via_a_temporary_container() {
     );
     host.changes.options.parallel = 2_usize.try_into().ok();
     assert_eq!(host.steps("app-1 cron-1"), "swap app + recreate cron");
-    host.changes
-        .shared_networks
-        .push(NetworkSharedWithDirectCallers {
-            neighbours: vec!["nginx".into()],
-            service: "app".into(),
-            bridge: None,
-            was_down: false,
-            addresses: Vec::new(),
-            ..NetworkSharedWithDirectCallers::default()
-        });
+    host.changes.shared_networks.push(NeighbourNetwork {
+        neighbours: vec!["nginx".into()],
+        service: "app".into(),
+        bridge: None,
+        was_down: false,
+        addresses: Vec::new(),
+        ..NeighbourNetwork::default()
+    });
     assert_eq!(host.steps("app-1 cron-1"), "double-swap app, recreate cron");
 }
 
@@ -471,7 +469,7 @@ fn service_that_moves_here_keeps_its_mode() {
             },
         );
         let mut plan = Plan::new(&project, names("db"), Some(&previous), &cluster, &[]);
-        plan.inherit_http_mode_from_other_hosts();
+        plan.inherit_http_mode();
         assert_eq!(plan.placement.http, names(expected), "{mode} {earlier}");
     }
 }
@@ -504,11 +502,11 @@ fn part_has_only_the_steps_of_its_services_and_its_stage() {
         });
         host.steps("api-1")
     };
-    assert_eq!(steps(DeployStageKind::Release, "api"), "swap api");
-    assert_eq!(steps(DeployStageKind::Release, "migrate"), "run migrate");
-    assert_eq!(steps(DeployStageKind::Release, "admin"), "");
+    assert_eq!(steps(DeployStageKind::Rollout, "api"), "swap api");
+    assert_eq!(steps(DeployStageKind::Rollout, "migrate"), "run migrate");
+    assert_eq!(steps(DeployStageKind::Rollout, "admin"), "");
     assert_eq!(
-        steps(DeployStageKind::Release, "cache"),
+        steps(DeployStageKind::Rollout, "cache"),
         "start cache, check cache"
     );
     assert_eq!(steps(DeployStageKind::Start, "cache"), "start cache");

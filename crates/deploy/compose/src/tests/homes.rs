@@ -7,10 +7,10 @@ use docker::ContainerState;
 use super::*;
 use crate::{
     data::{
-        homes::{record_forced_duplicate_services, services_gaining_home_here},
+        homes::{record_forced_copies, services_gaining_home},
         local::find_empty_data_mount,
     },
-    deploy::{DeployChanges, DeployStep, ProjectReleaseOnHost},
+    deploy::{DeployChanges, DeployStep, ProjectVersion},
 };
 
 /// A project whose database has data on this host, or none.
@@ -67,8 +67,8 @@ fn outcome(
     let mut plan = Plan::new(project, names(now), Some(&previous), cluster, &[]);
     let failed_checks = preflight::failed_checks(&plan, &[]).into_iter();
     let codes = failed_checks.map(|check| check.id.code).collect();
-    record_forced_duplicate_services(&mut plan);
-    let reason = services_gaining_home_here(&plan)
+    record_forced_copies(&mut plan);
+    let reason = services_gaining_home(&plan)
         .first()
         .map(|(_, reason)| *reason);
     (codes, reason, plan.placement.copies.contains("db"))
@@ -246,7 +246,7 @@ fn job_runs_again_once_its_data_has_another_home() {
             home.since = format!("2026-01-0{day}T00:00:00Z");
         });
         let plan = Plan::new(&project, names("web"), None, &cluster, &containers);
-        let steps = ProjectReleaseOnHost {
+        let steps = ProjectVersion {
             plan: &plan,
             project: &project,
         }

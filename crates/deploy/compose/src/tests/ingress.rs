@@ -27,13 +27,13 @@ fn ingress_takes_the_ports_and_no_other_setting() {
     assert!(web.contains("ports: !reset []"), "{web}");
     assert!(web.contains(r#"expose: ["80/tcp","53/udp"]"#), "{web}");
     assert!(ingress.contains(r#""host_ip":"::1""#), "{ingress}");
-    let release = shop(&json!({
+    let new_version = shop(&json!({
         "image": "web:2", "expose": ["9"], "scale": 3, "profiles": ["site"],
         "labels": { "SidecarIngress": "yes", "ProxyMode": "http", "traefik.enable": "true" },
         "networks": { "default": { "aliases": ["db"] } },
     }));
     assert_eq!(
-        settings(&file(&release, "web db", &first), "web-ingress"),
+        settings(&file(&new_version, "web db", &first), "web-ingress"),
         ingress
     );
 }

@@ -3,10 +3,10 @@
 use super::*;
 use crate::{
     override_file::{
-        recreation::plan_container_recreations,
-        renewal::{has_outdated_stand_in_image, mark_stand_ins_for_recreation},
+        recreation::plan_recreations,
+        renewal::{has_outdated_image, mark_outdated_stand_ins},
     },
-    plan::StaleContainerSettingsProblem,
+    plan::StaleSettingsProblem,
     project::targets::{self, PROJECT_NAME_PLACEHOLDER},
 };
 
@@ -39,9 +39,7 @@ pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
                 .filter_map(|link| targets::parse_generated_link(link, PROJECT_NAME_PLACEHOLDER))
                 .collect(),
             targets: texts
-                .filter_map(|alias| {
-                    targets::strip_stand_in_alias_suffix(alias, PROJECT_NAME_PLACEHOLDER)
-                })
+                .filter_map(|alias| targets::strip_alias_suffix(alias, PROJECT_NAME_PLACEHOLDER))
                 .collect(),
             stop_timeout: value("stop_grace_period:")
                 .as_str()
@@ -66,7 +64,7 @@ fn hashes(file: &str) -> BTreeMap<String, String> {
 pub(super) struct Host {
     pub(super) file: String,
     renews: bool,
-    drawbacks: Vec<(String, StaleContainerSettingsProblem)>,
+    drawbacks: Vec<(String, StaleSettingsProblem)>,
 }
 
 impl Host {
@@ -81,11 +79,11 @@ impl Host {
             &cluster,
             &containers,
         );
-        mark_stand_ins_for_recreation(&mut plan, self.renews);
+        mark_outdated_stand_ins(&mut plan, self.renews);
         let render =
             |plan: &Plan<'_>| override_file::render_override_file(plan, "/run/alpha/stand-ins");
         let kept = hashes(&render(&plan));
-        plan_container_recreations(&mut plan, &kept);
+        plan_recreations(&mut plan, &kept);
         let mut changed = hashes(&self.file);
         self.file = render(&plan);
         let after = hashes(&self.file);
@@ -162,10 +160,7 @@ fn caller_without_a_link_gets_it_in_the_first_move_unless_it_has_data() {
     assert_eq!(host.deploy(&grown, "web db api"), "api web");
     assert_eq!(
         host.drawbacks,
-        [(
-            "db".into(),
-            StaleContainerSettingsProblem::NewAddress("api".into())
-        )]
+        [("db".into(), StaleSettingsProblem::NewAddress("api".into()))]
     );
     assert_eq!(host.deploy(&grown, "web db"), "api");
 }
@@ -273,7 +268,7 @@ fn stand_in_keeps_an_earlier_program_unless_it_has_failed() {
             ..LocalContainer::default()
         }];
         let mut plan = Plan::new(&project, names("web"), None, &cluster, &containers);
-        mark_stand_ins_for_recreation(&mut plan, false);
-        assert_eq!(has_outdated_stand_in_image(&plan, "db"), is_kept);
+        mark_outdated_stand_ins(&mut plan, false);
+        assert_eq!(has_outdated_image(&plan, "db"), is_kept);
     }
 }

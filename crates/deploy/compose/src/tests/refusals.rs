@@ -10,7 +10,7 @@ use super::{
     homes::with_home,
     *,
 };
-use crate::{options::DeployStage, rules::data::data_path_variable_mismatch_error};
+use crate::{options::DeployStage, rules::data::data_path_mismatch_error};
 
 /// A deploy on web-01. The other host is web-02.
 struct Scenario {
@@ -123,7 +123,7 @@ fn cluster_checks() -> String {
             PreflightCheckCode::AgentNotReady,
             "the agent has just started",
         ),
-        changed(|cluster| cluster.engine.is_rootless = true)
+        changed(|cluster| cluster.daemon.is_rootless = true)
             .show(PreflightCheckCode::RootlessEngine, "rootless Docker"),
         changed(|cluster| cluster.is_guest = true)
             .show(PreflightCheckCode::UnseenProject, "a guest sees no project"),
@@ -237,14 +237,10 @@ fn changed_mounts() -> String {
     orphan.records[0].service = "postgres".into();
     let new_image = page::section(
         "DataAtRisk: the new image has another PGDATA (deploy and up)",
-        [data_path_variable_mismatch_error(
-            "db",
-            "PGDATA",
-            "/data",
-            "/data/18",
-            FixAdviceWording::Up,
-        )
-        .problem],
+        [
+            data_path_mismatch_error("db", "PGDATA", "/data", "/data/18", FixAdviceWording::Up)
+                .problem,
+        ],
     );
     [
         remounted("pgdata:/data", MountFilesKind::None)
@@ -271,11 +267,11 @@ fn changed_mounts() -> String {
 fn unsupported_settings() -> String {
     let project = project(json!({ "web": { "labels": { "SidecarIngress": "maybe" } }, "db": {} }));
     let mut cluster = cluster(&[]);
-    cluster.engine.is_podman = true;
+    cluster.daemon.is_podman = true;
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
     let results = [
         preflight::check_labels(&plan),
-        preflight::check_podman_link_support(&plan),
+        preflight::check_podman_links(&plan),
     ];
     page::section(
         "Errors that --force does not override",

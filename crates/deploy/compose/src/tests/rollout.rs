@@ -16,8 +16,8 @@ use self::fake::{CRASHES, Fake, FakeState, Fault, HANGS, IGNORES_STOP, RETURNS_E
 use super::*;
 use crate::{
     deploy::{
-        DeployChanges, ProjectReleaseOnHost, Rollout, changes::NetworkSharedWithDirectCallers,
-        effects::ContainerEngine as _, neighbours::last_known_ip_addresses,
+        DeployChanges, ProjectVersion, Rollout, changes::NeighbourNetwork, effects::DaemonApi as _,
+        neighbours::last_known_ip_addresses,
     },
     files::MountedFileUpdatePhase,
     options::{DeployOptions, DeployStage},
@@ -57,7 +57,7 @@ async fn deploy(world: &FakeState, project: &Project, fault: Option<(Fault, usiz
         &cluster,
         &world.containers,
     );
-    let release = ProjectReleaseOnHost {
+    let version = ProjectVersion {
         plan: &plan,
         project,
     };
@@ -78,23 +78,20 @@ async fn deploy(world: &FakeState, project: &Project, fault: Option<(Fault, usiz
         ..DeployChanges::default()
     };
     for (name, service) in &project.services {
-        let addresses = last_known_ip_addresses(&release, &world.record, name);
-        let has_neighbour =
-            plan.is_local_with_sidecar_direct_label(name) || service.networks.contains_key("edge");
+        let addresses = last_known_ip_addresses(&version, &world.record, name);
+        let has_neighbour = plan.is_local_and_direct(name) || service.networks.contains_key("edge");
         if has_neighbour && !addresses.is_empty() {
-            changes
-                .shared_networks
-                .push(NetworkSharedWithDirectCallers {
-                    neighbours: vec!["nginx".into()],
-                    service: name.clone(),
-                    bridge: Some("default".into()),
-                    addresses,
-                    subnets: vec!["172.18.0.0/16".parse().unwrap()],
-                    forwarders: world.forwarders.keys().map(ToString::to_string).collect(),
-                    temporary_addresses: world.forwarders.keys().copied().collect(),
-                    forwarders_max: 2,
-                    was_down: false,
-                });
+            changes.shared_networks.push(NeighbourNetwork {
+                neighbours: vec!["nginx".into()],
+                service: name.clone(),
+                bridge: Some("default".into()),
+                addresses,
+                subnets: vec!["172.18.0.0/16".parse().unwrap()],
+                forwarders: world.forwarders.keys().map(ToString::to_string).collect(),
+                temporary_addresses: world.forwarders.keys().copied().collect(),
+                forwarders_max: 2,
+                was_down: false,
+            });
         }
     }
     for container in &world.containers {
@@ -107,10 +104,10 @@ async fn deploy(world: &FakeState, project: &Project, fault: Option<(Fault, usiz
                 .map(|listeners| (id(), listeners)),
         );
     }
-    let steps = release.plan_steps(&mut changes);
+    let steps = version.plan_steps(&mut changes);
     let rollout = Rollout {
-        release,
-        engine: &fake,
+        version,
+        daemon: &fake,
         agent: &fake,
         progress: &fake,
         changes: RefCell::new(changes),
@@ -204,7 +201,7 @@ fn all_services_serve(world: &FakeState, project: &Project) -> bool {
 }
 
 /// Whether the containers are exactly those of the project, and nothing else is left.
-fn is_released(world: &FakeState, project: &Project) -> bool {
+fn is_deployed(world: &FakeState, project: &Project) -> bool {
     let wanted: usize = project
         .services
         .values()
@@ -224,8 +221,8 @@ fn is_released(world: &FakeState, project: &Project) -> bool {
 async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
     for (before, after) in situations() {
         let (world, earlier) = (running(&before).await, with_image(&before, "old"));
-        for release in ["new", HANGS] {
-            let (project, is_good) = (with_image(&after, release), release == "new");
+        for new_image in ["new", HANGS] {
+            let (project, is_good) = (with_image(&after, new_image), new_image == "new");
             let calls = deploy(&world, &project, None).await.calls;
             let faults = (0..calls.len()).flat_map(|at| {
                 [Fault::Error, Fault::Interruption, Fault::Kill].map(|fault| (fault, at))
@@ -235,7 +232,7 @@ async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
                 let run = deploy(&world, &project, Some((fault, at))).await;
                 let case = || {
                     format!(
-                        "{after} {release}, {fault:?} at {at} {}:\n{}{:?}",
+                        "{after} {new_image}, {fault:?} at {at} {}:\n{}{:?}",
                         calls[at], run.output, run.outcome
                     )
                 };
@@ -256,7 +253,7 @@ async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
                 }
                 let next = deploy(&run.world, &project, None).await;
                 let is_right = if is_good {
-                    is_released
+                    is_deployed
                 } else {
                     all_services_serve
                 };
@@ -267,7 +264,7 @@ async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
                 );
                 let back = deploy(&run.world, &earlier, None).await;
                 assert!(
-                    back.has_succeeded() && is_released(&back.world, &earlier),
+                    back.has_succeeded() && is_deployed(&back.world, &earlier),
                     "{}\nback: {back:?}",
                     case()
                 );
@@ -332,11 +329,11 @@ async fn direct_service_keeps_its_addresses_through_good_and_broken_releases() {
                 world.containers.retain(|one| one.service != name);
             }
         }
-        for release in ["new", CRASHES, HANGS] {
+        for new_image in ["new", CRASHES, HANGS] {
             let mut project = with_image(&services, "old");
-            project.services.get_mut("web").unwrap().image = Some(release.into());
+            project.services.get_mut("web").unwrap().image = Some(new_image.into());
             let run = deploy(&world, &project, None).await;
-            assert_eq!(run.has_succeeded(), release == "new", "{run:?}");
+            assert_eq!(run.has_succeeded(), new_image == "new", "{run:?}");
             assert_eq!(addresses(&run.world), addresses(&all), "{run:?}");
             assert!(run.world.placeholders.is_empty(), "{run:?}");
         }
@@ -373,7 +370,7 @@ async fn service_with_a_neighbour_serves_throughout_and_ends_at_its_old_addresse
                 for project in ["new", "old"].map(version) {
                     let next = deploy(&broken.world, &project, None).await;
                     assert!(
-                        is_released(&next.world, &project) && has_old_addresses(&next),
+                        is_deployed(&next.world, &project) && has_old_addresses(&next),
                         "{broken:?}\n{next:?}"
                     );
                     assert_eq!(names(&next.world), names(&world), "{broken:?}\n{next:?}");
@@ -514,10 +511,7 @@ async fn drain_of_an_operator_outlasts_a_failed_release() {
 async fn independent_services_share_their_watch_and_fail_by_themselves() {
     let services = json!({ "a": {}, "b": {}, "c": {}, "worker": {} });
     let world = running(&services).await;
-    assert!(
-        world.record.is_known_to_have_no_ports("worker")
-            && !world.record.is_known_to_have_no_ports("a")
-    );
+    assert!(world.record.is_known_portless("worker") && !world.record.is_known_portless("a"));
     let mut project = with_image(&services, "new");
     project.services.get_mut("b").unwrap().image = Some(CRASHES.into());
     let start = Instant::now();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::*;
 use crate::{
     compose_cli::{ComposeFiles, ComposeVariables, OverrideFile},
-    engine::store::last_placement,
+    daemon::store::last_placement,
     override_file::unmanaged::*,
 };
 
@@ -57,8 +57,7 @@ fn service_of_an_active_profile_needs_a_name_unless_0_4_0_ran_it_here() {
         let mut project = project(json!({ "web": {}, "cron": { "profiles": ["full"] } }));
         let containers = Vec::from_iter(container.map(|has_labels| running("cron", has_labels)));
         let (active, chosen, previous) = (names(active), names("web"), previous.as_ref());
-        let kept =
-            mark_services_enabled_by_profile(&mut project, &active, &chosen, previous, &containers);
+        let kept = mark_profile_services(&mut project, &active, &chosen, previous, &containers);
         let plan = Plan::new(&project, chosen, previous, &cluster, &[]);
         assert_eq!(plan.tools.contains("cron"), is_tool, "{previous:?}");
         assert_eq!(kept.contains("cron"), is_tool && !active.is_empty());
@@ -78,7 +77,7 @@ fn container_is_a_stray_only_against_a_choice_and_beside_the_data() {
         let cluster = cluster(others);
         let plan = Plan::new(&project, names("web"), previous.as_ref(), &cluster, &[]);
         assert_eq!(
-            is_unplanned_stateful_container(&plan, &running("db", has_labels)),
+            is_stateful_duplicate(&plan, &running("db", has_labels)),
             expected
         );
     }
@@ -90,13 +89,11 @@ fn unread_file_matters_for_each_database_that_would_start() {
     let meant = project(json!({
         "db": { "labels": { "SidecarStandIn": "shop/db" } }, "web": { "labels": { "SidecarCompose": "shop/web" } },
     }));
-    assert!(
-        compose_reads_override_file(&meant, &meant) && !compose_reads_override_file(&plain, &meant)
-    );
+    assert!(compose_reads_override(&meant, &meant) && !compose_reads_override(&plain, &meant));
     for chosen in ["web", "db"] {
         let plan = Plan::new(&plain, names(chosen), None, &cluster, &[]);
-        assert_eq!(stateful_services_started_by_mistake(&plan, &plain), ["db"]);
-        assert!(stateful_services_started_by_mistake(&plan, &meant).is_empty());
+        assert_eq!(stray_stateful_services(&plan, &plain), ["db"]);
+        assert!(stray_stateful_services(&plan, &meant).is_empty());
     }
 }
 
@@ -114,7 +111,7 @@ fn newest_container_shows_whether_the_file_is_passed() {
         previous,
     };
     let shows = |target: &str, containers: &[LocalContainer]| {
-        user_passes_override_file(
+        user_passes_override(
             &file(target, None),
             &files,
             &placement("", true),
@@ -137,7 +134,7 @@ fn newest_container_shows_whether_the_file_is_passed() {
     let by_default = created("1", "compose.yaml,compose.override.yaml");
     assert!(!shows("compose.override.yaml", &[by_default]));
     let released = placement("", false);
-    assert!(user_passes_override_file(
+    assert!(user_passes_override(
         &file(own, Some(released.clone())),
         &files,
         &released,
@@ -147,13 +144,13 @@ fn newest_container_shows_whether_the_file_is_passed() {
     let [mut passed, mut listed] = [placement("", true), placement("", true)];
     passed.is_passed = true;
     listed.was_listed = true;
-    assert!(!user_passes_override_file(
+    assert!(!user_passes_override(
         &file(own, None),
         &files,
         &passed,
         &[]
     ));
-    assert!(!user_passes_override_file(
+    assert!(!user_passes_override(
         &file(own, None),
         &files,
         &listed,
@@ -187,13 +184,8 @@ fn project_with_the_same_services_is_named_until_this_one_runs_elsewhere() {
     };
     let warnings = |chosen, instances: &[Instance]| {
         let cluster = cluster(instances);
-        let all = same_services_other_project_warnings(&Plan::new(
-            &project,
-            names(chosen),
-            None,
-            &cluster,
-            &[],
-        ));
+        let all =
+            similar_project_warnings(&Plan::new(&project, names(chosen), None, &cluster, &[]));
         String::from_iter(all.into_iter().map(|warning| warning.what))
     };
     for chosen in ["web", "db"] {

@@ -100,7 +100,7 @@ pub(crate) fn convert_legacy_report(report: &mut HostReport) {
     report
         .failed_checks
         .iter_mut()
-        .for_each(convert_legacy_failed_check);
+        .for_each(convert_legacy_check);
     report
         .inputs
         .extend(report.mounts.iter().map(|mount| MountFilesReport {
@@ -136,7 +136,7 @@ pub(crate) fn reword_force_hints(report: &mut HostReport, advice: FixAdviceWordi
 
 /// Converts a failed check from a host with version 0.6.0. In that version, only data checks have a
 /// bare service name as their subject, and all of them recommend the label `SidecarData=false`.
-fn convert_legacy_failed_check(FailedCheck { id, problem }: &mut FailedCheck) {
+fn convert_legacy_check(FailedCheck { id, problem }: &mut FailedCheck) {
     if !problem.subject.is_empty() && !problem.subject.contains('/') {
         id.code = PreflightCheckCode::DataAtRisk;
     }

@@ -85,7 +85,7 @@ pub enum Request {
     Join(String),
     /// Installs the files, and runs a stage of a deploy.
     #[serde(rename = "Release")]
-    Release(StageRequest),
+    RunStage(StageRequest),
     /// Ends a deploy that has succeeded on all hosts. The host runs the deploy steps in the request
     /// only if it still has files to install or an outdated override file.
     Finish(StageRequest),
@@ -234,7 +234,7 @@ pub struct HostReport {
     pub dropped_includes: Vec<String>,
     /// The Compose files and the `.env` that Compose has found.
     pub found_files: Vec<String>,
-    pub own_files: Vec<HostOnlyEnvOrSecretFile>,
+    pub own_files: Vec<HostOnlyFile>,
     /// The forwarded variables that the host has stored before this run, each with a hash of its
     /// value.
     pub stored_variables: BTreeMap<String, u64>,
@@ -249,7 +249,7 @@ pub struct HostReport {
 
 compose::tuple_struct! {
     /// An env file or secret that only the hosts have.
-    pub struct HostOnlyEnvOrSecretFile {
+    pub struct HostOnlyFile {
         pub path: String,
         pub content_id: String,
         /// The checkout that once uploaded the file; empty if none did.
@@ -342,7 +342,7 @@ impl MountFilesReport {
     /// Returns the mount's source on the host if that source has files which did not come from the
     /// checkout. The result may be the running container's source rather than the new one, since
     /// `~` may have resolved differently for that container.
-    pub(crate) fn source_with_host_owned_files(&self) -> Option<&String> {
+    pub(crate) fn source_with_host_files(&self) -> Option<&String> {
         match self.host_files {
             NonCheckoutFiles::Some(_) => Some(&self.mount.source),
             _ if self.is_sent => None,

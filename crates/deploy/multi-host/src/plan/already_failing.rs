@@ -54,11 +54,11 @@ impl AlreadyFailingServices {
 
     /// Splits the steps so that each already failing service has steps of its own. Each new step
     /// comes right after the step from which it was split.
-    pub fn split_off_failing_service_steps(&self, steps: &[RunStep]) -> Vec<RunStep> {
+    pub fn split_steps(&self, steps: &[RunStep]) -> Vec<RunStep> {
         let mut isolated = Vec::new();
         for step in steps {
             match step {
-                RunStep::Release(stages)
+                RunStep::Stages(stages)
                     if step_services(step).any(|name| self.services.contains(name)) =>
                 {
                     isolated.extend(filter_stages(stages, |name| !self.services.contains(name)));
@@ -74,7 +74,7 @@ impl AlreadyFailingServices {
 
     /// Records that a step of an already failing service has failed again. Returns `false` if the
     /// step belongs to any other service.
-    pub fn give_up_on_failing_service(&mut self, step: &RunStep) -> bool {
+    pub fn give_up_on(&mut self, step: &RunStep) -> bool {
         let Some(service) = step_services(step).find(|name| self.services.contains(*name)) else {
             return false;
         };
@@ -85,7 +85,7 @@ impl AlreadyFailingServices {
     /// Whether to skip a step because a service that was failing before the deploy has failed
     /// again. That service's later steps are skipped. So are all steps that remove services from
     /// hosts, as after any failure.
-    pub fn should_skip_step_after_failure(&self, step: &RunStep) -> bool {
+    pub fn should_skip(&self, step: &RunStep) -> bool {
         let removes = stages_of_step(step).any(|stage| stage.kind == DeployStageKind::Remove);
         (removes && !self.given_up.is_empty())
             || step_services(step).any(|name| self.given_up.contains(name))
@@ -94,7 +94,7 @@ impl AlreadyFailingServices {
 
 fn stages_of_step(step: &RunStep) -> impl Iterator<Item = &DeployStage> {
     let stages = match step {
-        RunStep::Release(stages) => &stages[..],
+        RunStep::Stages(stages) => &stages[..],
         RunStep::Copy(_) | RunStep::Move(_) => &[],
     };
     stages.iter().map(|(_, stage)| stage)
@@ -115,7 +115,7 @@ fn filter_stages(
         stage.subjects.retain(&is_kept);
     }
     stages.retain(|(_, stage)| !stage.subjects.is_empty());
-    (!stages.is_empty()).then_some(RunStep::Release(stages))
+    (!stages.is_empty()).then_some(RunStep::Stages(stages))
 }
 
 #[cfg(test)]
@@ -130,7 +130,7 @@ mod tests {
             subjects: subjects.iter().map(ToString::to_string).collect(),
             ..DeployStage::default()
         };
-        RunStep::Release(vec![(host, stage)])
+        RunStep::Stages(vec![(host, stage)])
     }
 
     #[test]
@@ -141,29 +141,20 @@ mod tests {
             ..ServiceStatus::default()
         };
         let steps = [
-            step(0, DeployStageKind::Release, &["worker", "web"]),
-            step(1, DeployStageKind::Release, &["worker", "web"]),
+            step(0, DeployStageKind::Rollout, &["worker", "web"]),
+            step(1, DeployStageKind::Rollout, &["worker", "web"]),
             step(0, DeployStageKind::Remove, &[]),
         ];
         let mut failing = AlreadyFailingServices::new(&[worker], &steps);
-        let steps = failing.split_off_failing_service_steps(&steps);
+        let steps = failing.split_steps(&steps);
         let names = steps
             .iter()
             .map(|step| String::from_iter(step_services(step).cloned()));
         assert!(names.eq(["web", "worker", "web", "worker", ""]));
-        assert!(
-            !steps
-                .iter()
-                .any(|step| failing.should_skip_step_after_failure(step))
-        );
+        assert!(!steps.iter().any(|step| failing.should_skip(step)));
 
-        assert!(
-            !failing.give_up_on_failing_service(&steps[0])
-                && failing.give_up_on_failing_service(&steps[1])
-        );
-        let skipped = steps[2..]
-            .iter()
-            .map(|step| failing.should_skip_step_after_failure(step));
+        assert!(!failing.give_up_on(&steps[0]) && failing.give_up_on(&steps[1]));
+        let skipped = steps[2..].iter().map(|step| failing.should_skip(step));
         assert!(skipped.eq([false, true, true]));
     }
 }

@@ -32,7 +32,7 @@ pub fn plan_data_transfers(
     storage: &mut dyn HostStorageQueries,
 ) -> DataTransferPlan {
     let mounts = DataMountClassesByHost::classify(hosts, storage);
-    let mut failed_checks = Vec::from_iter(check_unknown_previous_directory(&mounts));
+    let mut failed_checks = Vec::from_iter(check_unknown_directory(&mounts));
     let mut moves = plan_stateful_moves(&mounts, options, storage, &mut failed_checks);
     let of_hosts = (0..hosts.len()).flat_map(|host| mounts.failed_checks(host));
     failed_checks.extend(
@@ -40,13 +40,8 @@ pub fn plan_data_transfers(
             .filter(|check| !check.is_data_loss_check())
             .cloned(),
     );
-    let mut copies = inputs::plan_read_only_mount_copies(
-        hosts,
-        options,
-        storage,
-        &mut moves,
-        &mut failed_checks,
-    );
+    let mut copies =
+        inputs::plan_read_only_copies(hosts, options, storage, &mut moves, &mut failed_checks);
 
     let mut outcomes = vec![inputs::check_and_deduplicate_copies(
         &mut copies,
@@ -83,7 +78,7 @@ fn plan_stateful_moves(
     };
     let mut moves = Vec::new();
     for Service { name, .. } in all_services(mounts.hosts) {
-        let facts = mounts.data_placement_facts_per_host(name);
+        let facts = mounts.facts_per_host(name);
         // A service that is excluded from the run does not move.
         if !options.deploys_service(name) {
             failed.extend(facts.into_iter().flat_map(|host| host.risks));
@@ -111,7 +106,7 @@ fn plan_stateful_moves(
 /// Fails if data may have been left in a project directory whose location is unknown. Only
 /// containers reveal where plain Compose ran. If there are none, the deploy could start in a new
 /// directory without that data.
-fn check_unknown_previous_directory(mounts: &DataMountClassesByHost<'_>) -> Option<FailedCheck> {
+fn check_unknown_directory(mounts: &DataMountClassesByHost<'_>) -> Option<FailedCheck> {
     let hosts = mounts.hosts;
     if hosts
         .iter()

@@ -80,7 +80,7 @@ impl Host {
 
     /// Returns an error if the host still runs version 0.6.0. `feature` is the command or option
     /// that needs a later version.
-    pub fn version_error_if_below_v0_7(&self, feature: &str) -> Option<Problem> {
+    pub fn error_if_below_v0_7(&self, feature: &str) -> Option<Problem> {
         (self.description.revision < ProtocolRevision::V0_7).then(|| {
             Problem::failed(
                 &self.destination,
@@ -109,7 +109,7 @@ impl Host {
     }
 
     /// Returns the mounts, secrets and configs of the services that this run deploys on the host.
-    pub(crate) fn mounts_of_deployed_services(
+    pub(crate) fn deployed_mounts(
         &self,
         options: &UpOptions,
     ) -> impl Iterator<Item = &MountFilesReport> {

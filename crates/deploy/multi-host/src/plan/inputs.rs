@@ -49,7 +49,7 @@ enum MountSyncAction {
 
 /// Finds another host on which this mount, secret or config has files that did not come from the
 /// checkout.
-pub(crate) fn find_other_host_with_mount_files<'a>(
+pub(crate) fn other_host_with_files<'a>(
     hosts: &'a [Host],
     to: usize,
     new: &MountFilesReport,
@@ -64,13 +64,13 @@ pub(crate) fn find_other_host_with_mount_files<'a>(
         old.is_in_use
             && old.access != MountAccess::Data
             && (&old.mount.service, &old.mount.target) == (&new.mount.service, &new.mount.target)
-            && (old.source_with_host_owned_files().is_some() || has_volume)
+            && (old.source_with_host_files().is_some() || has_volume)
     })
 }
 
 /// Plans the copies between hosts of the files that services only read. It may also add data moves
 /// to `moves`, and failed checks to `failed`.
-pub(super) fn plan_read_only_mount_copies(
+pub(super) fn plan_read_only_copies(
     hosts: &[Host],
     options: &UpOptions,
     storage: &mut dyn HostStorageQueries,
@@ -79,7 +79,7 @@ pub(super) fn plan_read_only_mount_copies(
 ) -> Vec<ReadOnlyMountCopy> {
     let mut copies = Vec::new();
     for (to, host) in hosts.iter().enumerate() {
-        for new in host.mounts_of_deployed_services(options) {
+        for new in host.deployed_mounts(options) {
             let name = &new.mount.service;
             let writers = services_writing_to(hosts, new);
             let carrier = moves.iter_mut().find(|planned| {
@@ -91,7 +91,7 @@ pub(super) fn plan_read_only_mount_copies(
                 Some(planned) if planned.to == to => {
                     planned.readers.push(name.clone());
                     if options.deploy.move_data && !planned.services.contains(name) {
-                        failed.extend(reader_sees_old_directory_warning(host, new).map(Into::into));
+                        failed.extend(stale_reader_warning(host, new).map(Into::into));
                     }
                     continue;
                 }
@@ -100,7 +100,7 @@ pub(super) fn plan_read_only_mount_copies(
                 }
                 _ => {}
             }
-            let Some((from, old)) = find_other_host_with_mount_files(hosts, to, new) else {
+            let Some((from, old)) = other_host_with_files(hosts, to, new) else {
                 continue;
             };
             // Ignore a service that writes these files but has `data: false` in `sidecar.yaml`. Its
@@ -133,7 +133,7 @@ pub(super) fn plan_read_only_mount_copies(
                 }
                 Some(MountSyncAction::Copy) if options.deploy.move_data => {
                     if old.is_written || (writer.is_some() && !has_local_writer) {
-                        failed.push(pair.mount_may_diverge_warning().into());
+                        failed.push(pair.divergence_warning().into());
                     }
                     copies.push(pair.to_input_copy());
                 }
@@ -144,7 +144,7 @@ pub(super) fn plan_read_only_mount_copies(
                     failed.push(pair.differing_mount_warning(relation).into());
                 }
                 Some(MountSyncAction::Copy | MountSyncAction::Move) => {
-                    failed.push(pair.missing_mount_content_error(options).into());
+                    failed.push(pair.missing_content_error(options).into());
                 }
             }
         }
@@ -154,7 +154,7 @@ pub(super) fn plan_read_only_mount_copies(
 
 /// Warns if a service that reads moved data is already running on the new host. Its container keeps
 /// seeing the directory that it mounted, even after the move replaces that directory.
-fn reader_sees_old_directory_warning(host: &Host, input: &MountFilesReport) -> Option<Problem> {
+fn stale_reader_warning(host: &Host, input: &MountFilesReport) -> Option<Problem> {
     let name = &input.mount.service;
     let is_running = host
         .description
@@ -179,7 +179,7 @@ fn reader_left_behind_warning(
     planned: &DataMove,
     input: &MountFilesReport,
 ) -> Option<Problem> {
-    if input.is_sent && input.source_with_host_owned_files().is_none() {
+    if input.is_sent && input.source_with_host_files().is_none() {
         return None;
     }
     let name = &input.mount.service;
@@ -266,7 +266,7 @@ impl MountOnTwoHosts<'_> {
         let source = DataMount {
             source: self
                 .old
-                .source_with_host_owned_files()
+                .source_with_host_files()
                 .unwrap_or(&self.old.mount.source)
                 .clone(),
             ..self.old.mount.clone()
@@ -286,7 +286,7 @@ impl MountOnTwoHosts<'_> {
         [self.from, self.to].map(|host| &*self.hosts[host].destination)
     }
 
-    fn missing_mount_content_error(&self, options: &UpOptions) -> Problem {
+    fn missing_content_error(&self, options: &UpOptions) -> Problem {
         let ([from, to], name) = (self.host_names(), &self.new.mount.service);
         let what = format!(
             "{name} would start on {to} without the content of {}",
@@ -329,7 +329,7 @@ impl MountOnTwoHosts<'_> {
             .with_remedy(format!("if {name} needs the same files, {fix}"))
     }
 
-    fn mount_may_diverge_warning(&self) -> Problem {
+    fn divergence_warning(&self) -> Problem {
         let name = &self.new.mount.service;
         let warning = self.differing_mount_warning("becomes a separate copy of the one");
         match self.writer {

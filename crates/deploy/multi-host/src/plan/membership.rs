@@ -72,7 +72,7 @@ pub fn plan_cluster_joins(hosts: &[Host], problems: &mut Vec<Problem>) -> JoinPl
 }
 
 /// Returns an error for each host that has the same name as an earlier one.
-pub fn duplicate_hostname_errors(hosts: &[Host]) -> Vec<Problem> {
+pub fn duplicate_name_errors(hosts: &[Host]) -> Vec<Problem> {
     let error = |(index, host): (usize, &Host)| {
         let name = &host.description.name;
         let other = hosts[..index]

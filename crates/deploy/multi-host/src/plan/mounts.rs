@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{FailedCheck, ServiceDataPresence, ServiceDataReportFromHost};
+use compose::rules::{FailedCheck, HostDataReport, ServiceDataPresence};
 
 use super::{
     facts::{Host, contains_name},
@@ -44,7 +44,7 @@ impl<'a> DataMountClassesByHost<'a> {
                     ServiceDataPresence::Declared
                         if hosts
                             .iter()
-                            .any(|other| has_config_mount_but_no_data(other, name)) =>
+                            .any(|other| has_config_but_no_data(other, name)) =>
                     {
                         CrossHostDataMountClass::MissingFile
                     }
@@ -90,14 +90,11 @@ impl<'a> DataMountClassesByHost<'a> {
 
     /// Returns each host's facts about a service's data. `decide_data_placement` uses them to
     /// decide where the service may run.
-    pub(super) fn data_placement_facts_per_host(
-        &self,
-        name: &str,
-    ) -> Vec<ServiceDataReportFromHost<'a>> {
+    pub(super) fn facts_per_host(&self, name: &str) -> Vec<HostDataReport<'a>> {
         let is_risk =
             |check: &&FailedCheck| check.is_data_loss_check() && check.problem.subject == name;
         Vec::from_iter(self.hosts.iter().enumerate().map(|(index, host)| {
-            ServiceDataReportFromHost {
+            HostDataReport {
                 display_name: &host.destination,
                 member: &host.description.name,
                 data: self.service_data_presence(index, name),
@@ -114,13 +111,13 @@ impl<'a> DataMountClassesByHost<'a> {
 
 /// Whether a host runs the service with no data, but with its own configuration file in a writable
 /// mount.
-fn has_config_mount_but_no_data(host: &Host, name: &str) -> bool {
+fn has_config_but_no_data(host: &Host, name: &str) -> bool {
     host.service_data_presence(name) == ServiceDataPresence::None
         && host.report.inputs.iter().any(|input| {
             input.mount.service == name
                 && input.is_in_use
                 && input.access == MountAccess::Config
-                && input.source_with_host_owned_files().is_some()
+                && input.source_with_host_files().is_some()
         })
 }
 

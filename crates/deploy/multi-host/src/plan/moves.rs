@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{FailedCheck, FixAdviceWording, data::data_path_variable_mismatch_error};
+use compose::rules::{FailedCheck, FixAdviceWording, data::data_path_mismatch_error};
 use jiff::Timestamp;
 use problem::{Error, Problem, shell_quote};
 
@@ -111,8 +111,8 @@ pub fn check_and_fill_in_moves(
     };
     for planned in moves {
         let (old, new) = (&hosts[planned.from], &hosts[planned.to]);
-        let outdated = [old, new]
-            .map(|host| host.version_error_if_below_v0_7("the rollback of a failed move"));
+        let outdated =
+            [old, new].map(|host| host.error_if_below_v0_7("the rollback of a failed move"));
         planned.is_reversible = outdated == [None, None]
             && old.containers(project).any(|container| {
                 container.is_running && planned.services.contains(&container.service)
@@ -140,7 +140,7 @@ pub fn check_and_fill_in_moves(
         // Sort by path, so that a directory is handled before the mounts inside it.
         sources.sort_by_key(|mount| &mount.source);
         for mount in sources {
-            preflight.check_and_add_mount_transfer(planned, mount)?;
+            preflight.add_mount_transfer(planned, mount)?;
         }
     }
     Ok(preflight.problems)
@@ -157,7 +157,7 @@ struct DataMoveValidator<'a> {
 }
 
 impl DataMoveValidator<'_> {
-    fn check_and_add_mount_transfer(
+    fn add_mount_transfer(
         &mut self,
         planned: &mut DataMove,
         mount: &DataMount,
@@ -241,7 +241,7 @@ impl DataMoveValidator<'_> {
                 describe_usage(&original),
                 describe_usage(&existing)
             ));
-            self.problems.push(suggest_fixes_for_duplicate_data(
+            self.problems.push(duplicate_data_fixes(
                 problem, old, new, &existing, is_shared,
             ));
         } else if let Some(cause) = describe_space_shortage(path, existing.free_bytes, *needed) {
@@ -287,7 +287,7 @@ pub(super) fn describe_space_shortage(path: &str, free: u64, needed: u64) -> Opt
     })
 }
 
-fn suggest_fixes_for_duplicate_data(
+fn duplicate_data_fixes(
     problem: Problem,
     old: &str,
     new: &str,
@@ -374,7 +374,7 @@ pub fn image_mismatch_warnings(planned: &DataMove, hosts: &[Host]) -> Vec<Proble
 }
 
 /// Refuses a move if the container on the new host would look for the data at another path.
-pub fn check_move_keeps_data_paths(planned: &DataMove, hosts: &[Host]) -> Vec<FailedCheck> {
+pub fn check_data_paths(planned: &DataMove, hosts: &[Host]) -> Vec<FailedCheck> {
     let check = |MountTransfer { source, .. }: &MountTransfer| {
         let [old, new] = [planned.from, planned.to]
             .map(|host| hosts[host].work.data_variables.get(&source.service));
@@ -383,7 +383,7 @@ pub fn check_move_keeps_data_paths(planned: &DataMove, hosts: &[Host]) -> Vec<Fa
             let is_redirected =
                 Path::new(old).starts_with(&source.target) && Path::new(old) != Path::new(new);
             is_redirected.then(|| {
-                data_path_variable_mismatch_error(
+                data_path_mismatch_error(
                     &source.service,
                     variable,
                     old,

@@ -8,7 +8,7 @@ use sys::text::{format_list, suggest::similar_names};
 
 use super::facts::{Host, UpOptions, all_services};
 use crate::{
-    messages::{HostOnlyEnvOrSecretFile, ProtocolRevision},
+    messages::{HostOnlyFile, ProtocolRevision},
     project::{SidecarYamlSettings, settings::unknown_name_message},
 };
 
@@ -57,7 +57,7 @@ pub fn drop_moved_services(hosts: &mut [Host], project: &str) -> bool {
 /// Fails if the services already run under another project name. This happens if the project is
 /// named after its directory, and the user deploys from a clone with a different directory name.
 /// The deploy would then start a second copy of the project, without its data.
-pub fn check_not_running_under_other_name(
+pub fn check_no_other_name(
     hosts: &[Host],
     project: &str,
     settings: &SidecarYamlSettings,
@@ -119,7 +119,7 @@ pub fn check_service_names(
     }));
     let wrong = BTreeSet::from_iter(
         settings
-            .services_listed_under_hosts()
+            .services_under_hosts()
             .filter(|listed| !known.contains(listed)),
     );
     // Report a misspelt name only once: its error already suggests the right name.
@@ -159,7 +159,7 @@ pub fn check_service_names(
 /// Checks that the hosts have the same set of Compose and env files. If only some hosts had a file,
 /// a service would get different settings on different hosts. The files' contents are not compared,
 /// since they may differ on purpose.
-pub fn check_hosts_have_same_files(hosts: &[Host]) -> Vec<Problem> {
+pub fn check_same_files(hosts: &[Host]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, host) in hosts.iter().enumerate() {
         let mut of_others = hosts.iter().flat_map(|other| {
@@ -185,7 +185,7 @@ pub fn check_hosts_have_same_files(hosts: &[Host]) -> Vec<Problem> {
                 other.description.directory, other.destination
             )));
         }
-        for own @ HostOnlyEnvOrSecretFile { path, .. } in &host.report.own_files {
+        for own @ HostOnlyFile { path, .. } in &host.report.own_files {
             // Compose itself reports a missing required file, so this check matters for optional
             // ones.
             let lacks = |other: &&Host| {
@@ -263,7 +263,7 @@ pub fn hosts_outside_run_warning(hosts: &[Host], project: &str) -> Option<Proble
 /// If the old server is gone and the other hosts never joined it, deploying to its replacement
 /// looks like a first deploy. The only sign of existing data is then that the command skips a host
 /// or has `--move-data`.
-pub fn check_stateful_services_have_data(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
+pub fn check_stateful_data(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
     let is_new =
         |host: &Host| host.description.members.len() <= 1 && host.description.services.is_empty();
     if !hosts.iter().all(is_new) || (options.skip.is_empty() && !options.deploy.move_data) {

@@ -45,7 +45,7 @@ impl<'a> FailedRun<'a> {
     /// Returns the deploy work that `host` must do once the `reverted` data moves are rolled back,
     /// so that it has the right services and stand-ins again. Returns `None` if nothing has to
     /// change.
-    pub fn stage_after_reverted_moves(
+    pub fn stage_after_revert(
         &self,
         hosts: &[Host],
         host: usize,
@@ -85,7 +85,7 @@ impl<'a> FailedRun<'a> {
     fn moves(&self) -> impl DoubleEndedIterator<Item = &'a DataMove> {
         self.completed.iter().filter_map(|step| match step {
             RunStep::Move(planned) => Some(planned),
-            RunStep::Copy(_) | RunStep::Release(_) => None,
+            RunStep::Copy(_) | RunStep::Stages(_) => None,
         })
     }
 }

@@ -20,7 +20,7 @@ use compose::{
     options::{DeployStage, DeployStageKind},
     rules::{
         DependencyGraph, PendingServiceAction, ServiceDataPresence, ServiceDeployAction,
-        UndeclaredCallDeployOrder,
+        UndeclaredCallOrder,
     },
 };
 
@@ -36,24 +36,24 @@ pub enum RunStep {
     Copy(ReadOnlyMountCopy),
     Move(DataMove),
     /// Batches of deploy work that run in parallel, each paired with the index of its host.
-    Release(Vec<(usize, DeployStage)>),
+    Stages(Vec<(usize, DeployStage)>),
 }
 
 impl RunStep {
     /// Whether the step does more than check the health of existing containers.
     pub fn makes_changes(&self, hosts: &[Host]) -> bool {
-        let Self::Release(stages) = self else {
+        let Self::Stages(stages) = self else {
             return true;
         };
         stages.iter().any(|(_, stage)| match stage.kind {
             DeployStageKind::Check => false,
             DeployStageKind::Remove => hosts.iter().any(|host| host.work.has_more),
-            DeployStageKind::Start | DeployStageKind::Release => true,
+            DeployStageKind::Start | DeployStageKind::Rollout => true,
         })
     }
 
     pub(super) fn stage_for(&self, host: usize) -> Option<&DeployStage> {
-        let Self::Release(stages) = self else {
+        let Self::Stages(stages) = self else {
             return None;
         };
         stages
@@ -94,13 +94,13 @@ pub fn schedule_steps(hosts: &[Host], moves: &[DataMove], options: &UpOptions) -
     };
     let mut open = scheduler.collect_service_actions(options);
     while !open.is_empty() {
-        let mut ready = scheduler.take_ready_service_actions(&mut open);
-        if let Some(position) = scheduler.first_move_blocking_assignments(&ready) {
+        let mut ready = scheduler.take_ready_actions(&mut open);
+        if let Some(position) = scheduler.first_blocking_move(&ready) {
             scheduler.schedule_data_move(position, &mut ready);
             open.splice(..0, ready);
         } else {
             scheduler.schedule_service_actions(ready);
-            scheduler.schedule_moved_service_checks(&open);
+            scheduler.schedule_move_checks(&open);
         }
     }
     // Schedule the data moves that are still pending because no service start depended on them.
@@ -123,7 +123,7 @@ pub fn schedule_steps(hosts: &[Host], moves: &[DataMove], options: &UpOptions) -
                 scheduler.build_stage(host, DeployStageKind::Remove, Vec::new()),
             )
         });
-        scheduler.steps.push(RunStep::Release(stages.collect()));
+        scheduler.steps.push(RunStep::Stages(stages.collect()));
     }
     scheduler.steps
 }
@@ -159,7 +159,7 @@ fn dependency_graph<'a>(services: impl IntoIterator<Item = &'a Service>) -> Depe
         &Vec::from_iter(services.keys().copied()),
         |name, other| contains_name(&services[name].depends_on, other),
         |name, other| contains_name(&services[name].calls, other),
-        UndeclaredCallDeployOrder::Binding,
+        UndeclaredCallOrder::Binding,
     )
 }
 
@@ -222,7 +222,7 @@ impl<'a> Scheduler<'a> {
         able.collect()
     }
 
-    fn take_ready_service_actions(
+    fn take_ready_actions(
         &self,
         open: &mut Vec<HostServiceAction<'a>>,
     ) -> Vec<HostServiceAction<'a>> {
@@ -242,7 +242,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Returns the index of the first pending move that one of these tasks depends on.
-    fn first_move_blocking_assignments(&self, tasks: &[HostServiceAction<'a>]) -> Option<usize> {
+    fn first_blocking_move(&self, tasks: &[HostServiceAction<'a>]) -> Option<usize> {
         let is_concerned = |name: &String| {
             let mut services = tasks.iter().map(|task| task.service);
             services.any(|service| service.name == *name || service.shares.contains(name))
@@ -257,10 +257,10 @@ impl<'a> Scheduler<'a> {
         let mut all_services = self.hosts.iter().flat_map(|host| &host.report.services);
         if planned.is_reversible && !all_services.any(|service| service.is_unmanaged) {
             // Start new services first, since the moved service's health may depend on them.
-            self.schedule_new_service_starts(ready);
+            self.schedule_first_starts(ready);
             self.active_moves.push(planned);
         }
-        self.schedule_stand_ins_on_new_host(planned);
+        self.schedule_stand_ins(planned);
         self.pending_moves.remove(position);
         self.steps.push(RunStep::Move(planned.clone()));
     }
@@ -268,7 +268,7 @@ impl<'a> Scheduler<'a> {
     /// Adds a step that starts only the stand-ins on a data move's new host, if no earlier step has
     /// started them. No step is added for a host with an old copy of the data, because the move
     /// must first decide which copy is current.
-    fn schedule_stand_ins_on_new_host(&mut self, planned: &DataMove) {
+    fn schedule_stand_ins(&mut self, planned: &DataMove) {
         let host = &self.hosts[planned.to];
         let has_old_copy = planned
             .services
@@ -280,7 +280,7 @@ impl<'a> Scheduler<'a> {
             .any(|step| step.stage_for(planned.to).is_some());
         if host.description.revision >= ProtocolRevision::V0_8 && !has_old_copy && !is_prepared {
             let stage = self.build_stage(planned.to, DeployStageKind::Start, Vec::new());
-            self.steps.push(RunStep::Release(vec![(planned.to, stage)]));
+            self.steps.push(RunStep::Stages(vec![(planned.to, stage)]));
         }
     }
 
@@ -292,7 +292,7 @@ impl<'a> Scheduler<'a> {
 
     /// Schedules the health checks of the services that moved with their data. Does nothing while
     /// `open`, the work not yet scheduled, still includes one of those services.
-    fn schedule_moved_service_checks(&mut self, open: &[HostServiceAction<'a>]) {
+    fn schedule_move_checks(&mut self, open: &[HostServiceAction<'a>]) {
         let is_moved = |task: &HostServiceAction<'a>| self.is_stopped_for_move(&task.service.name);
         if open.iter().any(is_moved) {
             return;
@@ -305,12 +305,12 @@ impl<'a> Scheduler<'a> {
 
     /// Takes from `tasks` those that start a service which runs on no host yet, and schedules them
     /// as one step. Tasks that wait for a move are left in `tasks`.
-    fn schedule_new_service_starts(&mut self, tasks: &mut Vec<HostServiceAction<'a>>) {
+    fn schedule_first_starts(&mut self, tasks: &mut Vec<HostServiceAction<'a>>) {
         let starts: Vec<_> = tasks
             .extract_if(.., |task| {
                 task.action == ServiceDeployAction::Start
                     && !self.is_served_during_deploy(task.service)
-                    && self.first_move_blocking_assignments(&[*task]).is_none()
+                    && self.first_blocking_move(&[*task]).is_none()
             })
             .collect();
         self.add_step_for_assignments(DeployStageKind::Start, &starts);
@@ -318,7 +318,7 @@ impl<'a> Scheduler<'a> {
     }
 
     fn schedule_service_actions(&mut self, mut tasks: Vec<HostServiceAction<'a>>) {
-        self.schedule_new_service_starts(&mut tasks);
+        self.schedule_first_starts(&mut tasks);
         self.unchecked
             .extend(tasks.extract_if(.., |task| task.action == ServiceDeployAction::Check));
 
@@ -342,7 +342,7 @@ impl<'a> Scheduler<'a> {
                 };
                 let needed: Vec<_> = self.unchecked.extract_if(.., is_needed).collect();
                 self.add_step_for_assignments(DeployStageKind::Check, &needed);
-                self.add_step_for_assignments(DeployStageKind::Release, &batch);
+                self.add_step_for_assignments(DeployStageKind::Rollout, &batch);
             }
         }
     }
@@ -371,7 +371,7 @@ impl<'a> Scheduler<'a> {
             }
         }
         self.steps
-            .extend((!stages.is_empty()).then_some(RunStep::Release(stages)));
+            .extend((!stages.is_empty()).then_some(RunStep::Stages(stages)));
     }
 
     /// Builds one stage (a batch of deploy work) for the host at `index`, including the list of

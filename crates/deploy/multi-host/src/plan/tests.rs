@@ -148,7 +148,7 @@ proptest! {
         }
         let (mut unchecked, mut choices) = (Vec::new(), hosts.iter().map(|host| host.description.services.clone()).collect::<Vec<_>>());
         for step in schedule::schedule_steps(&hosts, &[], &UpOptions::default()) {
-            let RunStep::Release(stages) = step else { panic!("nothing moves") };
+            let RunStep::Stages(stages) = step else { panic!("nothing moves") };
             let was_open = open.clone();
             for (index, stage) in &stages {
                 let loses = choices[*index].iter().any(|name| !stage.services.contains(name));
@@ -161,9 +161,9 @@ proptest! {
                     prop_assert_eq!(list.extract_if(.., |other| *other == task).count(), 1, "each task runs once");
                     prop_assert!(service.is_local && was_open.iter().all(|(_, other)| !service.depends_on.contains(other)));
                     if !service.is_job && specs[name.parse::<usize>().unwrap()].before == 0 {
-                        prop_assert_ne!(stage.kind, DeployStageKind::Release, "a first start waits for no health");
+                        prop_assert_ne!(stage.kind, DeployStageKind::Rollout, "a first start waits for no health");
                     } else {
-                        prop_assert_eq!((stage.kind, stages.len()), (DeployStageKind::Release, 1), "one host at a time");
+                        prop_assert_eq!((stage.kind, stages.len()), (DeployStageKind::Rollout, 1), "one host at a time");
                     }
                     unchecked.extend((stage.kind == DeployStageKind::Start).then_some(task));
                 }
@@ -328,6 +328,6 @@ fn home_moves_also_to_a_copy_that_needs_no_start() {
     let moves = data_plan(&hosts, false).moves;
     assert!(matches!(
         schedule::schedule_steps(&hosts, &moves, &options)[..],
-        [RunStep::Move(_), RunStep::Release(_)]
+        [RunStep::Move(_), RunStep::Stages(_)]
     ));
 }

@@ -18,8 +18,8 @@ pub(crate) fn forwarded_variable_problems(
     for (name, value) in &shell.0 {
         let has_stored = |host: &&Host| host.report.stored_variables.contains_key(name);
         problems.extend(match (value.as_deref(), hosts.iter().find(has_stored)) {
-            (None, Some(holder)) => stored_variable_mismatch_error(name, holder, hosts)
-                .or_else(|| unset_path_variable_warning(name, references)),
+            (None, Some(holder)) => stored_mismatch_error(name, holder, hosts)
+                .or_else(|| unset_in_path_warning(name, references)),
             (None, None) if !references.defined_variables.contains(name) => {
                 let what = format!(
                     "{name} is not set in this shell, and no host has a value from an earlier \
@@ -63,7 +63,7 @@ pub(crate) fn changed_variables(host: &Host, shell: &ForwardedVariables) -> Vec<
 
 /// Returns the forwarded variables that are unset in this shell, and for which the host reuses a
 /// stored value.
-pub(crate) fn unset_variables_with_stored_value(
+pub(crate) fn reused_variables(
     host: &Host,
     shell: &ForwardedVariables,
     references: &ComposeReferences,
@@ -80,7 +80,7 @@ pub(crate) fn unset_variables_with_stored_value(
 
 /// Returns an error if the hosts do not all have the same stored value for a variable. They can
 /// differ because a new host has no value, or because a failed deploy reached only some hosts.
-fn stored_variable_mismatch_error(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
+fn stored_mismatch_error(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
     let stored = |host: &Host| host.report.stored_variables.get(name).copied();
     let is_used = |host: &&Host| !host.placement.is_empty() || stored(host).is_some();
     let other = hosts
@@ -104,7 +104,7 @@ fn stored_variable_mismatch_error(name: &str, holder: &Host, hosts: &[Host]) -> 
 
 /// Warns if a variable that is unset in this shell appears in a file's path. The hosts use their
 /// stored value and never send it back, so this machine cannot tell which file is meant.
-fn unset_path_variable_warning(name: &str, references: &ComposeReferences) -> Option<Problem> {
+fn unset_in_path_warning(name: &str, references: &ComposeReferences) -> Option<Problem> {
     let what = format!(
         "{name} selects an env file or secret, but is not set in this shell, so changes to that \
          file may not be uploaded"

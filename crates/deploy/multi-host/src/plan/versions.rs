@@ -17,7 +17,7 @@ use super::facts::{Host, UpOptions, all_services};
 use crate::messages::Service;
 
 /// Placeholder in a suggested command for a value that no host has recorded.
-const UNKNOWN_VALUE_PLACEHOLDER: &str = "…";
+const UNKNOWN_VALUE: &str = "…";
 
 /// How a run relates to earlier deploys.
 #[derive(Debug, Default)]
@@ -129,10 +129,7 @@ impl<'a> VersionComparisonInputs<'a> {
         for (name, value) in self.image_variable_values() {
             if self.shell.get(name).is_some() {
                 wanted.insert(name, value.as_str());
-            } else if let Some(own) = self
-                .value_deployed_with_commit(name)
-                .filter(|own| own != value)
-            {
+            } else if let Some(own) = self.value_at_commit(name).filter(|own| own != value) {
                 wanted.insert(name, own);
                 stale.push((name, value));
             }
@@ -164,10 +161,7 @@ impl<'a> VersionComparisonInputs<'a> {
                 .map(|service| service.name.clone()),
         );
         let stale = format_list(stale.iter().map(|(name, value)| format!("{name}={value}")));
-        let fill_in = if wanted
-            .values()
-            .any(|value| *value == UNKNOWN_VALUE_PLACEHOLDER)
-        {
+        let fill_in = if wanted.values().any(|value| *value == UNKNOWN_VALUE) {
             "fill in the value for this commit, and "
         } else {
             ""
@@ -179,14 +173,14 @@ impl<'a> VersionComparisonInputs<'a> {
         .with_cause(format!("the hosts reuse {stale} from another deploy"))
         .with_remedy(format!(
             "to roll it back{}, {fill_in}run",
-            stateful_downgrade_warning(&stateful)
+            downgrade_warning(&stateful)
         ));
         Some(problem.with_command(self.rollback_command(wanted)))
     }
 
     /// Returns the value that `variable` had when this commit was last deployed. Returns
-    /// [`UNKNOWN_VALUE_PLACEHOLDER`] if the hosts have values only from later commits.
-    fn value_deployed_with_commit(&self, variable: &str) -> Option<&'a str> {
+    /// [`UNKNOWN_VALUE`] if the hosts have values only from later commits.
+    fn value_at_commit(&self, variable: &str) -> Option<&'a str> {
         let commit = strip_dirty_suffix(self.options.commit.as_ref()?);
         let own = self.past_deploys().filter(|deploy| {
             !deploy.is_mismatched
@@ -208,7 +202,7 @@ impl<'a> VersionComparisonInputs<'a> {
             && sources
                 .iter()
                 .all(|source| (self.is_behind)(strip_dirty_suffix(source))))
-        .then_some(UNKNOWN_VALUE_PLACEHOLDER)
+        .then_some(UNKNOWN_VALUE)
     }
 
     /// Returns advice on how to go back to the `last` successful deploy. Returns `None` on a first
@@ -236,7 +230,7 @@ impl<'a> VersionComparisonInputs<'a> {
         let earlier = |name| {
             last.image_variables
                 .get(name)
-                .map_or(UNKNOWN_VALUE_PLACEHOLDER, String::as_str)
+                .map_or(UNKNOWN_VALUE, String::as_str)
         };
         let values = BTreeMap::from_iter(
             self.image_variable_values()
@@ -245,7 +239,7 @@ impl<'a> VersionComparisonInputs<'a> {
         let is_changed = |service: &&Service| match last.stateful_images.get(&service.name) {
             Some(image) => service.image.as_ref() != Some(image),
             None => values.iter().any(|(name, value)| {
-                *value == UNKNOWN_VALUE_PLACEHOLDER && self.uses_image_variable(service, name)
+                *value == UNKNOWN_VALUE && self.uses_image_variable(service, name)
             }),
         };
         Some(RollbackAdvice {
@@ -264,7 +258,7 @@ impl<'a> VersionComparisonInputs<'a> {
 
     fn rollback_command(&self, values: BTreeMap<&String, &str>) -> String {
         let assignments = values.into_iter().map(|(name, value)| match value {
-            UNKNOWN_VALUE_PLACEHOLDER => format!("{name}={UNKNOWN_VALUE_PLACEHOLDER} "),
+            UNKNOWN_VALUE => format!("{name}={UNKNOWN_VALUE} "),
             _ => format!("{name}={} ", shell_quote(value)),
         });
         String::from_iter(assignments) + &self.options.command
@@ -272,7 +266,7 @@ impl<'a> VersionComparisonInputs<'a> {
 }
 
 /// A warning to append to rollback advice; empty if there are no stateful services.
-pub fn stateful_downgrade_warning(stateful: &[String]) -> String {
+pub fn downgrade_warning(stateful: &[String]) -> String {
     if stateful.is_empty() {
         return String::new();
     }

@@ -8,7 +8,7 @@ use std::{
 
 use compose::files::{
     ForwardedVariables, Manifest, ManifestEntry, ProjectSymlink, STATE_DIRECTORY,
-    content::{FileContentIdAndMode, OWNER_EXECUTE_BIT, SYMLINK_MODE},
+    content::{FileVersion, OWNER_EXECUTE_BIT, SYMLINK_MODE},
     git,
     names::OVERRIDE_HEADER,
     prefix_error_with_path, relative_path,
@@ -102,7 +102,7 @@ impl Checkout {
             ..Manifest::default()
         };
         let mut paths = if self.tracked.is_empty() {
-            self.list_files_by_directory_walk()?
+            self.list_by_walking()?
         } else {
             self.tracked.clone()
         };
@@ -118,13 +118,13 @@ impl Checkout {
         }
         for path in paths
             .into_iter()
-            .filter(|path| !self.is_settings_or_override_file(path))
+            .filter(|path| !self.is_settings_or_override(path))
         {
             let (is_tracked, is_secret) = (self.tracked.contains(&path), self.is_secret(&path));
             let content = if manifest.excludes(&path) {
                 None
             } else {
-                FileContentIdAndMode::from_path(&self.local_file_to_upload(&path))
+                FileVersion::from_path(&self.local_file_to_upload(&path))
                     .map_err(with_exclude_hint)?
             };
             let Some(mut content) = content else {
@@ -193,10 +193,7 @@ impl Checkout {
     }
 
     /// Reports files and variables that the user may expect on the hosts, but that are not sent.
-    pub fn unsent_file_and_variable_problems(
-        &self,
-        manifest: &Manifest,
-    ) -> io::Result<Vec<Problem>> {
+    pub fn unsent_problems(&self, manifest: &Manifest) -> io::Result<Vec<Problem>> {
         let mut problems = Vec::new();
         let (mut left_out, mut untracked) = if self.tracked.is_empty() {
             Default::default()
@@ -223,7 +220,7 @@ impl Checkout {
         untracked.retain(|path| {
             manifest.entry(path).is_none()
                 && !manifest.excludes(path)
-                && !self.is_settings_or_override_file(path)
+                && !self.is_settings_or_override(path)
         });
         if !untracked.is_empty() {
             let problem = Problem::warning(
@@ -316,7 +313,7 @@ impl Checkout {
     /// uploaded `sidecar.yaml` would be part of the build context, so moving a service to another
     /// host would change the images. An override file is valid only on the machine that generated
     /// it.
-    pub(super) fn is_settings_or_override_file(&self, path: &str) -> bool {
+    pub(super) fn is_settings_or_override(&self, path: &str) -> bool {
         let is_override = || {
             fs::read_to_string(self.root.join(path))
                 .is_ok_and(|text| text.starts_with(OVERRIDE_HEADER))
@@ -339,7 +336,7 @@ impl Checkout {
         inputs.any(|input| Path::new(input).starts_with(ignored))
     }
 
-    fn list_files_by_directory_walk(&self) -> io::Result<BTreeSet<String>> {
+    fn list_by_walking(&self) -> io::Result<BTreeSet<String>> {
         let mut left_out = self.ignored.clone();
         left_out.retain(|path| !self.is_ignored_path_required(path));
         self.files_in("", &left_out)

@@ -11,7 +11,7 @@ use std::{
 
 use compose::{
     files::names::{
-        DEFAULT_COMPOSE_FILE_NAMES, DEFAULT_OVERRIDE_FILE_NAMES, OVERRIDE_HEADER, env_file_value,
+        DEFAULT_COMPOSE_FILES, DEFAULT_OVERRIDE_FILES, OVERRIDE_HEADER, env_file_value,
     },
     rules::teardown::{VolumeDeclarations, VolumeName},
 };
@@ -123,7 +123,7 @@ impl ComposeReferences {
         let Some(first) = files.first().filter(|first| root.join(first).is_file()) else {
             let first = files
                 .first()
-                .map_or(DEFAULT_COMPOSE_FILE_NAMES[0], String::as_str);
+                .map_or(DEFAULT_COMPOSE_FILES[0], String::as_str);
             return Err(io::Error::other(format!(
                 "{} has no {first}; list the Compose files under `files` in sidecar.yaml",
                 root.display()
@@ -173,7 +173,7 @@ impl ComposeReferences {
                 // A bare name takes its value from the shell.
                 let names =
                     variables::variable_names(line).chain(is_variable_name(line).then_some(line));
-                names.for_each(|name| reader.record_if_only_set_in_shell(name));
+                names.for_each(|name| reader.record_if_shell_only(name));
                 let braced = variables::variable_names(line)
                     .filter(|name| line.contains(&format!("${{{name}}}")));
                 reader
@@ -195,7 +195,7 @@ impl ComposeReferences {
             .services
             .retain(|name| !reader.jobs.contains(name));
         reader.merge_volumes(&name);
-        reader.filter_and_inherit_image_variables(settings);
+        reader.complete_image_variables(settings);
         Ok(Self {
             name,
             name_source,
@@ -247,8 +247,8 @@ impl ComposeFileReader<'_> {
                 .collect();
         }
         let exists = |name: &&str| self.root.join(name).is_file();
-        let main = DEFAULT_COMPOSE_FILE_NAMES.into_iter().find(exists);
-        let second = DEFAULT_OVERRIDE_FILE_NAMES
+        let main = DEFAULT_COMPOSE_FILES.into_iter().find(exists);
+        let second = DEFAULT_OVERRIDE_FILES
             .into_iter()
             .filter(exists)
             .find(|name| is_sent(name));
@@ -299,7 +299,7 @@ impl ComposeFileReader<'_> {
             self.read_compose_file(&included, &base);
         }
         self.volumes.push(document["volumes"].clone());
-        self.collect_document_references(&document, base);
+        self.collect_from_document(&document, base);
         document["name"].as_str().map(str::to_owned)
     }
 
@@ -347,7 +347,7 @@ impl ComposeFileReader<'_> {
 
     /// Completes `image_variables` once all files are read. It drops the variables that are not
     /// forwarded to the hosts, and adds the services that inherit their image through `extends`.
-    fn filter_and_inherit_image_variables(&mut self, settings: &SidecarYamlSettings) {
+    fn complete_image_variables(&mut self, settings: &SidecarYamlSettings) {
         let variables = &mut self.found.image_variables;
         variables.retain(|name, _| settings.environment.contains(name));
         for services in variables.values_mut() {
@@ -419,7 +419,7 @@ impl ComposeFileReader<'_> {
         ))
     }
 
-    fn collect_document_references(&mut self, document: &Value, base: &str) {
+    fn collect_from_document(&mut self, document: &Value, base: &str) {
         let mut rest = document.clone();
         let services = rest
             .as_mapping_mut()
@@ -483,10 +483,10 @@ impl ComposeFileReader<'_> {
                 .insert(service.to_owned()),
             None => self.found.used_variables.insert(name.to_owned()),
         };
-        self.record_if_only_set_in_shell(name);
+        self.record_if_shell_only(name);
     }
 
-    fn record_if_only_set_in_shell(&mut self, name: &str) {
+    fn record_if_shell_only(&mut self, name: &str) {
         let own = env::var(name).ok();
         if own.is_some()
             && own != self.scope.get(name)

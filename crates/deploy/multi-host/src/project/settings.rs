@@ -1,6 +1,6 @@
 //! Parses and validates `sidecar.yaml`.
 
-use compose::files::SidecarYamlContainerLabel;
+use compose::files::ManifestLabel;
 use problem::Problem;
 use sys::text::suggest::similar_names;
 
@@ -22,7 +22,7 @@ const TOP_LEVEL_KEYS: [&str; 9] = [
 ];
 /// The per-service keys in `sidecar.yaml`, each with the container label that it sets, and the
 /// label's values for `false` and `true`.
-const LABELS_SET_BY_SERVICE_KEYS: [(&str, &str, [&str; 2]); 4] = [
+const SERVICE_KEY_LABELS: [(&str, &str, [&str; 2]); 4] = [
     ("http", "ProxyMode", ["tcp", "http"]),
     ("ingress", "SidecarIngress", ["false", "true"]),
     ("direct", "SidecarDirect", ["false", "true"]),
@@ -51,7 +51,7 @@ const HOSTS_MAX: usize = 64;
 pub struct SidecarYamlSettings {
     /// The SSH destination of each host, with the services listed for it.
     pub hosts: Vec<(String, Vec<String>)>,
-    pub labels: Vec<SidecarYamlContainerLabel>,
+    pub labels: Vec<ManifestLabel>,
     pub name: Option<String>,
     pub files: Vec<String>,
     pub env_files: Vec<String>,
@@ -151,16 +151,14 @@ impl SidecarYamlSettings {
             for (key, value) in self.read_mapping(&["services", &service], keys, "http: true") {
                 let key_path = ["services", &service, &key];
                 match (
-                    LABELS_SET_BY_SERVICE_KEYS
-                        .iter()
-                        .find(|(known, ..)| *known == key),
+                    SERVICE_KEY_LABELS.iter().find(|(known, ..)| *known == key),
                     value.as_bool(),
                 ) {
                     (None, _) => {
                         self.errors.push(self.unknown_name_error(
                             "key",
                             &key_path,
-                            &LABELS_SET_BY_SERVICE_KEYS.map(|(key, ..)| key),
+                            &SERVICE_KEY_LABELS.map(|(key, ..)| key),
                         ));
                     }
                     (_, None) => self.add_error(
@@ -171,7 +169,7 @@ impl SidecarYamlSettings {
                         ),
                     ),
                     (Some((_, label, values)), Some(is_set)) => {
-                        self.labels.push(SidecarYamlContainerLabel {
+                        self.labels.push(ManifestLabel {
                             service: service.clone(),
                             name: (*label).to_owned(),
                             value: values[usize::from(is_set)].to_owned(),
@@ -292,12 +290,11 @@ impl SidecarYamlSettings {
     }
 
     pub fn is_listed_under_any_host(&self, service: &str) -> bool {
-        self.services_listed_under_hosts()
-            .any(|name| name == service)
+        self.services_under_hosts().any(|name| name == service)
     }
 
     /// Returns the service names that `sidecar.yaml` lists under any host.
-    pub fn services_listed_under_hosts(&self) -> impl Iterator<Item = &str> {
+    pub fn services_under_hosts(&self) -> impl Iterator<Item = &str> {
         let services = self.hosts.iter().flat_map(|(_, services)| services);
         services.map(String::as_str)
     }

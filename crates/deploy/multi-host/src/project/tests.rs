@@ -146,7 +146,7 @@ services: {web: {<<: *app, ports: !reset []}}";
         .unwrap();
     let checkout = open(root.path());
     let omissions = checkout
-        .unsent_file_and_variable_problems(&checkout.build_manifest().unwrap())
+        .unsent_problems(&checkout.build_manifest().unwrap())
         .unwrap();
     assert_eq!(
         omissions[0].what,

@@ -17,7 +17,7 @@ use super::{Checkout, builds::path_before_wildcard, yaml::resolve_in_project};
 use crate::messages::MountFilesReport;
 
 /// Maximum number of files of one mount that are compared with the hosts.
-const COMPARED_FILES_PER_MOUNT_MAX: usize = 2000;
+const COMPARED_FILES_MAX: usize = 2000;
 
 /// Files that only the data directory of a database has.
 const DATABASE_MARKER_FILES: [&str; 4] = ["PG_VERSION", "WiredTiger", "dump.rdb", "ibdata1"];
@@ -47,7 +47,7 @@ impl Checkout {
         input: &MountFilesReport,
     ) -> Option<LocalMountSource> {
         if let Some(path) = &input.project_path {
-            return self.locate_local_mount_source(&resolve_in_project("", path)?);
+            return self.locate_mount_source(&resolve_in_project("", path)?);
         }
         let bind = self.references.binds.iter().find(|bind| {
             let tail = bind
@@ -59,10 +59,10 @@ impl Checkout {
                     || Path::new(&bind.target) == Path::new(&input.mount.target))
                 && Path::new(&input.mount.source).ends_with(PathBuf::from_iter(tail))
         })?;
-        self.locate_local_mount_source(&bind.source)
+        self.locate_mount_source(&bind.source)
     }
 
-    pub(crate) fn locate_local_mount_source(&self, source: &str) -> Option<LocalMountSource> {
+    pub(crate) fn locate_mount_source(&self, source: &str) -> Option<LocalMountSource> {
         let path = match Path::new(source).strip_prefix("~") {
             Ok(rest) => env::home_dir()?.join(rest),
             Err(_) => self.root.join(source),
@@ -104,7 +104,7 @@ impl Checkout {
                     manifest.entry(name).is_none()
                         && !is_under_any_path(name, &self.settings.exclude)
                 })
-                && !self.is_settings_or_override_file(&name)
+                && !self.is_settings_or_override(&name)
         };
         let all = walk_files(&real, |file| {
             is_wanted(file) && !is_under_any_path(&name(file), &self.settings.exclude)
@@ -113,7 +113,7 @@ impl Checkout {
         let unsent = all.filter(|(file, _)| file.is_file() && is_unsent(file));
         unsent
             .filter_map(|(file, _)| relative_path(&real, &file))
-            .take(COMPARED_FILES_PER_MOUNT_MAX)
+            .take(COMPARED_FILES_MAX)
             .collect()
     }
 
@@ -143,7 +143,7 @@ impl Checkout {
         };
         // Git interprets a `.dockerignore` almost as Docker does.
         let untracked =
-            git::untracked_files_not_ignored_by(&self.root.join(&build.context), &ignore_file)
+            git::untracked_not_ignored_by(&self.root.join(&build.context), &ignore_file)
                 .unwrap_or_default();
         let mut unsent = Vec::from_iter(
             untracked
@@ -162,7 +162,7 @@ impl Checkout {
                 && !is_hidden(file)
                 && !is_tool_generated_file(file)
                 && !is_mounted
-                && !self.is_settings_or_override_file(path)
+                && !self.is_settings_or_override(path)
         });
         // Handle the `!` patterns here, because Git, unlike Docker, does not apply them inside an
         // ignored directory.

@@ -65,7 +65,7 @@ pub(super) fn parse(text: &str) -> Result<Value, SyntaxError> {
 }
 
 fn to_syntax_error(error: &yaml_serde::Error, source: &str) -> SyntaxError {
-    let message = user_file::redact_value_in_serde_error(&error.to_string());
+    let message = user_file::redact_serde_error(&error.to_string());
     let mut line = error.location().map(|location| location.line());
     let content = line
         .and_then(|line| source.lines().nth(line.checked_sub(1)?))

@@ -16,7 +16,7 @@ use sys::text::format_list;
 use super::hosts::Hosts;
 use crate::{
     messages::{MountAccess, MountFilesReport, NonCheckoutFiles, ProtocolRevision, Request},
-    plan::{Host, UpOptions, inputs::find_other_host_with_mount_files},
+    plan::{Host, UpOptions, inputs::other_host_with_files},
     project::{Checkout, unsent::LocalMountSource},
     transport::Session,
 };
@@ -35,16 +35,16 @@ pub(crate) struct CheckoutMountComparer<'a> {
 impl CheckoutMountComparer<'_> {
     /// Compares the mounts of all hosts with the user's machine. Returns the failed checks that
     /// `--force` can override, and adds all other problems to `hosts`.
-    pub(super) fn compare_mounts_on_all_hosts(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
+    pub(super) fn compare_mounts(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
         let mut failed = Vec::new();
         for (index, host) in hosts.facts.iter().enumerate() {
-            let mut problems = self.compare_env_files_outside_project(&mut hosts.sessions[index]);
-            for input in host.mounts_of_deployed_services(self.options) {
+            let mut problems = self.compare_outside_env(&mut hosts.sessions[index]);
+            for input in host.deployed_mounts(self.options) {
                 let local = self.checkout.find_local_mount_source(input);
                 let is_lacking = !input.is_in_use
                     && !input.is_sent
                     && input.host_files == NonCheckoutFiles::None;
-                let problem = match find_other_host_with_mount_files(&hosts.facts, index, input)
+                let problem = match other_host_with_files(&hosts.facts, index, input)
                     .filter(|_| is_lacking)
                 {
                     // This host lacks the files but another host has them, so this host either
@@ -87,13 +87,13 @@ impl CheckoutMountComparer<'_> {
     /// Compares the env files outside the project directory on the user's machine with those on a
     /// host. They need this separate comparison because only Compose reads them, so the host's
     /// report does not list them as mounts.
-    fn compare_env_files_outside_project(&self, session: &mut Session) -> Vec<Problem> {
+    fn compare_outside_env(&self, session: &mut Session) -> Vec<Problem> {
         let binds = self.checkout.references.binds.iter();
         let outside = binds.filter(|bind| bind.target.is_empty() && bind.source.starts_with(".."));
         let warnings = outside.filter_map(|bind| {
             let local = self
                 .checkout
-                .locate_local_mount_source(&bind.source)
+                .locate_mount_source(&bind.source)
                 .filter(|local| local.path.is_file())?;
             let files = differing_files(
                 session,
@@ -101,7 +101,7 @@ impl CheckoutMountComparer<'_> {
                 Path::new(&bind.source),
                 vec![String::new()],
             );
-            unsent_differing_files_warning(&files, OUTSIDE_PROJECT_ADVICE)
+            differing_files_warning(&files, OUTSIDE_PROJECT_ADVICE)
         });
         warnings.collect()
     }
@@ -109,7 +109,7 @@ impl CheckoutMountComparer<'_> {
     /// Whether the service needs this mount's files, so that an empty directory on the host would
     /// not do. This is assumed if, on the user's machine, the mount source is a file, or a
     /// non-empty directory that is not a data directory.
-    fn service_needs_mount_files(
+    fn service_needs_files(
         &self,
         input: &MountFilesReport,
         local: Option<&LocalMountSource>,
@@ -159,10 +159,10 @@ impl CheckoutMountComparer<'_> {
                 problem.into_warning()
             });
         }
-        if !self.service_needs_mount_files(input, local) {
+        if !self.service_needs_files(input, local) {
             let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
             let what = format!("{service} mounts {name}, which is missing or empty on the host");
-            return (is_new_gap && !is_inside_service_data_mount(host, input)).then(|| {
+            return (is_new_gap && !is_inside_data_mount(host, input)).then(|| {
                 Problem::warning(PROBLEM_CATEGORY, what).with_remedy(format!(
                     "if {service} needs files in it, create them on the host, and then restart \
                      {service}"
@@ -194,7 +194,7 @@ impl CheckoutMountComparer<'_> {
                  files into the project"
             ));
         let may_work = !input.is_missing
-            || already_runs_with_empty_mount(hosts, input)
+            || runs_with_empty_mount(hosts, input)
             || local.is_some_and(LocalMountSource::is_user_dotfile);
         is_empty.then(|| {
             if may_work {
@@ -233,7 +233,7 @@ impl CheckoutMountComparer<'_> {
             && !input.is_sent
             && unsent.iter().any(|file| {
                 self.checkout
-                    .looks_written_by_container(&join_without_trailing_slash(&local.path, file))
+                    .looks_written_by_container(&join_path(&local.path, file))
             })
         {
             return None;
@@ -249,7 +249,7 @@ impl CheckoutMountComparer<'_> {
             }
             None => OUTSIDE_PROJECT_ADVICE,
         };
-        unsent_differing_files_warning(
+        differing_files_warning(
             &differing_files(session, local, Path::new(&input.mount.source), unsent),
             fix,
         )
@@ -262,7 +262,7 @@ fn all_mount_inputs(hosts: &[Host]) -> impl Iterator<Item = &MountFilesReport> {
 
 /// Whether the source of `input` is at or below a mount in which a service on this host stores
 /// files.
-fn is_inside_service_data_mount(host: &Host, input: &MountFilesReport) -> bool {
+fn is_inside_data_mount(host: &Host, input: &MountFilesReport) -> bool {
     let mut written = host
         .report
         .inputs
@@ -273,7 +273,7 @@ fn is_inside_service_data_mount(host: &Host, input: &MountFilesReport) -> bool {
 }
 
 /// Whether a service already runs with an empty directory in place of this mount's files.
-fn already_runs_with_empty_mount(
+fn runs_with_empty_mount(
     hosts: &[Host],
     MountFilesReport { mount, .. }: &MountFilesReport,
 ) -> bool {
@@ -286,7 +286,7 @@ fn already_runs_with_empty_mount(
     })
 }
 
-fn unsent_differing_files_warning(files: &[String], fix: &str) -> Option<Problem> {
+fn differing_files_warning(files: &[String], fix: &str) -> Option<Problem> {
     let what = format!(
         "these files are not uploaded, and differ or are missing on the host: {}",
         format_list(files)
@@ -305,23 +305,15 @@ fn differing_files(
     if files.is_empty() || session.revision < ProtocolRevision::V0_7 {
         return Vec::new();
     }
-    let request = Request::Identify(
-        files
-            .iter()
-            .map(|file| join_without_trailing_slash(remote, file))
-            .collect(),
-    );
+    let request = Request::Identify(files.iter().map(|file| join_path(remote, file)).collect());
     // Ignore errors: if the connection is broken, the next request reports that.
     let ids: Vec<Option<String>> = session.call(&request).unwrap_or_default();
     let differs = |file: &str, id: Option<String>| {
-        id.zip(blob_id_or_size(&join_without_trailing_slash(
-            &local.path,
-            file,
-        )))
-        .is_some_and(|(theirs, own)| theirs != own)
+        id.zip(blob_id_or_size(&join_path(&local.path, file)))
+            .is_some_and(|(theirs, own)| theirs != own)
     };
     let name = |file| {
-        join_without_trailing_slash(Path::new(&local.display_name), file)
+        join_path(Path::new(&local.display_name), file)
             .display()
             .to_string()
     };
@@ -334,13 +326,13 @@ fn differing_files(
 }
 
 /// Joins a path and a file name. An empty `file` gives the path itself, without a trailing slash.
-fn join_without_trailing_slash(path: &Path, file: &str) -> PathBuf {
+fn join_path(path: &Path, file: &str) -> PathBuf {
     path.join(file).components().collect()
 }
 
 /// Warns about files that a local `docker compose build` would use, but that are not uploaded, so
 /// that the builds on the hosts lack them.
-pub(super) fn unsent_build_file_warnings(
+pub(super) fn unsent_build_warnings(
     hosts: &[Host],
     checkout: &Checkout,
     manifest: &Manifest,

@@ -38,9 +38,9 @@ pub fn plan_teardown(
     let outdated = hosts
         .facts
         .iter()
-        .filter_map(|host| host.version_error_if_below_v0_7("`sidecar down`"));
+        .filter_map(|host| host.error_if_below_v0_7("`sidecar down`"));
     hosts.problems.extend(outdated);
-    hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
+    hosts.flush_problems(NOTHING_CHANGED_MESSAGE)?;
     hosts.acquire_project_locks()?;
     hosts.call_all(
         &|_| Request::PlanTeardown {
@@ -64,7 +64,7 @@ pub fn plan_teardown(
             .extend(host.tag_problems_with_host(&host.teardown.warnings));
         hosts
             .problems
-            .extend(external_volume_deletion_errors(host, checkout));
+            .extend(external_volume_errors(host, checkout));
     }
     hosts.problems.extend(unreached.into_iter().map(|member| {
         Problem::warning(
@@ -73,14 +73,14 @@ pub fn plan_teardown(
         )
         .with_cause("that host is skipped, or missing from sidecar.yaml")
     }));
-    hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
+    hosts.flush_problems(NOTHING_CHANGED_MESSAGE)?;
     Ok(build_teardown_steps(&hosts.facts))
 }
 
 /// Returns an error for each volume that the host plans to delete although the checkout's Compose
 /// file may declare it external. A host with version 0.7.0 can plan such a deletion, because it
 /// ignores the checkout's declarations.
-fn external_volume_deletion_errors(host: &Host, checkout: &Checkout) -> Vec<Problem> {
+fn external_volume_errors(host: &Host, checkout: &Checkout) -> Vec<Problem> {
     let references = &checkout.references;
     let rejection = |name: &String| {
         let volume = VolumeFacts {
@@ -140,13 +140,13 @@ fn build_teardown_steps(hosts: &[Host]) -> Vec<TeardownStep> {
     for (index, host) in hosts.iter().enumerate() {
         last.requests.push((index, Request::FinishTeardown));
         last.actions
-            .extend(describe_final_teardown_actions(&host.teardown).map(|action| (index, action)));
+            .extend(describe_final_actions(&host.teardown).map(|action| (index, action)));
     }
     steps.push(last);
     steps
 }
 
-fn describe_final_teardown_actions(teardown: &TeardownPlan) -> impl Iterator<Item = String> {
+fn describe_final_actions(teardown: &TeardownPlan) -> impl Iterator<Item = String> {
     let stand_ins = format!("remove {}", pluralize(teardown.stand_ins, "stand-in"));
     let mut actions = Vec::from_iter((teardown.stand_ins > 0).then_some(stand_ins));
     for (action, names) in [

@@ -11,7 +11,7 @@ use super::{
     meter::ProgressMeter,
 };
 use crate::{
-    messages::{HostOnlyEnvOrSecretFile, Request},
+    messages::{HostOnlyFile, Request},
     plan::{Host, UpOptions, moves::format_size, variables},
     project::Checkout,
     transport::{
@@ -23,17 +23,13 @@ use crate::{
 const PROBLEM_CATEGORY: &str = "files";
 
 /// Maximum number of deleted files that are listed.
-const DISPLAYED_DELETED_FILES_MAX: usize = 50;
+const LISTED_DELETIONS_MAX: usize = 50;
 /// Uploads below both this size and `SHOW_PROGRESS_FILES_MIN` are too quick to need a progress
 /// line.
 const SHOW_PROGRESS_BYTES_MIN: u64 = 1_000_000;
 const SHOW_PROGRESS_FILES_MIN: usize = 1000;
 
-pub(super) fn upload_project_to_all_hosts(
-    hosts: &mut Hosts,
-    checkout: &Checkout,
-    manifest: &Manifest,
-) {
+pub(super) fn upload_project(hosts: &mut Hosts, checkout: &Checkout, manifest: &Manifest) {
     let reporter = hosts.reporter;
     let outcomes = thread::scope(|scope| {
         let running: Vec<_> = hosts
@@ -91,7 +87,7 @@ fn upload_missing_files(
         let mut file = content::open(&checkout.local_file_to_upload(path))?;
         let mut next = || {
             let chunk = next_chunk(&mut file).map_err(prefix_error_with_path(path.as_ref()))?;
-            meter.add_bytes_and_print_if_due(chunk.len(), "uploaded");
+            meter.add_bytes(chunk.len(), "uploaded");
             Ok(chunk)
         };
         forward_stream(&mut next, &mut |frame| session.send(frame))?;
@@ -109,7 +105,7 @@ fn upload_missing_files(
 
 /// Returns the host's file conflicts that neither this checkout's Git history nor the flags
 /// resolve.
-pub(super) fn unresolved_file_conflicts(
+pub(super) fn unresolved_conflicts(
     host: &Host,
     checkout: &Checkout,
     options: &UpOptions,
@@ -120,10 +116,10 @@ pub(super) fn unresolved_file_conflicts(
             || git::repository_has_object(&checkout.root, &conflict.id);
         errors.extend((!is_settled).then(|| conflict.problem.clone()));
     }
-    let was_deleted = |file: &&HostOnlyEnvOrSecretFile| {
+    let was_deleted = |file: &&HostOnlyFile| {
         file.sender == checkout.hostname_and_root_path() && !checkout.root.join(&file.path).exists()
     };
-    for HostOnlyEnvOrSecretFile { path, .. } in host.report.own_files.iter().filter(was_deleted) {
+    for HostOnlyFile { path, .. } in host.report.own_files.iter().filter(was_deleted) {
         let what = format!(
             "{path} was deleted from your checkout, but stays in use on the host, which may have \
              the only copy"
@@ -137,7 +133,7 @@ pub(super) fn unresolved_file_conflicts(
 /// Returns a problem if the checkout lacks the content of submodules. The problem is an error if
 /// the upload would delete files on a host, or upload Git LFS pointers. It is only a warning if the
 /// project has always run without that content.
-pub(super) fn incomplete_submodules_problem(
+pub(super) fn submodules_problem(
     hosts: &[Host],
     checkout: &Checkout,
     manifest: &Manifest,
@@ -192,17 +188,13 @@ pub(super) fn print_changes_outside_git(hosts: &Hosts, checkout: &Checkout, mani
         );
         print(
             "stored variables that are reused",
-            &variables::unset_variables_with_stored_value(
-                host,
-                &manifest.environment,
-                &checkout.references,
-            ),
+            &variables::reused_variables(host, &manifest.environment, &checkout.references),
             usize::MAX,
         );
         print(
             "files to delete",
             &host.report.deletions,
-            DISPLAYED_DELETED_FILES_MAX,
+            LISTED_DELETIONS_MAX,
         );
         let kept = host.report.own_files.iter().filter(|file| {
             !file.sender.is_empty() && file.sender != checkout.hostname_and_root_path()

@@ -99,7 +99,7 @@ impl Hosts {
             reporter,
         };
         if checkout.settings.hosts.is_empty() || checkout.references.name.is_empty() {
-            hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
+            hosts.flush_problems(NOTHING_CHANGED_MESSAGE)?;
         }
         let mut listed = checkout.settings.hosts.clone();
         for name in skip {
@@ -187,12 +187,12 @@ impl Hosts {
     /// Acquires the project's lock on each host. All runs lock in the order of host names, which
     /// prevents deadlocks.
     pub(super) fn acquire_project_locks(&mut self) -> Result<(), Error> {
-        let name_conflicts = membership::duplicate_hostname_errors(&self.facts);
+        let name_conflicts = membership::duplicate_name_errors(&self.facts);
         if !name_conflicts.is_empty() {
             // Stop before locking: if one machine is listed twice, its second session would wait
             // forever for the lock that its first session holds.
             self.problems.extend(name_conflicts);
-            return self.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE);
+            return self.flush_problems(NOTHING_CHANGED_MESSAGE);
         }
         let mut order: Vec<_> = self.facts.iter().zip(&mut self.sessions).collect();
         order.sort_by_key(|(host, _)| &host.description.name);
@@ -203,7 +203,7 @@ impl Hosts {
         }
         // Describe the hosts again. Another run may have changed them since the login, even if this
         // run did not have to wait for a lock.
-        self.refresh_host_descriptions();
+        self.refresh_descriptions();
         Ok(())
     }
 
@@ -220,7 +220,7 @@ impl Hosts {
         }
     }
 
-    pub fn refresh_host_descriptions(&mut self) {
+    pub fn refresh_descriptions(&mut self) {
         self.call_all(&|_| Request::Describe, &mut |host, description| {
             host.description = description;
         });
@@ -239,7 +239,7 @@ impl Hosts {
 
     /// Prints and clears the collected problems. If any of them is an error rather than a warning,
     /// returns an error with the message `text`.
-    pub fn print_problems_and_fail_on_error(&mut self, text: &str) -> Result<(), Error> {
+    pub fn flush_problems(&mut self, text: &str) -> Result<(), Error> {
         let has_errors = self.has_errors();
         let mut problems = std::mem::take(&mut self.problems);
         problems.retain(|problem| {

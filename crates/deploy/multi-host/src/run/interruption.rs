@@ -31,7 +31,7 @@ impl DeployInterruptHandle {
     }
 
     pub(super) fn set_current_deploy_step(&self, step: Option<&RunStep>, hosts: &[Host]) {
-        lock(&self.0).effect = step.and_then(|step| describe_interruption_of_step(step, hosts));
+        lock(&self.0).effect = step.and_then(|step| describe_interruption(step, hosts));
     }
 
     /// Says what [`DeployInterruptHandle::interrupt_hosts`] does to the present step.
@@ -53,7 +53,7 @@ impl DeployInterruptHandle {
     }
 }
 
-fn describe_interruption_of_step(step: &RunStep, hosts: &[Host]) -> Option<String> {
+fn describe_interruption(step: &RunStep, hosts: &[Host]) -> Option<String> {
     match step {
         RunStep::Copy(_) => None,
         RunStep::Move(planned) => Some(format!(
@@ -61,10 +61,10 @@ fn describe_interruption_of_step(step: &RunStep, hosts: &[Host]) -> Option<Strin
             format_list(&planned.services),
             hosts[planned.from].destination
         )),
-        RunStep::Release(stages) => {
+        RunStep::Stages(stages) => {
             let (host, stage) = stages
                 .iter()
-                .find(|(_, stage)| stage.kind == DeployStageKind::Release)?;
+                .find(|(_, stage)| stage.kind == DeployStageKind::Rollout)?;
             let (host, services) = (&hosts[*host], format_list(&stage.subjects));
             let has_data =
                 |name: &String| host.service_data_presence(name) != ServiceDataPresence::None;

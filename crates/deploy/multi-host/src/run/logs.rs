@@ -10,7 +10,7 @@ use crate::{
 /// output. One such poll is not enough, because it may fall into the pause of a `docker restart`.
 const IDLE_LOG_POLLS_MAX: usize = 4;
 
-pub fn print_logs_from_all_hosts(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
+pub fn print_logs(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
     hosts.call_all(
         &|host| compose_logs_request(host, project, selection, false),
         &mut |_, ()| {},

@@ -6,8 +6,8 @@ use super::hosts::Reporter;
 use crate::plan::moves::format_size;
 
 /// Interval between progress lines when the output is not a terminal.
-const NON_TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+const NON_TERMINAL_INTERVAL: Duration = Duration::from_secs(5);
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct ProgressMeter<'a> {
     reporter: Reporter,
@@ -38,12 +38,12 @@ impl<'a> ProgressMeter<'a> {
 
     /// Counts `bytes`, and prints the progress if it is due. `verb` is a past participle, such as
     /// "copied".
-    pub(super) fn add_bytes_and_print_if_due(&mut self, bytes: usize, verb: &str) {
+    pub(super) fn add_bytes(&mut self, bytes: usize, verb: &str) {
         self.done += bytes as u64;
         let interval = if self.reporter.is_live {
-            TERMINAL_PROGRESS_INTERVAL
+            TERMINAL_INTERVAL
         } else {
-            NON_TERMINAL_PROGRESS_INTERVAL
+            NON_TERMINAL_INTERVAL
         };
         if self.reported.unwrap_or(self.began).elapsed() < interval {
             return;

@@ -136,7 +136,7 @@ fn copy_between_hosts(
     ));
     let mut next = || {
         from.read_chunk()
-            .inspect(|chunk| meter.add_bytes_and_print_if_due(chunk.len(), "copied"))
+            .inspect(|chunk| meter.add_bytes(chunk.len(), "copied"))
     };
     forward_stream(&mut next, &mut |frame| to.send(frame))?;
     if meter.has_printed_progress() {
@@ -178,7 +178,7 @@ pub(super) fn roll_back(
     }
     let mut still_down = Vec::new();
     for (host, session) in hosts.sessions.iter_mut().enumerate() {
-        let Some(mut stage) = run.stage_after_reverted_moves(&hosts.facts, host, &reverted) else {
+        let Some(mut stage) = run.stage_after_revert(&hosts.facts, host, &reverted) else {
             continue;
         };
         stage.subjects = to_recreate
@@ -187,7 +187,7 @@ pub(super) fn roll_back(
             .cloned()
             .collect();
         if let Err(error) =
-            session.call::<()>(&Request::Release(options.stage_request(stage.clone())))
+            session.call::<()>(&Request::RunStage(options.stage_request(stage.clone())))
         {
             (hosts.reporter.problem)(*error.problem);
             still_down.extend(stage.subjects);

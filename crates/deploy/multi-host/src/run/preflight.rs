@@ -26,7 +26,7 @@ use crate::{
 };
 
 pub(super) struct PreflightResult {
-    pub(super) joining: JoinPlan,
+    pub(super) join_plan: JoinPlan,
     /// The checksum of the uploaded files.
     pub(super) checksum: String,
     pub(super) transfers: PlannedDataTransfers,
@@ -66,48 +66,42 @@ pub(super) fn run_preflight_checks(
             .extend(name::shell_project_name_error(checkout));
     }
     hosts.acquire_project_locks()?;
-    let joining = membership::plan_cluster_joins(&hosts.facts, &mut hosts.problems);
-    for &host in joining.inviter.iter().chain(&joining.joiners) {
+    let join_plan = membership::plan_cluster_joins(&hosts.facts, &mut hosts.problems);
+    for &host in join_plan.inviter.iter().chain(&join_plan.joiners) {
         let outcome = hosts.sessions[host].call::<()>(&Request::RequireRoot);
         hosts
             .problems
             .extend(outcome.err().map(|error| *error.problem));
     }
     if checkout.references.name_source == ProjectNameSource::Directory {
-        hosts
-            .problems
-            .extend(placement::check_not_running_under_other_name(
-                &hosts.facts,
-                project,
-                settings,
-            ));
+        hosts.problems.extend(placement::check_no_other_name(
+            &hosts.facts,
+            project,
+            settings,
+        ));
     }
 
     if !settings.environment.is_empty() {
         let outdated = hosts
             .facts
             .iter()
-            .filter_map(|host| host.version_error_if_below_v0_7("`environment` in sidecar.yaml"));
+            .filter_map(|host| host.error_if_below_v0_7("`environment` in sidecar.yaml"));
         hosts.problems.extend(outdated);
     }
     let manifest = checkout.build_manifest()?;
-    hosts
-        .problems
-        .extend(checkout.unsent_file_and_variable_problems(&manifest)?);
-    files::upload_project_to_all_hosts(hosts, checkout, &manifest);
+    hosts.problems.extend(checkout.unsent_problems(&manifest)?);
+    files::upload_project(hosts, checkout, &manifest);
     placement::assign_placements(&mut hosts.facts, settings, options);
-    request_preflight_reports(hosts, options, ProtocolRevision::default());
+    request_reports(hosts, options, ProtocolRevision::default());
     if placement::drop_moved_services(&mut hosts.facts, project) {
-        request_preflight_reports(hosts, options, ProtocolRevision::V0_7);
+        request_reports(hosts, options, ProtocolRevision::V0_7);
     }
     let versions = compare_versions(hosts, checkout, &manifest, options);
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
     let wrong_names = placement::check_service_names(facts, settings, options);
     problems.extend_from_slice(&wrong_names);
-    problems.extend(placement::check_hosts_have_same_files(facts));
-    problems.extend(files::incomplete_submodules_problem(
-        facts, checkout, &manifest,
-    )?);
+    problems.extend(placement::check_same_files(facts));
+    problems.extend(files::submodules_problem(facts, checkout, &manifest)?);
     problems.extend(versions.mismatch.clone());
     problems.extend(variables::forwarded_variable_problems(
         facts,
@@ -122,33 +116,30 @@ pub(super) fn run_preflight_checks(
         // A host with version 0.6.0 cannot repeat its preflight checks after it joins the cluster.
         // It only learns about other members' data by joining, so `--force` would override data
         // checks that the user has never seen.
-        for host in joining.joiners.iter().filter_map(|host| facts.get(*host)) {
-            problems.extend(
-                host.version_error_if_below_v0_7("joining with both --force and --move-data"),
-            );
+        for host in join_plan.joiners.iter().filter_map(|host| facts.get(*host)) {
+            problems.extend(host.error_if_below_v0_7("joining with both --force and --move-data"));
         }
     }
     for host in facts {
         problems.extend(
-            host.tag_problems_with_host(&files::unresolved_file_conflicts(host, checkout, options)),
+            host.tag_problems_with_host(&files::unresolved_conflicts(host, checkout, options)),
         );
     }
-    problems.extend(placement::check_stateful_services_have_data(facts, options));
-    let build_warnings =
-        comparison::unsent_build_file_warnings(facts, checkout, &manifest, options);
+    problems.extend(placement::check_stateful_data(facts, options));
+    let build_warnings = comparison::unsent_build_warnings(facts, checkout, &manifest, options);
     problems.extend_from_slice(&build_warnings);
     let comparison = CheckoutMountComparer {
         checkout,
         manifest: &manifest,
         options,
     };
-    let failed_checks = comparison.compare_mounts_on_all_hosts(hosts);
+    let failed_checks = comparison.compare_mounts(hosts);
     if !wrong_names.is_empty() {
         // Stop here, or the data checks would complain about an assignment of services to hosts
         // that the user did not intend.
-        hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
+        hosts.flush_problems(NOTHING_CHANGED_MESSAGE)?;
     }
-    let transfers = plan_and_check_data_transfers(
+    let transfers = plan_transfers(
         hosts,
         project,
         options,
@@ -158,7 +149,7 @@ pub(super) fn run_preflight_checks(
     files::print_changes_outside_git(hosts, checkout, &manifest);
     Ok(PreflightResult {
         checksum: manifest.checksum(),
-        joining,
+        join_plan,
         transfers,
         versions,
         build_warnings,
@@ -190,13 +181,13 @@ fn compare_versions(
 
 /// Repeats the preflight checks after a join: only now do the new members know the services and
 /// data of the cluster.
-pub(super) fn rerun_preflight_after_join(
+pub(super) fn rerun_after_join(
     hosts: &mut Hosts,
     project: &str,
     options: &UpOptions,
 ) -> Result<PlannedDataTransfers, Error> {
-    request_preflight_reports(hosts, options, ProtocolRevision::V0_7);
-    plan_and_check_data_transfers(
+    request_reports(hosts, options, ProtocolRevision::V0_7);
+    plan_transfers(
         hosts,
         project,
         options,
@@ -207,7 +198,7 @@ pub(super) fn rerun_preflight_after_join(
 
 /// Asks each host that supports at least this protocol `revision` to run the preflight checks for
 /// its part of the deploy.
-fn request_preflight_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRevision) {
+fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRevision) {
     let request = |host: &Host| {
         Request::Check(options.stage_request(DeployStage {
             services: host.placement.clone(),
@@ -233,7 +224,7 @@ fn request_preflight_reports(hosts: &mut Hosts, options: &UpOptions, revision: P
 /// Plans the data moves and copies between hosts, and prints all problems found so far. If there
 /// are errors, the returned error message begins with `state`, which says what has been changed so
 /// far.
-fn plan_and_check_data_transfers(
+fn plan_transfers(
     hosts: &mut Hosts,
     project: &str,
     options: &UpOptions,
@@ -254,7 +245,7 @@ fn plan_and_check_data_transfers(
     for check in failed_checks {
         hosts.problems.push(check.into_problem(options));
     }
-    hosts.print_problems_and_fail_on_error(&format!("{state}{hint}"))?;
+    hosts.flush_problems(&format!("{state}{hint}"))?;
     Ok(PlannedDataTransfers {
         copies: plan.copies,
         moves: plan.moves,

@@ -59,7 +59,7 @@ impl Scenario {
         options.deploy.move_data = true;
         options.deploy.timeout = Some(Duration::ZERO);
         self.run(world, fault, |hosts| {
-            let mut plan = up::check_hosts_and_build_images(hosts, &self.checkout, &options)?;
+            let mut plan = up::prepare_deploy(hosts, &self.checkout, &options)?;
             up::join_hosts_into_cluster(hosts, &mut plan, "shop", &options)?;
             up::run(hosts, &plan, &options)
         })
@@ -195,7 +195,7 @@ const BROKEN_STATES: &[RunState] = &[
 
 fn is_status_quiet(world: &FakeCluster) -> bool {
     let mut statuses = world.hosts.iter().flat_map(|host| host.compare("", false));
-    statuses.all(|status| status.difference_unless_deploy_pending().is_none())
+    statuses.all(|status| status.settled_difference().is_none())
 }
 
 proptest! {

@@ -1,4 +1,4 @@
-//! `sidecar up` in its three phases: [`check_hosts_and_build_images`], [`join_hosts_into_cluster`]
+//! `sidecar up` in its three phases: [`prepare_deploy`], [`join_hosts_into_cluster`]
 //! and [`run`].
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use crate::{
     plan::{
         JoinPlan, RunStep, UpOptions,
         already_failing::AlreadyFailingServices,
-        moves::{check_move_keeps_data_paths, image_mismatch_warnings},
+        moves::{check_data_paths, image_mismatch_warnings},
         rollback::FailedRun,
         versions::VersionComparison,
     },
@@ -33,20 +33,20 @@ use crate::{
 #[derive(Debug)]
 pub struct DeployRunPlan {
     pub revision: ProjectRevision,
-    pub joining: JoinPlan,
+    pub join_plan: JoinPlan,
     pub steps: Vec<RunStep>,
     pub versions: VersionComparison,
 }
 
 /// Runs the preflight checks and builds the images, without changing any container.
-pub fn check_hosts_and_build_images(
+pub fn prepare_deploy(
     hosts: &mut Hosts,
     checkout: &Checkout,
     options: &UpOptions,
 ) -> Result<DeployRunPlan, Error> {
     let PreflightResult {
         checksum,
-        joining,
+        join_plan,
         transfers,
         versions,
         build_warnings,
@@ -68,17 +68,17 @@ pub fn check_hosts_and_build_images(
             .problems
             .extend(host.tag_problems_with_host(&host.work.warnings));
     }
-    hosts.print_problems_and_fail_on_error("no container was changed")?;
+    hosts.flush_problems("no container was changed")?;
     for planned in transfers.moves.iter().filter(|_| options.deploy.move_data) {
         hosts
             .problems
             .extend(image_mismatch_warnings(planned, &hosts.facts));
-        let failed_checks = check_move_keeps_data_paths(planned, &hosts.facts).into_iter();
+        let failed_checks = check_data_paths(planned, &hosts.facts).into_iter();
         hosts
             .problems
             .extend(failed_checks.map(|check| check.into_problem(&options.deploy)));
     }
-    hosts.print_problems_and_fail_on_error("no container was changed")?;
+    hosts.flush_problems("no container was changed")?;
     print_pending_work_notes(hosts);
     let steps = transfers.into_run_steps(&hosts.facts, options);
     let revision = ProjectRevision {
@@ -87,7 +87,7 @@ pub fn check_hosts_and_build_images(
     };
     Ok(DeployRunPlan {
         revision,
-        joining,
+        join_plan,
         steps,
         versions,
     })
@@ -118,31 +118,33 @@ fn print_pending_work_notes(hosts: &Hosts) {
 /// the cluster's services and data.
 pub fn join_hosts_into_cluster(
     hosts: &mut Hosts,
-    DeployRunPlan { joining, steps, .. }: &mut DeployRunPlan,
+    DeployRunPlan {
+        join_plan, steps, ..
+    }: &mut DeployRunPlan,
     project: &str,
     options: &UpOptions,
 ) -> Result<(), Error> {
-    let Some(inviter) = joining.inviter else {
+    let Some(inviter) = join_plan.inviter else {
         return Ok(());
     };
     // Create an invitation even if no host joins, because that gives a lone host its cluster key.
-    for number in 0..joining.joiners.len().max(1) {
+    for number in 0..join_plan.joiners.len().max(1) {
         let line = hosts.sessions[inviter]
             .call(&Request::Invite)
             .map_err(prefix_error_with_host)?;
-        if let Some(&joiner) = joining.joiners.get(number) {
+        if let Some(&joiner) = join_plan.joiners.get(number) {
             hosts.sessions[joiner]
                 .call::<()>(&Request::Join(line))
                 .map_err(prefix_error_with_host)?;
         }
     }
     // Each host responds only once its restarted agent is ready.
-    hosts.refresh_host_descriptions();
-    hosts.print_problems_and_fail_on_error("no container was changed")?;
-    if joining.joiners.is_empty() {
+    hosts.refresh_descriptions();
+    hosts.flush_problems("no container was changed")?;
+    if join_plan.joiners.is_empty() {
         return Ok(());
     }
-    let transfers = preflight::rerun_preflight_after_join(hosts, project, options)?;
+    let transfers = preflight::rerun_after_join(hosts, project, options)?;
     *steps = transfers.into_run_steps(&hosts.facts, options);
     Ok(())
 }
@@ -165,22 +167,17 @@ pub fn run(
 ) -> Result<(), Error> {
     verify::record_desired_state(hosts, revision)?;
     let mut failing = AlreadyFailingServices::new(&verify::fetch_statuses(hosts)?, steps);
-    let deferred = run_steps(
-        hosts,
-        &failing.split_off_failing_service_steps(steps),
-        &mut failing,
-        options,
-    )?;
+    let deferred = run_steps(hosts, &failing.split_steps(steps), &mut failing, options)?;
     if deferred.is_none() && options.services.is_empty() {
-        send_final_stage_requests(hosts, options)?;
+        send_final_stages(hosts, options)?;
     }
     if !failing.is_empty() {
         // Some services were already failing before the deploy. Give the others their full timeout
         // to become stable, so that the final summary can report on them.
-        verify::wait_until_services_stable(hosts, VerificationScope::Placed, options)?;
+        verify::wait_until_stable(hosts, VerificationScope::Placed, options)?;
     }
     let outcome = deferred.map_or_else(
-        || verify::wait_until_services_stable(hosts, VerificationScope::All, options),
+        || verify::wait_until_stable(hosts, VerificationScope::All, options),
         Err,
     );
     if let Err(error) = outcome {
@@ -205,11 +202,11 @@ fn run_steps(
 ) -> Result<Option<Error>, Error> {
     let mut deferred: Option<Error> = None;
     for (position, step) in steps.iter().enumerate() {
-        if failing.should_skip_step_after_failure(step) {
+        if failing.should_skip(step) {
             continue;
         }
-        let checked = services_to_verify_before_step(step).map_or(Ok(()), |scope| {
-            verify::wait_until_services_stable(hosts, scope, options)
+        let checked = services_to_verify(step).map_or(Ok(()), |scope| {
+            verify::wait_until_stable(hosts, scope, options)
         });
         let failed = checked.is_ok().then_some(step);
         let Err(error) = checked.and_then(|()| run_step(hosts, step, options)) else {
@@ -219,9 +216,7 @@ fn run_steps(
         if let Some(earlier) = deferred.take() {
             (hosts.reporter.problem)(*earlier.problem);
         }
-        if failed.is_some()
-            && error.exit == CommandExitCode::Unhealthy
-            && failing.give_up_on_failing_service(step)
+        if failed.is_some() && error.exit == CommandExitCode::Unhealthy && failing.give_up_on(step)
         {
             deferred = Some(error);
             continue;
@@ -256,13 +251,13 @@ fn record_successful_deploy(hosts: &mut Hosts, versions: &VersionComparison, opt
 }
 
 /// Returns the services to verify before a step that may retire old containers.
-fn services_to_verify_before_step(step: &RunStep) -> Option<VerificationScope<'static>> {
+fn services_to_verify(step: &RunStep) -> Option<VerificationScope<'static>> {
     match step {
         RunStep::Copy(_) => None,
         RunStep::Move(_) => Some(VerificationScope::Crashes),
-        RunStep::Release(stages) => match stages.first()?.1.kind {
+        RunStep::Stages(stages) => match stages.first()?.1.kind {
             DeployStageKind::Start | DeployStageKind::Check => None,
-            DeployStageKind::Release => Some(VerificationScope::Crashes),
+            DeployStageKind::Rollout => Some(VerificationScope::Crashes),
             DeployStageKind::Remove => Some(VerificationScope::Placed),
         },
     }
@@ -279,11 +274,11 @@ fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<()
         RunStep::Move(planned) => {
             moves::execute_data_move(hosts, planned).map_err(prefix_error_with_host)
         }
-        RunStep::Release(stages) => {
+        RunStep::Stages(stages) => {
             let requests = stages.iter().map(|(host, stage)| {
                 (
                     *host,
-                    Request::Release(options.stage_request(stage.clone())),
+                    Request::RunStage(options.stage_request(stage.clone())),
                 )
             });
             request_in_parallel(hosts, &requests.collect::<Vec<_>>())
@@ -295,7 +290,7 @@ fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<()
     outcome
 }
 
-fn send_final_stage_requests(hosts: &mut Hosts, options: &UpOptions) -> Result<(), Error> {
+fn send_final_stages(hosts: &mut Hosts, options: &UpOptions) -> Result<(), Error> {
     let last = hosts.facts.iter().map(|host| {
         Request::Finish(options.stage_request(DeployStage {
             services: host.placement.clone(),

@@ -5,8 +5,7 @@
 use std::{thread, time::Instant};
 
 use compose::rules::verification::{
-    self, FailedContainer, StabilityVerification, VerificationScope,
-    add_other_failed_services_to_error,
+    self, FailedContainer, StabilityVerification, VerificationScope, add_other_failures,
 };
 use deploy_state::{ProjectRevision, ServiceStatus};
 use problem::Error;
@@ -31,11 +30,11 @@ pub(super) fn record_desired_state(
             .map(|host| host.description.name.clone())
             .collect(),
     };
-    call_hosts_supporting_request(hosts, &request, |_, ()| {})
+    call_supporting_hosts(hosts, &request, |_, ()| {})
 }
 
 /// Waits until the services in `scope` run as they should on all hosts.
-pub(super) fn wait_until_services_stable(
+pub(super) fn wait_until_stable(
     hosts: &mut Hosts,
     scope: VerificationScope<'_>,
     options: &UpOptions,
@@ -70,13 +69,11 @@ pub(super) fn wait_until_services_stable(
 
 /// Asks the hosts what runs after a failure. Adds the other failed services to the error, and shows
 /// their logs.
-pub fn add_other_failures_and_show_logs(hosts: &mut Hosts, error: &mut Error) {
+pub fn diagnose_failure(hosts: &mut Hosts, error: &mut Error) {
     // Ignore errors: the summary covers the hosts that still respond.
     let _ = refresh_service_statuses(hosts);
-    for container in
-        add_other_failed_services_to_error(error, &last_reported_statuses(&hosts.facts))
-    {
-        print_failed_container_log(hosts, &container);
+    for container in add_other_failures(error, &last_reported_statuses(&hosts.facts)) {
+        print_failure_log(hosts, &container);
     }
 }
 
@@ -84,14 +81,14 @@ pub fn add_other_failures_and_show_logs(hosts: &mut Hosts, error: &mut Error) {
 /// reports. The container's log comes before its warning.
 pub(super) fn show_restart_warnings(hosts: &mut Hosts) {
     for (warning, container) in
-        verification::clean_exit_restart_loop_warnings(&last_reported_statuses(&hosts.facts))
+        verification::restart_loop_warnings(&last_reported_statuses(&hosts.facts))
     {
-        print_failed_container_log(hosts, &container);
+        print_failure_log(hosts, &container);
         (hosts.reporter.problem)(warning);
     }
 }
 
-fn print_failed_container_log(hosts: &mut Hosts, container: &FailedContainer<'_>) {
+fn print_failure_log(hosts: &mut Hosts, container: &FailedContainer<'_>) {
     let mut all = hosts.facts.iter().zip(&mut hosts.sessions);
     if let Some((host, session)) = all.find(|(host, _)| host.description.name == container.host) {
         let lines: Vec<String> = session
@@ -122,14 +119,14 @@ fn refresh_service_statuses(hosts: &mut Hosts) -> Result<(), Error> {
         .facts
         .iter_mut()
         .for_each(|host| host.statuses.clear());
-    call_hosts_supporting_request(hosts, &Request::Compare, |host, statuses| {
+    call_supporting_hosts(hosts, &Request::Compare, |host, statuses| {
         host.statuses = statuses;
     })
 }
 
 /// Sends a request to all hosts that support it. Unlike [`Hosts::call_all`], this does not drop a
 /// failing host from `hosts`, because the deploy's steps refer to hosts by index.
-fn call_hosts_supporting_request<T: DeserializeOwned>(
+fn call_supporting_hosts<T: DeserializeOwned>(
     hosts: &mut Hosts,
     request: &Request,
     store_response: impl Fn(&mut Host, T),

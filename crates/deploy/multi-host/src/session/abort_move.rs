@@ -13,8 +13,8 @@ use super::{
 
 /// Stops the services that have just moved to this host, and returns `true`. If clients may already
 /// have changed their data, leaves them running and returns `false`.
-pub(super) async fn stop_moved_services_if_unwritten(
-    machine: &SessionContext<impl MemberAgent>,
+pub(super) async fn stop_if_unwritten(
+    context: &SessionContext<impl MemberAgent>,
     deployment: &mut HostDeployment,
     received: &[ReceivedMountData],
     names: &[String],
@@ -23,7 +23,7 @@ pub(super) async fn stop_moved_services_if_unwritten(
         .iter()
         .filter(|received| names.contains(&received.mount.service))
         .collect();
-    let mut new = machine.containers_of_services(names).await?;
+    let mut new = context.containers_of_services(names).await?;
     let may_have_writes = async || {
         // Unchanged files show that nothing was written, but only if the server has exited. A
         // running server may hold acknowledged writes in memory.
@@ -36,7 +36,7 @@ pub(super) async fn stop_moved_services_if_unwritten(
                 return true;
             };
             let has_served =
-                may_have_served_clients(&machine.agent, &service.qualified, container).await;
+                may_have_served_clients(&context.agent, &service.qualified, container).await;
             if has_served.unwrap_or(true) {
                 return true;
             }
@@ -46,15 +46,15 @@ pub(super) async fn stop_moved_services_if_unwritten(
     if may_have_writes().await {
         return Ok(false);
     }
-    containers::stop_containers(&machine.docker, &new).await?;
+    containers::stop_containers(&context.docker, &new).await?;
     // Check again, since the first client may have connected just before the stop.
     if may_have_writes().await {
         new.retain(|container| container.is_running);
-        containers::start_containers(&machine.docker, &new).await?;
+        containers::start_containers(&context.docker, &new).await?;
         return Ok(false);
     }
     for received in received {
-        received.record_state_after_rollback(deployment)?;
+        received.record_rollback(deployment)?;
     }
     Ok(true)
 }
@@ -66,13 +66,9 @@ async fn may_have_served_clients(
     service: &str,
     container: &LocalContainer,
 ) -> Result<bool, Error> {
-    let was_healthy = containers::health_check_proves_it_works(container)
-        && agent
-            .was_instance_recently_healthy(service, &container.id)
-            .await?;
+    let was_healthy = containers::has_conclusive_check(container)
+        && agent.was_recently_healthy(service, &container.id).await?;
     Ok(was_healthy
-        || agent
-            .has_instance_received_calls(service, &container.id)
-            .await?
-        || containers::accepts_unproxied_connections(container))
+        || agent.has_received_calls(service, &container.id).await?
+        || containers::accepts_unproxied_calls(container))
 }

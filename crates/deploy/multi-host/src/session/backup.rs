@@ -52,7 +52,7 @@ impl<'a> DataBackup<'a> {
     }
 
     /// Returns the shell command to show to the login user.
-    pub(super) fn backup_command_to_display(&self) -> String {
+    pub(super) fn display_command(&self) -> String {
         self.shell_script(if env::var_os("SUDO_USER").is_some() {
             "sudo "
         } else {

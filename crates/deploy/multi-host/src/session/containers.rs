@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use compose::{
-    engine, errors::DockerErrorContext as _, image_check, plan::Plan, project::LocalContainer,
+    daemon, errors::DockerErrorContext as _, image_check, plan::Plan, project::LocalContainer,
 };
 use docker::DockerClient;
 use futures_util::future::join_all;
@@ -66,7 +66,7 @@ pub(super) async fn start_containers(
 
 /// Whether passing the agent's health check shows that this container works. It does not for a
 /// background worker, which counts as healthy as soon as it starts.
-pub(super) fn health_check_proves_it_works(container: &LocalContainer) -> bool {
+pub(super) fn has_conclusive_check(container: &LocalContainer) -> bool {
     container.health != docker::HealthState::Unchecked
         || container
             .check_label
@@ -78,33 +78,30 @@ pub(super) fn health_check_proves_it_works(container: &LocalContainer) -> bool {
 
 /// Whether the container accepts connections that bypass the proxy, as on a published port. Such
 /// calls appear in no call count.
-pub(super) fn accepts_unproxied_connections(container: &LocalContainer) -> bool {
+pub(super) fn accepts_unproxied_calls(container: &LocalContainer) -> bool {
     let is_reachable =
         !container.published.is_empty() || container.is_direct || container.has_host_network;
     // The sockets are always visible here, because a session that moves data runs as root.
-    let listens = engine::listening_sockets(container)
+    let listens = daemon::listening_sockets(container)
         .is_some_and(|sockets| sockets.iter().any(|socket| !socket.ip().is_loopback()));
     container.is_up() && is_reachable && listens
 }
 
 /// Returns the services that move to or from this host. Each service that leaves is paired with its
 /// current container.
-fn services_moving_to_or_from_host<'a>(
+fn moving_services<'a>(
     plan: &'a Plan<'_>,
 ) -> impl Iterator<Item = (&'a String, Option<&'a LocalContainer>)> {
     let all = plan
         .service_names()
-        .map(|name| (name, plan.current_or_removed_container(name)));
+        .map(|name| (name, plan.last_container(name)));
     all.filter(|(name, container)| plan.local.contains(name.as_str()) == container.is_none())
 }
 
 /// Returns the pulled images of the services that come to this host or leave it.
-pub(super) async fn images_of_moving_services(
-    docker: &DockerClient,
-    plan: &Plan<'_>,
-) -> Vec<ServiceImage> {
+pub(super) async fn moving_images(docker: &DockerClient, plan: &Plan<'_>) -> Vec<ServiceImage> {
     let mut images = Vec::new();
-    for (name, container) in services_moving_to_or_from_host(plan) {
+    for (name, container) in moving_services(plan) {
         let service = &plan.project.services[name];
         let (reference, id) = match container {
             _ if service.build.is_some() => continue,
@@ -129,12 +126,12 @@ pub(super) async fn images_of_moving_services(
 }
 
 /// The variables such as `PGDATA` of the services that leave this host or come to it.
-pub(super) async fn data_dir_vars_of_moving_services(
+pub(super) async fn moving_data_variables(
     docker: &DockerClient,
     plan: &Plan<'_>,
 ) -> BTreeMap<String, BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
-    for (name, container) in services_moving_to_or_from_host(plan) {
+    for (name, container) in moving_services(plan) {
         let variables = match container {
             None => image_check::data_directory_env_vars(docker, plan.project, name).await,
             Some(container) => container.path_variables.clone(),

@@ -9,7 +9,7 @@ use compose::{
     errors::DockerErrorContext as _,
     files::{FailedMoveCopyState, UnfinishedDataCopy, prefix_error_with_path, relative_path},
 };
-use docker::{DockerClient, EngineError};
+use docker::{DaemonError, DockerClient};
 use problem::Error;
 
 use super::{
@@ -38,10 +38,7 @@ impl ReceivedMountData {
 
     /// Records the state of this copy after its move was rolled back. Call this only once the
     /// containers that mount it have stopped.
-    pub(super) fn record_state_after_rollback(
-        &self,
-        deployment: &mut HostDeployment,
-    ) -> io::Result<()> {
+    pub(super) fn record_rollback(&self, deployment: &mut HostDeployment) -> io::Result<()> {
         let fingerprint = metadata_fingerprint(&self.path).unwrap_or_default();
         let is_changed = fingerprint != self.fingerprint;
         record_data_copy_state(
@@ -85,7 +82,7 @@ pub(super) fn measure_mount(
         usage.free_bytes += usage.used_bytes;
     } else if let Some(last_write) = usage.last_write {
         let backup = DataBackup::new(mount, path, &deployment.home, last_write);
-        usage.backup_command = Some(backup.backup_command_to_display());
+        usage.backup_command = Some(backup.display_command());
         if left_by_move.is_some() {
             usage.has_data = false;
             if usage.backup.insert(backup.plan()?).free_bytes.is_some() {
@@ -97,7 +94,7 @@ pub(super) fn measure_mount(
 }
 
 pub(super) async fn receive_copy(
-    machine: &SessionContext<impl MemberAgent>,
+    context: &SessionContext<impl MemberAgent>,
     deployment: &mut HostDeployment,
     mount: DataMount,
     input: &SessionInput,
@@ -105,7 +102,7 @@ pub(super) async fn receive_copy(
     // Write the uploaded files to the project directory first, since they may include a symlink
     // that changes where the mount points.
     deployment.install_uploaded_files()?;
-    let docker = &machine.docker;
+    let docker = &context.docker;
     let mut path = mount_host_path(docker, &mount).await?;
     // Measure again, since builds and other deploy steps have run since the preflight check.
     let mut existing = measure_mount(deployment, &mount, &path)?;
@@ -114,7 +111,7 @@ pub(super) async fn receive_copy(
     {
         let backup = DataBackup::new(&mount, &path, &deployment.home, last_write);
         backup.run()?;
-        (machine.console.line)(&format!(
+        (context.console.line)(&format!(
             "moved the earlier copy of {} to {}",
             mount.source,
             backup.path.display()
@@ -128,7 +125,7 @@ pub(super) async fn receive_copy(
             mount.source
         )));
     }
-    mark_data_copy_overwritable(deployment, &mount, &path)?;
+    mark_overwritable(deployment, &mount, &path)?;
     if mount.is_volume() {
         let labels = Vec::from_iter(
             mount
@@ -143,7 +140,7 @@ pub(super) async fn receive_copy(
         path = mount_host_path(docker, &mount).await?;
     }
     let outcome = storage::receive_archive(&path, input);
-    let recorded = mark_data_copy_overwritable(deployment, &mount, &path);
+    let recorded = mark_overwritable(deployment, &mount, &path);
     Ok(ReceivedMountData {
         mount,
         path,
@@ -154,7 +151,7 @@ pub(super) async fn receive_copy(
 
 /// Records that the files at `path` are a copy that no service has used, so a later move may
 /// overwrite them if they are still unchanged. Returns their fingerprint.
-fn mark_data_copy_overwritable(
+fn mark_overwritable(
     deployment: &mut HostDeployment,
     mount: &DataMount,
     path: &Path,
@@ -181,7 +178,7 @@ fn record_data_copy_state(
         service: mount.service.clone(),
         source: mount.source.clone(),
     };
-    directory.record.record_unfinished_data_copy(copy, state);
+    directory.record.record_unfinished_copy(copy, state);
     directory.save()
 }
 
@@ -201,7 +198,7 @@ pub(super) async fn mount_host_path(
         };
     }
     let volume = match docker.inspect_volume(name).await {
-        Err(EngineError::NotFound { .. }) => {
+        Err(DaemonError::NotFound { .. }) => {
             let root = docker
                 .daemon_info()
                 .await
@@ -217,7 +214,7 @@ pub(super) async fn mount_host_path(
         .mountpoint
         .as_ref()
         .map(PathBuf::from)
-        .filter(|path| volume.is_local_without_driver_options() && path.is_dir());
+        .filter(|path| volume.is_plain_local() && path.is_dir());
     path.ok_or_else(|| {
         io::Error::other(format!(
             "cannot copy the volume {name}, because it has a driver or driver options; copy its \

@@ -48,11 +48,11 @@ enum DataHomeMoveState {
 impl ServicesStoppedForMove {
     pub(super) async fn stop(
         &mut self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         deployment: &HostDeployment,
         names: &[String],
     ) -> Result<(), Error> {
-        let mut running = machine.containers_of_services(names).await?;
+        let mut running = context.containers_of_services(names).await?;
         running.retain(|container| container.is_running);
         for name in names {
             let service = deployment.service(name)?;
@@ -65,8 +65,8 @@ impl ServicesStoppedForMove {
                 home: DataHomeMoveState::ThisHost,
             });
         }
-        let warnings = containers::stop_containers(&machine.docker, &running).await?;
-        machine.console.warn(warnings);
+        let warnings = containers::stop_containers(&context.docker, &running).await?;
+        context.console.warn(warnings);
         Ok(())
     }
 
@@ -107,11 +107,11 @@ impl ServicesStoppedForMove {
     /// old containers serve traffic. Returns the services whose old containers no longer exist.
     pub(super) async fn revert_move(
         &mut self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         hostname: &str,
         names: &[String],
     ) -> Result<Vec<String>, Error> {
-        let (agent, mut old) = (&machine.agent, Vec::new());
+        let (agent, mut old) = (&context.agent, Vec::new());
         for service in self
             .0
             .extract_if(.., |service| names.contains(&service.name))
@@ -123,12 +123,12 @@ impl ServicesStoppedForMove {
             }
             old.extend(service.containers);
         }
-        let present = machine.containers_of_services(names).await?;
+        let present = context.containers_of_services(names).await?;
         let gone = old.extract_if(.., |container| {
             present.iter().all(|other| other.id != container.id)
         });
         let gone = gone.map(|container| container.service).collect();
-        containers::start_containers(&machine.docker, &old).await?;
+        containers::start_containers(&context.docker, &old).await?;
         // Wait only for containers with sidecar's labels, since the agent does not know those of
         // plain Compose.
         for LocalContainer { id, name, .. } in old.iter().filter(|container| container.has_labels) {
@@ -151,14 +151,14 @@ impl ServicesStoppedForMove {
     /// another host.
     pub(super) async fn restart_unmoved_services(
         self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
     ) -> Result<(), Error> {
         let mut staying = Vec::new();
         for service in self.0 {
             let has_moved = match service.home {
                 DataHomeMoveState::ThisHost => false,
                 DataHomeMoveState::Requested(host) => {
-                    let homes = machine.agent.homes().await?;
+                    let homes = context.agent.homes().await?;
                     homes
                         .for_service(&service.qualified)
                         .is_some_and(|home| home.host == host)
@@ -169,9 +169,9 @@ impl ServicesStoppedForMove {
                 staying.extend(service.containers);
             }
         }
-        containers::start_containers(&machine.docker, &staying).await?;
+        containers::start_containers(&context.docker, &staying).await?;
         for LocalContainer { name, .. } in staying {
-            (machine.console.line)(&format!(
+            (context.console.line)(&format!(
                 "! restarted {name} on its old host, because the move did not finish"
             ));
         }

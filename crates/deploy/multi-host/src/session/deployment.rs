@@ -31,8 +31,8 @@ use super::{
 };
 use crate::{
     messages::{
-        HostDescription, HostOnlyEnvOrSecretFile, HostReport, ImageVariableHistory,
-        RemainingHostDeployWork, Request, Service, SessionOptions, compat::StageRequest,
+        HostDescription, HostOnlyFile, HostReport, ImageVariableHistory, RemainingHostDeployWork,
+        Request, Service, SessionOptions, compat::StageRequest,
     },
     transport::{Frame, SessionInput},
 };
@@ -105,10 +105,10 @@ impl HostDeployment {
         for entry in lacking {
             upload.receive_file(entry, &mut input.stream_reader())?;
         }
-        let view = upload.build_post_upload_preview()?;
+        let view = upload.build_preview()?;
         upload
             .scratch
-            .mirror_directory_with_symlinks(&upload.directory.root.join(&session_options.base))?;
+            .mirror_directory(&upload.directory.root.join(&session_options.base))?;
         Ok(Self {
             preflight_child: None,
             home: session_options.home.clone().into(),
@@ -130,21 +130,21 @@ impl HostDeployment {
 
     pub(super) async fn run_preflight(
         &mut self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         request: StageRequest,
         host: &HostDescription,
         input: &SessionInput,
     ) -> Result<HostReport, Error> {
         self.is_settled = false;
-        self.preflight_snapshot = ProjectStateSnapshot::take(machine).await;
+        self.preflight_snapshot = ProjectStateSnapshot::take(context).await;
         self.upload.commit.clone_from(&request.commit);
-        let request_frame = self.stage_process_request_frame(machine, request);
+        let request_frame = self.stage_request_frame(context, request);
         let child = self.preflight_child.insert(spawn_deploy_child(
             &self.view,
             Some(&self.upload.scratch.path),
         )?);
         input.terminate_child_on_close(child);
-        let mut report: HostReport = exchange_frame_with_deploy_child(child, &request_frame)?
+        let mut report: HostReport = exchange_with_child(child, &request_frame)?
             .into_message()
             .map_err(|error| self.strip_scratch_paths(error))?;
         let chosen: Vec<_> = report
@@ -176,8 +176,8 @@ impl HostDeployment {
         let sender = |path| sent.entry(path)?.sender.clone();
         report.own_files = self
             .upload
-            .host_only_env_and_secret_files()
-            .map(|(path, content)| HostOnlyEnvOrSecretFile {
+            .host_only_files()
+            .map(|(path, content)| HostOnlyFile {
                 path: path.clone(),
                 content_id: content.id,
                 sender: sender(path).unwrap_or_default(),
@@ -192,17 +192,16 @@ impl HostDeployment {
         input: &SessionInput,
     ) -> Result<RemainingHostDeployWork, Error> {
         if self.services.iter().any(|service| service.is_built) {
-            self.upload.copy_host_files_to_scratch()?;
+            self.upload.copy_to_scratch()?;
         }
         let mut child = self.preflight_child.take().ok_or_else(|| {
             io::Error::other("protocol error: a build was requested before the preflight checks")
         })?;
-        let response =
-            exchange_frame_with_deploy_child(&mut child, &Frame::from_message(&Request::Prepare));
+        let response = exchange_with_child(&mut child, &Frame::from_message(&Request::Prepare));
         input.wait_for_child(child)?;
         let PrepareResponse {
             work,
-            goal,
+            desired_state,
             secrets,
             answers,
             outdated,
@@ -211,7 +210,7 @@ impl HostDeployment {
             .into_message()
             .map_err(|error| self.strip_scratch_paths(error))?;
         self.is_override_outdated = work.is_override_outdated;
-        self.desired_state = Some(goal);
+        self.desired_state = Some(desired_state);
         self.secrets = secrets;
         self.compose_cache = answers;
         self.outdated = Some(outdated);
@@ -219,38 +218,38 @@ impl HostDeployment {
         Ok(work)
     }
 
-    fn stage_process_request_frame(
+    fn stage_request_frame(
         &self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         request: StageRequest,
     ) -> Frame {
         Frame::from_message(&StageProcessRequest {
             request,
             answers: self.compose_cache.clone(),
-            has_terminal: machine.options.has_terminal,
+            has_terminal: context.options.has_terminal,
         })
     }
 
     pub(super) async fn image_history(
         &mut self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         variables: &[String],
     ) -> ImageVariableHistory {
         self.is_history_requested = true;
-        history::load_image_history(machine, &mut self.upload, variables).await
+        history::load_image_history(context, &mut self.upload, variables).await
     }
 
     /// Asks the agent to record this deploy's desired state. Only the first call has an effect.
-    pub(super) async fn record_desired_state_in_agent(
+    pub(super) async fn record_desired_state(
         &mut self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         revision: ProjectRevision,
         hosts: Vec<String>,
     ) {
         if let Some(desired_state) = self.desired_state.take() {
-            let (project, revision) = (&machine.options.project, Some(revision));
+            let (project, revision) = (&context.options.project, Some(revision));
             self.rollout_mark = lock::mark_rollout_in_progress(project);
-            self.is_tracked = machine
+            self.is_tracked = context
                 .agent
                 .begin_deploy(
                     project,
@@ -265,25 +264,25 @@ impl HostDeployment {
     }
 
     /// Begins the deploy for a laptop with version 0.6.0, which sends no `Begin` request.
-    async fn begin_deploy_for_legacy_client(
+    async fn begin_legacy_deploy(
         &mut self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         request: &StageRequest,
     ) {
         let revision = ProjectRevision {
             commit: request.commit.clone(),
             checksum: None,
         };
-        self.record_desired_state_in_agent(machine, revision, Vec::new())
+        self.record_desired_state(context, revision, Vec::new())
             .await;
     }
 
     pub(super) async fn last_log_lines(
         &self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         id: &str,
     ) -> Vec<String> {
-        logs::redact_secrets(logs::last_lines(&machine.docker, id).await, &self.secrets)
+        logs::redact_secrets(logs::last_lines(&context.docker, id).await, &self.secrets)
     }
 
     /// A service as the preflight checks have reported it.
@@ -325,19 +324,19 @@ impl HostDeployment {
         if let Some(projects) = parent.filter(|parent| parent.ends_with(PROJECTS_DIRECTORY)) {
             make_private_directory(projects)?;
         }
-        self.upload.write_to_project_directory()?;
+        self.upload.write_to_project()?;
         ProjectDirectory::open(&self.upload.directory.root)
     }
 
     pub(super) async fn run_stage(
         &mut self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         mut request: StageRequest,
         input: &SessionInput,
     ) -> Result<(), Error> {
-        self.begin_deploy_for_legacy_client(machine, &request).await;
+        self.begin_legacy_deploy(context, &request).await;
         let directory = self.install_uploaded_files()?;
-        if request.stage.kind == DeployStageKind::Remove && self.can_skip_final_stage(machine).await
+        if request.stage.kind == DeployStageKind::Remove && self.can_skip_final_stage(context).await
         {
             return Ok(());
         }
@@ -348,10 +347,7 @@ impl HostDeployment {
         request.stage.is_tracked = self.is_tracked;
         let mut child = spawn_deploy_child(&directory.root, None)?;
         input.terminate_child_on_close(&child);
-        let response = exchange_frame_with_deploy_child(
-            &mut child,
-            &self.stage_process_request_frame(machine, request),
-        );
+        let response = exchange_with_child(&mut child, &self.stage_request_frame(context, request));
         input.wait_for_child(child)?;
         self.compose_cache = response?.into_message()?;
         self.outdated = outdated;
@@ -360,39 +356,39 @@ impl HostDeployment {
 
     /// Whether the last batch of deploy steps can be skipped on this host. It can if the preflight
     /// checks found nothing to do, and neither the host nor the cluster has changed since.
-    async fn can_skip_final_stage(&self, machine: &SessionContext<impl MemberAgent>) -> bool {
+    async fn can_skip_final_stage(&self, context: &SessionContext<impl MemberAgent>) -> bool {
         self.is_settled
             && self.preflight_snapshot.is_some()
-            && self.preflight_snapshot == ProjectStateSnapshot::take(machine).await
+            && self.preflight_snapshot == ProjectStateSnapshot::take(context).await
     }
 
     pub(super) async fn finish_deploy(
         &mut self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         request: &StageRequest,
         input: &SessionInput,
     ) -> Result<(), Error> {
-        self.begin_deploy_for_legacy_client(machine, request).await;
+        self.begin_legacy_deploy(context, request).await;
         // Run the last part of a deploy once more, so that the override file is regenerated from
         // the new files.
         if self.upload.has_unwritten_changes() || self.is_override_outdated {
             let mut last = request.clone();
             last.stage.kind = DeployStageKind::Remove;
-            self.run_stage(machine, last, input).await?;
+            self.run_stage(context, last, input).await?;
         }
         self.install_uploaded_files()?
-            .update_mounted_files_for_phase(MountedFileUpdatePhase::Success, None)?;
+            .update_mounted_files(MountedFileUpdatePhase::Success, None)?;
         if !self.is_history_requested {
-            history::record_deploy_for_legacy_client(&self.upload, &self.compose_cache)?;
+            history::record_legacy_deploy(&self.upload, &self.compose_cache)?;
         }
-        let (agent, project) = (&machine.agent, &machine.options.project);
+        let (agent, project) = (&context.agent, &context.options.project);
         if self.is_tracked {
             agent
                 .report_deploy_event(project, DeployEvent::Finished)
                 .await;
         } else {
             agent
-                .report_deployed_git_commit(project, request.commit.as_deref())
+                .report_commit(project, request.commit.as_deref())
                 .await;
         }
         Ok(())
@@ -402,13 +398,13 @@ impl HostDeployment {
     /// services.
     pub(super) async fn report_success(
         &self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         covers_all_hosts: bool,
     ) {
         if self.is_tracked {
             let event = DeployEvent::Succeeded { covers_all_hosts };
-            let project = &machine.options.project;
-            machine.agent.report_deploy_event(project, event).await;
+            let project = &context.options.project;
+            context.agent.report_deploy_event(project, event).await;
         }
     }
 }
@@ -431,7 +427,7 @@ fn spawn_deploy_child(directory: &Path, scratch: Option<&Path>) -> io::Result<Ch
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
 }
 
-fn exchange_frame_with_deploy_child(child: &mut Child, request_frame: &Frame) -> io::Result<Frame> {
+fn exchange_with_child(child: &mut Child, request_frame: &Frame) -> io::Result<Frame> {
     let response = request_frame
         .write(child.stdin.as_mut().expect("it is piped"))
         .and_then(|()| Frame::read(child.stdout.as_mut().expect("it is piped")));

@@ -7,8 +7,8 @@ use std::{
 };
 
 use compose::{
-    engine::{self, PlacementStore, project_label},
-    files::{Manifest, UploadParentDirectory, git, names::DEFAULT_COMPOSE_FILE_NAMES},
+    daemon::{self, PlacementStore, project_label},
+    files::{Manifest, UploadParentDirectory, git, names::DEFAULT_COMPOSE_FILES},
 };
 use discovery::docker::{
     compose::{PROJECT_LABEL, SERVICE_LABEL, WORKING_DIRECTORY_LABEL},
@@ -25,10 +25,10 @@ use crate::messages::{Container, HostDescription, ProtocolRevision, SessionOptio
 pub(super) const PROJECTS_DIRECTORY: &str = "sidecar-projects";
 
 pub(super) async fn describe_host(
-    machine: &SessionContext<impl MemberAgent>,
+    context: &SessionContext<impl MemberAgent>,
 ) -> Result<HostDescription, Error> {
-    let (options, docker, agent) = (&machine.options, &machine.docker, &machine.agent);
-    let mut listed = engine::list_all_containers(docker).await?;
+    let (options, docker, agent) = (&context.options, &context.docker, &context.agent);
+    let mut listed = daemon::list_all_containers(docker).await?;
 
     let programs = listed
         .iter()
@@ -41,7 +41,7 @@ pub(super) async fn describe_host(
         ..HostDescription::default()
     };
     // Ignore errors: `logs` and `exec` are needed most when the agent is down.
-    let _ = fill_in_remote_data_homes(&mut host.containers, &listed, agent).await;
+    let _ = add_remote_homes(&mut host.containers, &listed, agent).await;
     if !options.writes_files {
         return Ok(host);
     }
@@ -58,8 +58,8 @@ pub(super) async fn describe_host(
     };
     if placement.is_none() && listed.is_empty() {
         let filter = Filter::Label(&project_label(&options.project));
-        host.was_taken_down = !engine::list_volumes(docker, &[filter]).await?.is_empty();
-        host.unused_directory = find_leftover_project_directory(options);
+        host.was_taken_down = !daemon::list_volumes(docker, &[filter]).await?.is_empty();
+        host.unused_directory = find_leftover_directory(options);
     }
     let newest = listed.iter().max_by_key(|container| container.created);
     let of_placement = placement
@@ -160,11 +160,11 @@ fn project_directory(options: &SessionOptions, present: Option<&str>) -> Result<
 
 /// Looks for the project's directory in the usual places, since Docker has no record of it after
 /// `docker compose down`.
-fn find_leftover_project_directory(options: &SessionOptions) -> Option<String> {
+fn find_leftover_directory(options: &SessionOptions) -> Option<String> {
     let parents = [&options.home, "/srv", "/opt", "/var/www"].into_iter();
     let mut candidates = parents.map(|parent| Path::new(parent).join(&options.project));
     let found = candidates.find(|directory| {
-        DEFAULT_COMPOSE_FILE_NAMES
+        DEFAULT_COMPOSE_FILES
             .iter()
             .any(|name| directory.join(&options.base).join(name).is_file())
     })?;
@@ -179,7 +179,7 @@ pub(super) fn default_project_directory(options: &SessionOptions) -> PathBuf {
 
 /// Fails if the upload would write into a directory above the project's Compose file that may hold
 /// other projects, such as `/srv`.
-pub(super) async fn check_upload_root_belongs_to_project(
+pub(super) async fn check_upload_root(
     options: &SessionOptions,
     host: &HostDescription,
     manifest: &Manifest,
@@ -189,7 +189,7 @@ pub(super) async fn check_upload_root_belongs_to_project(
     if options.base.is_empty() || root == default_project_directory(options) {
         return Ok(());
     }
-    let mut containers = engine::list_all_containers(docker).await?;
+    let mut containers = daemon::list_all_containers(docker).await?;
     containers.retain(|container| container.label(PROJECT_LABEL) == Some(&options.project));
     let mounts = containers.iter().flat_map(docker::Container::mounts);
     let parent = UploadParentDirectory {
@@ -206,7 +206,7 @@ pub(super) async fn check_upload_root_belongs_to_project(
         .map_or(Ok(()), |problem| Err(problem.into()))
 }
 
-async fn fill_in_remote_data_homes(
+async fn add_remote_homes(
     containers: &mut [Container],
     listed: &[docker::Container],
     agent: &impl MemberAgent,

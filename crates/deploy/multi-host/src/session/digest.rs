@@ -29,8 +29,7 @@ pub(super) fn compute_mount_digest(path: &Path, upload: &Upload) -> io::Result<M
     let project = resolve_symlinks(&upload.directory.root);
     let is_wanted = |file: &Path| {
         name_may_be_service_data(file)
-            && !relative_path(&project, file)
-                .is_some_and(|name| upload.is_path_controlled_by_uploads(&name))
+            && !relative_path(&project, file).is_some_and(|name| upload.controls_path(&name))
     };
     let mut listing = Context::new(&SHA256);
     let mut contents = Context::new(&SHA256);

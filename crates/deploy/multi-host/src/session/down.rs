@@ -6,8 +6,8 @@ use std::{
 };
 
 use compose::{
+    daemon::{PlacementStore, list_volumes},
     deploy::snapshots,
-    engine::{PlacementStore, list_volumes},
     files::{ProjectDirectory, STATE_DIRECTORY},
     invocation::Invocation,
     preparation::ProjectSource,
@@ -38,12 +38,12 @@ pub(super) struct HostTeardown {
 
 impl HostTeardown {
     pub(super) async fn plan(
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         host: &HostDescription,
         removes_volumes: bool,
         of_checkout: Option<VolumeDeclarations>,
     ) -> Result<Self, Error> {
-        let (options, docker, agent) = (&machine.options, &machine.docker, &machine.agent);
+        let (options, docker, agent) = (&context.options, &context.docker, &context.agent);
         let mut source = load_deployed_project(options, host).await;
         let project = source
             .as_mut()
@@ -52,9 +52,9 @@ impl HostTeardown {
         let services: Vec<_> = project
             .services
             .keys()
-            .map(|name| project.cluster_wide_service_name(name))
+            .map(|name| project.cluster_wide_name(name))
             .collect();
-        let files = Vec::from_iter(of_checkout.into_iter().chain(deployed_volume_declarations(
+        let files = Vec::from_iter(of_checkout.into_iter().chain(deployed_volumes(
             options,
             host,
             source.is_ok().then_some(&project),
@@ -118,7 +118,7 @@ impl HostTeardown {
 
     pub(super) async fn finish_teardown(
         &self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
     ) -> Result<(), Error> {
         // Report that the command covered all hosts, even if it skipped some. The skipped hosts no
         // longer belong to the project either.
@@ -126,25 +126,25 @@ impl HostTeardown {
             covers_all_hosts: true,
         };
         for event in [DeployEvent::Withdrawn, succeeded] {
-            let project = &machine.options.project;
-            machine.agent.report_deploy_event(project, event).await;
+            let project = &context.options.project;
+            context.agent.report_deploy_event(project, event).await;
         }
-        self.removal.remove_stand_ins_networks_volumes().await?;
-        let released = snapshots::unpin_images(&machine.docker).await;
-        machine.console.warn_if_failed(released);
+        self.removal.remove_remaining().await?;
+        let released = snapshots::unpin_images(&context.docker).await;
+        context.console.warn_if_failed(released);
         if self.removes_volumes {
-            self.shrink_placement_after_teardown(&machine.docker, &machine.options)
+            self.shrink_placement(&context.docker, &context.options)
                 .await?;
         }
         for service in &self.teardown_plan().homes {
-            machine.agent.forget_home(service).await?;
+            context.agent.forget_home(service).await?;
         }
         Ok(())
     }
 
     /// After `down --volumes`, trims the host's stored record of the project's services. It keeps
     /// only what a later `up` needs to find the project's directory and its bind mounts.
-    async fn shrink_placement_after_teardown(
+    async fn shrink_placement(
         &self,
         docker: &DockerClient,
         options: &SessionOptions,
@@ -158,7 +158,7 @@ impl HostTeardown {
             return Ok(());
         };
         let remaining = list_volumes(docker, &[]).await?;
-        let placement = placement.retain_services_with_data(&remaining, is_empty_bind);
+        let placement = placement.retain_with_data(&remaining, is_empty_bind);
         // Keep the override file: it sets the project name, so that plain Compose does not act on
         // the project named in the Compose file.
         if let Some(ProjectSource { target, files, .. }) = &self.source
@@ -184,7 +184,7 @@ impl HostTeardown {
         {
             Ok(store.clear().await?)
         } else {
-            Ok(store.store_without_deploy_records(&placement).await?)
+            Ok(store.store_without_records(&placement).await?)
         }
     }
 }
@@ -211,7 +211,7 @@ fn working_directory(options: &SessionOptions, host: &HostDescription) -> PathBu
 /// Returns the volumes that the deployed Compose files declare, by parsing those files and merging
 /// in `project`. `project` is Compose's own output. It has the exact volume names, but omits
 /// volumes that no service mounts, and is `None` if even one env file is missing.
-fn deployed_volume_declarations(
+fn deployed_volumes(
     options: &SessionOptions,
     host: &HostDescription,
     project: Option<&Project>,

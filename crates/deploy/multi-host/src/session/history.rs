@@ -12,7 +12,7 @@ use super::machine::{MemberAgent, SessionContext};
 use crate::messages::ImageVariableHistory;
 
 pub(super) async fn load_image_history(
-    machine: &SessionContext<impl MemberAgent>,
+    context: &SessionContext<impl MemberAgent>,
     upload: &mut Upload,
     variables: &[String],
 ) -> ImageVariableHistory {
@@ -27,9 +27,9 @@ pub(super) async fn load_image_history(
         // Version 0.7.0 stored values without their commits, so use the commit of the agent's last
         // deploy.
         if !history.commits.contains_key(name) && history.deploys.is_empty() {
-            let statuses = machine
+            let statuses = context
                 .agent
-                .compare_with_desired_state(&machine.options.project)
+                .compare_with_desired_state(&context.options.project)
                 .await
                 .unwrap_or_default();
             let commit = statuses
@@ -68,24 +68,18 @@ pub(super) fn record_successful_deploy(
             .commits
             .clone_from(&upload.directory.record.history.commits);
     }
-    upload.store_env_values_in_record(&mut directory.record);
+    upload.store_env_values(&mut directory.record);
     directory.record.compose_answers = compose_cache.entries_to_persist();
     directory.record.history.add_deploy(deploy);
     if is_complete {
-        directory
-            .record
-            .history
-            .forget_variables_not_in_sidecar_yaml();
+        directory.record.history.forget_unlisted();
     }
     directory.save()
 }
 
 /// Records a successful deploy for a laptop older than version 0.8.0, which does not say which
 /// variables select images.
-pub(super) fn record_deploy_for_legacy_client(
-    upload: &Upload,
-    compose_cache: &OutputCache,
-) -> io::Result<()> {
+pub(super) fn record_legacy_deploy(upload: &Upload, compose_cache: &OutputCache) -> io::Result<()> {
     let last = upload.directory.record.history.deploys.last();
     let deploy = PastDeploy {
         number: last.map_or(0, |last| last.number + 1),

@@ -8,10 +8,10 @@ use std::{
 
 use catalog::Timestamp;
 use compose::{
-    engine::volumes::volume_has_files_not_from_image,
+    daemon::volumes::volume_has_own_files,
     files::{
         self, ProjectDirectory,
-        content::{FileContentIdAndMode, HASHED_FILE_BYTES_MAX, blob_id_or_size},
+        content::{FileVersion, HASHED_FILE_BYTES_MAX, blob_id_or_size},
         relative_path,
         scratch::MIRROR_SUBDIRECTORY,
         tree::{is_gitkeep_like_file, sample_data_entries},
@@ -27,9 +27,9 @@ use docker::DockerClient;
 use crate::messages::{DataMount, MountAccess, MountFilesReport, NonCheckoutFiles};
 
 /// Maximum number of files and directories that are read when inspecting one mount.
-const SCANNED_ENTRIES_PER_MOUNT_MAX: usize = 10_000;
+const SCANNED_ENTRIES_MAX: usize = 10_000;
 /// A mount's contents are hashed only if it has at most this many files.
-const HASHED_FILES_PER_MOUNT_MAX: usize = 100;
+const HASHED_FILES_MAX: usize = 100;
 
 /// Inspects mounts, using the project directory both before and after the deploy.
 pub(super) struct MountInspector<'a> {
@@ -49,8 +49,7 @@ impl<'a> MountInspector<'a> {
         view: &'a ProjectDirectory,
     ) -> io::Result<Self> {
         let view_prefix = scratch.join(MIRROR_SUBDIRECTORY);
-        let installed =
-            ProjectDirectory::open(&strip_scratch_mirror_prefix(&view_prefix, &view.root))?;
+        let installed = ProjectDirectory::open(&strip_mirror_prefix(&view_prefix, &view.root))?;
         Ok(Self {
             docker,
             plan,
@@ -80,8 +79,8 @@ impl<'a> MountInspector<'a> {
     pub(super) async fn inspect_all(&self) -> Vec<MountFilesReport> {
         let (plan, mut inputs) = (self.plan, Vec::new());
         for (name, service) in &plan.project.services {
-            let is_in_use = plan.current_or_removed_container(name).is_some()
-                || plan.previous.services.contains(name);
+            let is_in_use =
+                plan.last_container(name).is_some() || plan.previous.services.contains(name);
             if !is_in_use && !plan.local.contains(name.as_str()) {
                 continue;
             }
@@ -96,7 +95,7 @@ impl<'a> MountInspector<'a> {
                 ..MountFilesReport::default()
             };
             for mount in service.volumes.iter().filter(|mount| {
-                !service.mount_exposes_host_system(mount, &self.installed.root)
+                !service.mount_exposes_host(mount, &self.installed.root)
                     && !plan.project.has_volume_driver(mount)
             }) {
                 let mut input = new(&mount.target, self.classify_mount_access(name, mount));
@@ -133,7 +132,7 @@ impl<'a> MountInspector<'a> {
         let active = project
             .services
             .iter()
-            .filter(|(other, _)| self.plan.is_part_of_running_project(other));
+            .filter(|(other, _)| self.plan.is_in_running_project(other));
         let mut writable = active.flat_map(|(_, other)| other.data_mounts());
         match mount.role {
             MountRole::Data | MountRole::Logs => MountAccess::Data,
@@ -144,7 +143,7 @@ impl<'a> MountInspector<'a> {
             }
             MountRole::ReadOnly
                 if writable.any(|other| {
-                    !other.is_source && project.mounts_share_host_local_files(mount, other)
+                    !other.is_source && project.mounts_share_local_files(mount, other)
                 }) =>
             {
                 MountAccess::Data
@@ -155,11 +154,10 @@ impl<'a> MountInspector<'a> {
 
     async fn inspect_volume(&self, input: &mut MountFilesReport, volume: &str) {
         volume.clone_into(&mut input.mount.source);
-        let container = self.plan.current_or_removed_container(&input.mount.service);
+        let container = self.plan.last_container(&input.mount.service);
         let image = container.map(|container| &*container.image_id);
         let has_files = !self.is_unfinished_copy(input)
-            && volume_has_files_not_from_image(self.docker, volume, image, &input.mount.target)
-                .await;
+            && volume_has_own_files(self.docker, volume, image, &input.mount.target).await;
         input.host_files = if has_files {
             NonCheckoutFiles::Some(None)
         } else {
@@ -168,8 +166,7 @@ impl<'a> MountInspector<'a> {
     }
 
     fn inspect_host_path_mount(&self, input: &mut MountFilesReport, declared: &str) {
-        let path =
-            strip_scratch_mirror_prefix(&self.view_prefix, Path::new(&unescape_dollars(declared)));
+        let path = strip_mirror_prefix(&self.view_prefix, Path::new(&unescape_dollars(declared)));
         input.mount.source = path.display().to_string();
         input.project_path = relative_path(&self.installed.root, &path);
         let next = input
@@ -194,10 +191,10 @@ impl<'a> MountInspector<'a> {
             // services.
             _ if self.installed.root.starts_with(&path) => NonCheckoutFiles::Unknown,
             MountAccess::ReadOnly | MountAccess::Config => {
-                self.classify_host_owned_files(&path, input.access)
+                self.classify_host_files(&path, input.access)
             }
         };
-        let container = self.plan.current_or_removed_container(&input.mount.service);
+        let container = self.plan.last_container(&input.mount.service);
         if input.is_in_use
             && input.access == MountAccess::Config
             && let NonCheckoutFiles::Some(_) = input.host_files
@@ -212,7 +209,7 @@ impl<'a> MountInspector<'a> {
             .and_then(|container| container.binds.get(&input.mount.target))
             .filter(|previous| {
                 resolve_symlinks(Path::new(previous)) != resolve_symlinks(&path)
-                    && self.classify_host_owned_files(Path::new(previous), MountAccess::ReadOnly)
+                    && self.classify_host_files(Path::new(previous), MountAccess::ReadOnly)
                         != NonCheckoutFiles::None
             });
         input.previous_source = previous.cloned();
@@ -224,7 +221,7 @@ impl<'a> MountInspector<'a> {
             && copies.any(|copy| Path::new(&input.mount.source).starts_with(&copy.source))
     }
 
-    fn classify_host_owned_files(&self, path: &Path, access: MountAccess) -> NonCheckoutFiles {
+    fn classify_host_files(&self, path: &Path, access: MountAccess) -> NonCheckoutFiles {
         let (real, root) = (
             resolve_symlinks(path),
             resolve_symlinks(&self.installed.root),
@@ -239,7 +236,7 @@ impl<'a> MountInspector<'a> {
             })
         };
         let mut own = Vec::new();
-        for entry in sample_data_entries(&real, SCANNED_ENTRIES_PER_MOUNT_MAX) {
+        for entry in sample_data_entries(&real, SCANNED_ENTRIES_MAX) {
             match entry {
                 Ok((file, metadata))
                     if (metadata.is_file() || metadata.is_symlink())
@@ -255,7 +252,7 @@ impl<'a> MountInspector<'a> {
                 }
                 _ => {}
             }
-            if own.len() > HASHED_FILES_PER_MOUNT_MAX {
+            if own.len() > HASHED_FILES_MAX {
                 return NonCheckoutFiles::Some(None);
             }
         }
@@ -290,8 +287,7 @@ impl<'a> MountInspector<'a> {
         let was_sent = old.manifest.entry(name).is_some();
         if was_sent
             && may_be_written
-            && let Ok(Some(found)) =
-                FileContentIdAndMode::from_path(&self.installed.root.join(name))
+            && let Ok(Some(found)) = FileVersion::from_path(&self.installed.root.join(name))
         {
             return old.was_content_uploaded(name, &found)
                 || new
@@ -302,7 +298,7 @@ impl<'a> MountInspector<'a> {
     }
 }
 
-fn strip_scratch_mirror_prefix(prefix: &Path, path: &Path) -> PathBuf {
+fn strip_mirror_prefix(prefix: &Path, path: &Path) -> PathBuf {
     Path::new("/")
         .join(path.strip_prefix(prefix).unwrap_or(path))
         .components()

@@ -10,8 +10,8 @@ use std::{
 };
 
 use compose::{
+    daemon::{self, project_label},
     deploy::lock,
-    engine::{self, project_label},
     errors::DockerErrorContext as _,
 };
 use discovery::docker::{
@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use crate::messages::LogSelection;
 
 /// Maximum wait for a Docker event before responding to the laptop.
-const DOCKER_EVENT_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
+const EVENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct LogFollowers {
     project: String,
@@ -98,11 +98,8 @@ impl LogFollowers {
 
     /// Waits briefly for a Docker event, and starts following the logs of containers that have
     /// started. Returns whether more log lines can come.
-    pub(super) async fn poll_events_and_follow_new_logs(
-        &mut self,
-        docker: &DockerClient,
-    ) -> Result<bool, Error> {
-        if let Ok(event) = timeout(DOCKER_EVENT_WAIT_TIMEOUT, self.events.next()).await {
+    pub(super) async fn poll_events(&mut self, docker: &DockerClient) -> Result<bool, Error> {
+        if let Ok(event) = timeout(EVENT_TIMEOUT, self.events.next()).await {
             if let EventAction::Started(id) = event.context("cannot watch the containers")?.action {
                 self.restarted.insert(id);
             }
@@ -115,7 +112,7 @@ impl LogFollowers {
                 *log = ended;
             }
         }
-        self.follow_restarted_containers()?;
+        self.follow_restarted()?;
 
         if !self.logs.is_empty()
             && self
@@ -138,7 +135,7 @@ impl LogFollowers {
     }
 
     async fn refresh_containers(&mut self, docker: &DockerClient) -> Result<(), Error> {
-        self.containers = engine::list_all_containers(docker).await?;
+        self.containers = daemon::list_all_containers(docker).await?;
         self.containers.retain(|container| {
             container.label(PROJECT_LABEL) == Some(&self.project)
                 && container.label(STAND_IN_LABEL).is_none()
@@ -153,7 +150,7 @@ impl LogFollowers {
         Ok(())
     }
 
-    fn follow_restarted_containers(&mut self) -> io::Result<()> {
+    fn follow_restarted(&mut self) -> io::Result<()> {
         for container in &self.containers {
             let printed_until = match self.logs.get(&container.id) {
                 None => None,

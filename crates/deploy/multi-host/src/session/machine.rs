@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api_types::{Homes, Instance, InstanceWaitResponse};
-use compose::{console::Console, engine, preparation::ClusterClient, project::LocalContainer};
+use compose::{console::Console, daemon, preparation::ClusterClient, project::LocalContainer};
 use deploy_state::{DeployEvent, DesiredDeployState, ServiceStatus};
 use docker::DockerClient;
 use problem::Error;
@@ -21,9 +21,9 @@ pub trait MemberAgent: ClusterClient {
     async fn homes(&self) -> Result<Homes, Error>;
     async fn forget_home(&self, service: &str) -> Result<(), Error>;
     /// Whether an instance has passed a health check within the last day.
-    async fn was_instance_recently_healthy(&self, service: &str, id: &str) -> Result<bool, Error>;
+    async fn was_recently_healthy(&self, service: &str, id: &str) -> Result<bool, Error>;
     /// Whether a proxy has routed calls to a local instance.
-    async fn has_instance_received_calls(&self, service: &str, id: &str) -> Result<bool, Error>;
+    async fn has_received_calls(&self, service: &str, id: &str) -> Result<bool, Error>;
     /// Waits until all hosts route to an instance.
     async fn wait_until_routed(
         &self,
@@ -38,7 +38,7 @@ pub trait MemberAgent: ClusterClient {
     async fn report_deploy_event(&self, project: &str, event: DeployEvent);
     /// Reports the commit of a finished deploy. An agent with version 0.6.0 records nothing else
     /// about a deploy.
-    async fn report_deployed_git_commit(&self, project: &str, commit: Option<&str>);
+    async fn report_commit(&self, project: &str, commit: Option<&str>);
     /// Compares this host's services with their desired state.
     async fn compare_with_desired_state(&self, project: &str) -> Result<Vec<ServiceStatus>, Error>;
 }
@@ -58,7 +58,7 @@ impl<M> SessionContext<M> {
         names: &[String],
     ) -> Result<Vec<LocalContainer>, Error> {
         let mut containers =
-            engine::list_project_containers(&self.docker, &self.options.project).await?;
+            daemon::list_project_containers(&self.docker, &self.options.project).await?;
         containers.retain(|container| !container.is_stand_in && names.contains(&container.service));
         Ok(containers)
     }

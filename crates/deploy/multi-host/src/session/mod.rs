@@ -67,7 +67,7 @@ struct SessionState {
     departures: ServicesStoppedForMove,
     received: Vec<ReceivedMountData>,
     probe: Option<SharedStorageProbe>,
-    down: Option<HostTeardown>,
+    teardown: Option<HostTeardown>,
     followers: Option<LogFollowers>,
     lock: Option<UnixDatagram>,
 }
@@ -84,19 +84,19 @@ pub async fn run(
         compose::files::perform_operation(&operation, &mut io::stdin())?;
         return Ok(CommandExitCode::Ok);
     }
-    let mut machine = SessionContext {
+    let mut context = SessionContext {
         options: SessionOptions::decode(encoded_options)?,
-        docker: compose::engine::docker_client(),
+        docker: compose::daemon::docker_client(),
         agent,
         console,
     };
-    let opened = privileges::describe_host_or_escalate(&mut machine).await;
-    if machine.options.docker.is_empty() || machine.options.marks_output {
+    let opened = privileges::describe_or_escalate(&mut context).await;
+    if context.options.docker.is_empty() || context.options.marks_output {
         writeln!(io::stdout(), "\n{HELLO_LINE_PREFIX}{PROTOCOL_VERSION}")?;
     }
-    if !machine.options.docker.is_empty() {
+    if !context.options.docker.is_empty() {
         opened?;
-        let error = Command::new("docker").args(&machine.options.docker).exec();
+        let error = Command::new("docker").args(&context.options.docker).exec();
         return Err(Error::msg(format!("cannot run docker: {error}")));
     }
     reply(
@@ -115,12 +115,12 @@ pub async fn run(
     // A frame that is not a message is left over from a failed stream, and ends the session.
     while let Some(frame @ Frame::Message(_)) = input.next() {
         let response = match frame.into_message() {
-            Ok(request) => state.handle_request(request, &machine, &input).await,
+            Ok(request) => state.handle_request(request, &context, &input).await,
             Err(unknown) => Err(unknown),
         };
         reply(&response.unwrap_or_else(|error| Frame::from_error(&error)));
     }
-    state.departures.restart_unmoved_services(&machine).await?;
+    state.departures.restart_unmoved_services(&context).await?;
     Ok(CommandExitCode::Ok)
 }
 
@@ -134,10 +134,10 @@ impl SessionState {
     async fn handle_request(
         &mut self,
         request: Request,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         input: &SessionInput,
     ) -> Result<Frame, Error> {
-        let (encoded_options, docker, agent) = (&machine.options, &machine.docker, &machine.agent);
+        let (encoded_options, docker, agent) = (&context.options, &context.docker, &context.agent);
         let (project, host, departures) = (
             &encoded_options.project,
             &self.description,
@@ -147,21 +147,15 @@ impl SessionState {
         let too_early =
             || Error::msg("protocol error: the request came before the files or the teardown plan");
         let deployment = self.deployment.as_mut().ok_or_else(too_early);
-        let down = self.down.as_ref().ok_or_else(too_early);
+        let teardown = self.teardown.as_ref().ok_or_else(too_early);
         match request {
             Request::Describe => {
-                self.description = description::describe_host(machine).await?;
+                self.description = description::describe_host(context).await?;
                 return Ok(Frame::from_message(&self.description));
             }
-            Request::Lock => return Ok(Frame::from_message(&self.acquire_lock(machine, input))),
+            Request::Lock => return Ok(Frame::from_message(&self.acquire_lock(context, input))),
             Request::Offer(manifest) => {
-                description::check_upload_root_belongs_to_project(
-                    encoded_options,
-                    host,
-                    &manifest,
-                    docker,
-                )
-                .await?;
+                description::check_upload_root(encoded_options, host, &manifest, docker).await?;
                 self.deployment = Some(HostDeployment::receive_upload(
                     encoded_options,
                     host,
@@ -172,7 +166,7 @@ impl SessionState {
             Request::Check(request) => {
                 return to_frame(
                     deployment?
-                        .run_preflight(machine, request, host, input)
+                        .run_preflight(context, request, host, input)
                         .await,
                 );
             }
@@ -185,15 +179,15 @@ impl SessionState {
             Request::RequireRoot => privileges::require_sudo("to join the hosts into a cluster")?,
             Request::Invite => return to_frame(commands::run_invite(&mut sudo_self_command()?)),
             Request::Join(line) => {
-                commands::run_join(&mut sudo_self_command()?, &line, machine.console)?;
+                commands::run_join(&mut sudo_self_command()?, &line, context.console)?;
             }
             Request::Begin { revision, hosts } => {
                 deployment?
-                    .record_desired_state_in_agent(machine, revision, hosts)
+                    .record_desired_state(context, revision, hosts)
                     .await;
             }
-            Request::Release(request) => deployment?.run_stage(machine, request, input).await?,
-            Request::Finish(request) => deployment?.finish_deploy(machine, &request, input).await?,
+            Request::RunStage(request) => deployment?.run_stage(context, request, input).await?,
+            Request::Finish(request) => deployment?.finish_deploy(context, &request, input).await?,
             // If the agent did not record this deploy's desired state, return no statuses, because
             // they would describe an earlier deploy.
             Request::Compare
@@ -206,7 +200,7 @@ impl SessionState {
             Request::Compare => return to_frame(agent.compare_with_desired_state(project).await),
             Request::LastLines(id) => {
                 return Ok(Frame::from_message(
-                    &deployment?.last_log_lines(machine, &id).await,
+                    &deployment?.last_log_lines(context, &id).await,
                 ));
             }
             Request::Measure(mount) => {
@@ -224,7 +218,7 @@ impl SessionState {
             }
             Request::ImageHistory(names) => {
                 return Ok(Frame::from_message(
-                    &deployment?.image_history(machine, &names).await,
+                    &deployment?.image_history(context, &names).await,
                 ));
             }
             Request::RecordSuccess {
@@ -233,7 +227,7 @@ impl SessionState {
                 covers_all_hosts,
             } => {
                 let deployment = deployment?;
-                deployment.report_success(machine, covers_all_hosts).await;
+                deployment.report_success(context, covers_all_hosts).await;
                 history::record_successful_deploy(
                     &deployment.upload,
                     &deployment.compose_cache,
@@ -241,12 +235,12 @@ impl SessionState {
                     is_complete,
                 )?;
             }
-            Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
+            Request::Stop(services) => departures.stop(context, deployment?, &services).await?,
             Request::Send(mount) => {
                 return to_frame(storage::send_archive(&path_of(&mount).await?, input));
             }
             Request::Receive(mount) => {
-                let received = data::receive_copy(machine, deployment?, mount, input).await?;
+                let received = data::receive_copy(context, deployment?, mount, input).await?;
                 let response = Frame::from_message(&received.checksum);
                 self.received.push(received);
                 return Ok(response);
@@ -262,30 +256,28 @@ impl SessionState {
             Request::RemoveProbe => self.probe = None,
             Request::AbortMove(names) => {
                 return to_frame(
-                    abort_move::stop_moved_services_if_unwritten(
-                        machine,
-                        deployment?,
-                        &self.received,
-                        &names,
-                    )
-                    .await,
+                    abort_move::stop_if_unwritten(context, deployment?, &self.received, &names)
+                        .await,
                 );
             }
             Request::RevertMove(names) => {
-                return to_frame(departures.revert_move(machine, &host.name, &names).await);
+                return to_frame(departures.revert_move(context, &host.name, &names).await);
             }
             Request::PlanTeardown {
                 removes_volumes,
                 declarations,
             } => {
-                let down = HostTeardown::plan(machine, host, removes_volumes, declarations).await?;
-                return Ok(Frame::from_message(self.down.insert(down).teardown_plan()));
+                let teardown =
+                    HostTeardown::plan(context, host, removes_volumes, declarations).await?;
+                return Ok(Frame::from_message(
+                    self.teardown.insert(teardown).teardown_plan(),
+                ));
             }
             Request::RemoveServices(names) => {
-                let warnings = down?.removal.remove_services(&names).await?;
-                machine.console.warn(warnings);
+                let warnings = teardown?.removal.remove_services(&names).await?;
+                context.console.warn(warnings);
             }
-            Request::FinishTeardown => down?.finish_teardown(machine).await?,
+            Request::FinishTeardown => teardown?.finish_teardown(context).await?,
             Request::Logs(flags, names) => {
                 commands::run_compose_logs(project, &flags, &names, input).await?;
             }
@@ -294,7 +286,7 @@ impl SessionState {
                     Some(followers) => followers,
                     none => none.insert(LogFollowers::start(docker, project, selection).await?),
                 };
-                return to_frame(followers.poll_events_and_follow_new_logs(docker).await);
+                return to_frame(followers.poll_events(docker).await);
             }
         }
         Ok(Frame::from_message(&()))
@@ -303,17 +295,17 @@ impl SessionState {
     /// Waits for the project's lock, and returns whether another run held it.
     fn acquire_lock(
         &mut self,
-        machine: &SessionContext<impl MemberAgent>,
+        context: &SessionContext<impl MemberAgent>,
         input: &SessionInput,
     ) -> bool {
-        let (name, mut has_waited) = (lock::lock_name("up", &machine.options.project), false);
+        let (name, mut has_waited) = (lock::lock_name("up", &context.options.project), false);
         while !input.is_closed() {
             if let Ok(lock) = lock::try_lock(&name) {
                 self.lock = lock;
                 break;
             }
             if !has_waited {
-                (machine.console.line)("… wait for another `sidecar up` of this project");
+                (context.console.line)("… wait for another `sidecar up` of this project");
             }
             has_waited = true;
             thread::sleep(lock::LOCK_RETRY_INTERVAL);

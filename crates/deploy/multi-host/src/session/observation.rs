@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use api_types::Instance;
-use compose::engine::project_label;
+use compose::daemon::project_label;
 
 use super::machine::{MemberAgent, SessionContext};
 
@@ -19,15 +19,11 @@ pub(super) struct ProjectStateSnapshot {
 
 impl ProjectStateSnapshot {
     /// Captures the current state. Returns `None` if Docker or the agent does not respond.
-    pub(super) async fn take(machine: &SessionContext<impl MemberAgent>) -> Option<Self> {
-        let label = project_label(&machine.options.project);
-        let containers = machine
-            .docker
-            .list_containers_with_label(&label)
-            .await
-            .ok()?;
-        let instances = machine.agent.instances().await.ok()?;
-        let homes = machine.agent.homes().await.ok()?;
+    pub(super) async fn take(context: &SessionContext<impl MemberAgent>) -> Option<Self> {
+        let label = project_label(&context.options.project);
+        let containers = context.docker.list_with_label(&label).await.ok()?;
+        let instances = context.agent.instances().await.ok()?;
+        let homes = context.agent.homes().await.ok()?;
         Some(Self {
             containers: containers
                 .iter()
@@ -62,7 +58,7 @@ fn instance_routing_summary(instance: &Instance) -> Option<String> {
         .filter(|_| !instance.is_removed_by_live_host())?
         .data;
     let ports = instance
-        .private_ports_behind_stand_ins()
+        .ports_behind_stand_ins()
         .map(|port| format!("{}/{} {}", port.port, port.kind, port.observed));
     Some(format!(
         "{name} {hostname} {down} {mode} {has_data} {:?}",

@@ -6,13 +6,13 @@ use std::{collections::BTreeSet, fs, io, path::Path};
 use compose::{
     compose_cli::OutputCache,
     console::Console,
-    data::{data_warnings::find_data_warnings, homes::record_forced_duplicate_services},
-    deploy::{ProjectReleaseOnHost, effects::ProgressReporter, images, inspect, logs},
-    engine::image,
+    daemon::image,
+    data::{data_warnings::find_data_warnings, homes::record_forced_copies},
+    deploy::{ProjectVersion, effects::ProgressReporter, images, inspect, logs},
     image_check,
     invocation::Invocation,
     notes,
-    override_file::renewal::mark_stand_ins_for_recreation,
+    override_file::renewal::mark_outdated_stand_ins,
     preparation::{ClusterClient, PlanInputs, ProjectSource},
 };
 use deploy_state::DesiredDeployState;
@@ -32,7 +32,7 @@ use crate::{
 pub(super) struct PrepareResponse {
     pub(super) work: RemainingHostDeployWork,
     #[serde(rename = "goal")]
-    pub(super) goal: DesiredDeployState,
+    pub(super) desired_state: DesiredDeployState,
     /// The values to hide in logs.
     pub(super) secrets: Vec<String>,
     pub(super) answers: OutputCache,
@@ -61,14 +61,11 @@ pub async fn run(
         )
     })?;
     if !options.no_build {
-        preview::require_build_contexts_in_project(scratch, &directory, &source.project)?;
+        preview::check_build_contexts(scratch, &directory, &source.project)?;
     }
     let reads_override = source.files.is_read_by_default(&source.target);
-    let other_name = name::plain_compose_project_warning(
-        &directory.root,
-        &directory.record.manifest,
-        reads_override,
-    );
+    let other_name =
+        name::plain_compose_warning(&directory.root, &directory.record.manifest, reads_override);
     let files = source.files.file_names();
     let found = source
         .files
@@ -80,7 +77,7 @@ pub async fn run(
     let override_text = fs::read_to_string(&source.target.path).unwrap_or_default();
     let mut mounts = preview::replace_with_preview(scratch, &directory, &mut source)?;
     let facts = PlanInputs::gather(source, invocation, agent, console).await?;
-    facts.require_agent_supports_deploys()?;
+    facts.require_deploy_support()?;
     let (mut plan, review) = facts.plan_and_check(invocation)?;
     let inspector = MountInspector::new(&facts.source.docker, &plan, scratch, &directory)?;
     for mount in &mut mounts {
@@ -95,20 +92,17 @@ pub async fn run(
     let mut failed_checks = review.failed_checks;
     failed_checks.retain(|check| !plan.previous.was_failed_check_forced(&check.id));
     failed_checks.extend(find_data_warnings(&plan));
-    let other_files = plan
-        .previous
-        .changed_compose_files_warning(&files)
-        .map(|warning| {
-            warning.with_remedy(
-                "if that is a mistake, list the previous files under `files` and `env_files` in \
+    let other_files = plan.previous.changed_files_warning(&files).map(|warning| {
+        warning.with_remedy(
+            "if that is a mistake, list the previous files under `files` and `env_files` in \
              sidecar.yaml",
-            )
-        });
+        )
+    });
     let named = invocation.stage().map_or(&[][..], |stage| &stage.subjects);
     let is_named = |name: &str| named.is_empty() || named.iter().any(|other| other == name);
     let deployed = plan
         .service_names()
-        .filter(|name| is_named(name) && plan.is_part_of_running_project(name));
+        .filter(|name| is_named(name) && plan.is_in_running_project(name));
     let warnings = review
         .warnings
         .into_iter()
@@ -116,9 +110,9 @@ pub async fn run(
         .chain(other_files)
         .chain(deployed.filter_map(|name| notes::lost_env_or_image_warning(&plan, name)));
     failed_checks.extend(warnings.map(|warning| warning.into_warning().into()));
-    record_forced_duplicate_services(&mut plan);
-    mark_stand_ins_for_recreation(&mut plan, options.renew_stand_ins);
-    let (draft, meant) = facts.write_draft_override_file(&mut plan).await?;
+    record_forced_copies(&mut plan);
+    mark_outdated_stand_ins(&mut plan, options.renew_stand_ins);
+    let (draft, meant) = facts.write_draft_override(&mut plan).await?;
     send_response(&Frame::from_message(&HostReport {
         mounts,
         failed_checks,
@@ -128,24 +122,18 @@ pub async fn run(
     }))?;
     Frame::read(&mut io::stdin())?.into_message::<Request>()?;
 
-    let release = ProjectReleaseOnHost {
+    let version = ProjectVersion {
         plan: &plan,
         project: &meant,
     };
-    let engine = facts.source.docker_engine(draft.path());
+    let daemon = facts.source.daemon_client(draft.path());
     if !options.dry_run {
         image::ensure_stand_in_image(&facts.source.docker).await?;
     }
-    images::build_and_pull(&engine, &release, options, progress, console).await?;
-    image_check::require_images_keep_data_paths(
-        &facts.source.docker,
-        &plan,
-        is_named,
-        options,
-        console,
-    )
-    .await?;
-    let mut changes = inspect::collect_deploy_changes(&engine, &release, options).await?;
+    images::build_and_pull(&daemon, &version, options, progress, console).await?;
+    image_check::require_same_data_paths(&facts.source.docker, &plan, is_named, options, console)
+        .await?;
+    let mut changes = inspect::collect_deploy_changes(&daemon, &version, options).await?;
     let mut outdated = changes.outdated.clone();
     // Move the containers named by `--recreate` from `outdated` to `work.restarted`. A deploy may
     // visit this host several times, and would otherwise recreate them on every visit.
@@ -156,28 +144,24 @@ pub async fn run(
     {
         outdated.remove(&container.id);
     }
-    let steps = release.plan_steps(&mut changes);
-    let desired_state = release.desired_state(&steps, &changes, named);
-    let mut work = report::pending_work_from_steps(&release, &steps);
+    let steps = version.plan_steps(&mut changes);
+    let desired_state = version.desired_state(&steps, &changes, named);
+    let mut work = report::pending_work_from_steps(&version, &steps);
     work.has_more |= facts.source.target.previous.is_none();
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
-    work.images = containers::images_of_moving_services(&facts.source.docker, &plan).await;
-    work.data_variables =
-        containers::data_dir_vars_of_moving_services(&facts.source.docker, &plan).await;
-    work.warnings = notes::deploy_warnings(&release, &changes);
-    work.stops = release.services_stopped_before_start(&steps);
+    work.images = containers::moving_images(&facts.source.docker, &plan).await;
+    work.data_variables = containers::moving_data_variables(&facts.source.docker, &plan).await;
+    work.warnings = notes::deploy_warnings(&version, &changes);
+    work.stops = version.stop_first_services(&steps);
     work.stops.retain(|stop| is_named(&stop.service));
-    let has_work = !steps.is_empty()
-        || work.has_more
-        || has_overrides
-        || changes.has_interrupted_deploy_state();
+    let has_work = !steps.is_empty() || work.has_more || has_overrides || changes.was_interrupted();
     let secrets = logs::collect_secrets(plan.project);
     let notes = notes::notes_for_up_command(&plan, is_named);
     work.warnings.extend(notes.warnings);
     work.notes = notes.routine;
     let prepared = PrepareResponse {
         work,
-        goal: desired_state,
+        desired_state: desired_state,
         secrets,
         answers: invocation.compose_cache.borrow().clone(),
         outdated: changes.outdated,

@@ -30,10 +30,10 @@ pub(super) fn replace_with_preview(
 ) -> Result<Vec<MountInProjectDirectory>, Error> {
     let (project, files) = (&mut source.project, &mut source.files);
     let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
-    rewrite_scratch_mirror_paths(&mut document, scratch, &directory.root);
+    rewrite_mirror_paths(&mut document, scratch, &directory.root);
     let document = document.to_string();
 
-    let mounts = project.mounts_in_project_directory(directory);
+    let mounts = project.project_mount_paths(directory);
     let viewed = std::mem::replace(project, Project::parse(&document).map_err(Error::msg)?);
     project.has_explicit_name = viewed.has_explicit_name;
     project.confidential_values = viewed.confidential_values;
@@ -74,7 +74,7 @@ pub(super) fn replace_with_preview(
 /// host's file system. Build paths are redirected to the uploaded files, and other paths to the
 /// host's real paths. `root` is the project directory in the mirror. The paths of secrets are left
 /// in the mirror, so that a build finds the newly uploaded secrets.
-fn rewrite_scratch_mirror_paths(document: &mut Value, scratch: &Path, root: &Path) {
+fn rewrite_mirror_paths(document: &mut Value, scratch: &Path, root: &Path) {
     let escaped = |path: &Path| path.display().to_string().replace('$', "$$");
     let view = escaped(&scratch.join(MIRROR_SUBDIRECTORY));
     for (_, service) in document["services"].as_object_mut().into_iter().flatten() {
@@ -114,7 +114,7 @@ fn drop_changed_label_files(service: &mut Value, view: &str) {
 
 /// Fails if a build context lies outside the project, where it would use whatever files the host
 /// happens to have. `directory` is the mirrored project directory in which `project` was read.
-pub(super) fn require_build_contexts_in_project(
+pub(super) fn check_build_contexts(
     scratch: &Path,
     directory: &ProjectDirectory,
     project: &Project,
@@ -175,7 +175,7 @@ mod tests {
                 fs::write(&on_host, text).unwrap();
             }
             let mut document = json!({ "services": { "web": { "label_file": [&sent] } } });
-            rewrite_scratch_mirror_paths(&mut document, &scratch, sent.parent().unwrap());
+            rewrite_mirror_paths(&mut document, &scratch, sent.parent().unwrap());
             assert_eq!(document["services"]["web"], expected, "{old:?}");
         }
     }

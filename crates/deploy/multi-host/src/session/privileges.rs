@@ -19,10 +19,10 @@ use crate::messages::HostDescription;
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
 /// Describes the host. If the user lacks a needed privilege, re-executes the session as root.
-pub(super) async fn describe_host_or_escalate(
-    machine: &mut SessionContext<impl MemberAgent>,
+pub(super) async fn describe_or_escalate(
+    context: &mut SessionContext<impl MemberAgent>,
 ) -> Result<HostDescription, Error> {
-    let options = &mut machine.options;
+    let options = &mut context.options;
     if options.home.is_empty() {
         let home = env::home_dir().and_then(|home| home.canonicalize().ok());
         options.home = home
@@ -30,7 +30,7 @@ pub(super) async fn describe_host_or_escalate(
             .display()
             .to_string();
     }
-    let (described, options) = (describe_host(machine).await, &machine.options);
+    let (described, options) = (describe_host(context).await, &context.options);
     let purpose = match &described {
         _ if geteuid().is_root() => return described,
         _ if options.needs_root => "to move data",

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use compose::{
-    engine::{
+    daemon::{
         self, PlacementStore, forwarder, inspect_containers, list_volumes, project_label,
         run_stop_hooks,
     },
@@ -109,7 +109,7 @@ impl ProjectRemoval {
             if has_disposable_data(description) || removal.project.is_job(&container.service) {
                 removal.disposable.insert(container.name.clone());
             } else if let Some(record) = container.records.iter().find(needs_container) {
-                removal.keep_container_stopped_and_warn(&container, record);
+                removal.keep_stopped(&container, record);
             }
             for mount in description.mounts() {
                 removal.record_volume_mount(&container.service, &mount.destination, &mount.name);
@@ -141,11 +141,7 @@ impl ProjectRemoval {
     /// Marks a container to be stopped but not removed, and adds a warning about that. The
     /// container is kept even if its volume is empty, since some servers write their data only when
     /// they exit.
-    fn keep_container_stopped_and_warn(
-        &mut self,
-        container: &LocalContainer,
-        record: &DataMountRecord,
-    ) {
+    fn keep_stopped(&mut self, container: &LocalContainer, record: &DataMountRecord) {
         let DataMountRecord {
             service,
             path,
@@ -203,7 +199,7 @@ impl ProjectRemoval {
             }
             let users = inspect_containers(&self.docker, &[Filter::Network(name)]).await?;
             let mut users = users.iter().map(ContainerInspect::name);
-            if !users.any(|user| self.container_survives_removal(user)) {
+            if !users.any(|user| self.container_survives(user)) {
                 self.teardown.networks.push(network.name);
             }
         }
@@ -233,7 +229,7 @@ impl ProjectRemoval {
             facts.other_user = users
                 .iter()
                 .map(ContainerInspect::name)
-                .find(|user| self.container_survives_removal(user));
+                .find(|user| self.container_survives(user));
             match decide_volume_deletion(&self.name, facts, files) {
                 VolumeTeardownAction::Delete => self.teardown.volumes.push(volume.name),
                 VolumeTeardownAction::Keep(reason) => self
@@ -247,7 +243,7 @@ impl ProjectRemoval {
     }
 
     /// Whether the container with this name still exists after the removal.
-    fn container_survives_removal(&self, container: &str) -> bool {
+    fn container_survives(&self, container: &str) -> bool {
         self.kept.contains(container) || self.containers.iter().all(|own| own.name != container)
     }
 
@@ -263,7 +259,7 @@ impl ProjectRemoval {
         let mut warnings = containers::stop_containers(&self.docker, &containers).await?;
         // Defer any error from saving: a full disk must not keep the user from taking a project
         // down.
-        let mut errors = Vec::from_iter(self.save_stopped_container_facts(names).await.err());
+        let mut errors = Vec::from_iter(self.save_stopped_containers(names).await.err());
         for container in &containers {
             if self.kept.contains(&container.name) {
                 errors.extend(self.disable_restart_on_boot(container).await.err());
@@ -277,8 +273,8 @@ impl ProjectRemoval {
 
     /// Saves the metadata of these services' stopped containers before they are removed. Later
     /// deploys need it to check that no data is lost.
-    async fn save_stopped_container_facts(&self, services: &[String]) -> Result<(), Error> {
-        let mut stopped = engine::list_project_containers(&self.docker, &self.name).await?;
+    async fn save_stopped_containers(&self, services: &[String]) -> Result<(), Error> {
+        let mut stopped = daemon::list_project_containers(&self.docker, &self.name).await?;
         stopped.retain(|container| {
             !container.is_stand_in
                 && services.contains(&container.service)
@@ -309,7 +305,7 @@ impl ProjectRemoval {
     }
 
     /// Removes the stand-ins, which have no callers any more, and then the networks and volumes.
-    pub(super) async fn remove_stand_ins_networks_volumes(&self) -> Result<(), Error> {
+    pub(super) async fn remove_remaining(&self) -> Result<(), Error> {
         for stand_in in self
             .containers
             .iter()
@@ -334,7 +330,7 @@ impl ProjectRemoval {
     ) -> Result<(), Error> {
         match self.docker.remove_container(id).await {
             // Docker is already removing a container of `docker compose run --rm`.
-            Err(docker::EngineError::Status { status, .. }) if status.as_u16() == HTTP_CONFLICT => {
+            Err(docker::DaemonError::Status { status, .. }) if status.as_u16() == HTTP_CONFLICT => {
                 Ok(())
             }
             removed => removed.context(format!("cannot remove {name}")),

@@ -2,7 +2,7 @@
 
 use compose::{
     data::{hazards, local::current_mount_records},
-    deploy::{DeployStep, ProjectReleaseOnHost},
+    deploy::{DeployStep, ProjectVersion},
     plan::Plan,
     project::{MountRole, MountSource, Project},
     rules::{ServiceDataPresence, ServiceDeployAction},
@@ -34,27 +34,27 @@ fn service_report(plan: &Plan<'_>, name: &str, data: ServiceDataPresence) -> Ser
             service
                 .volumes
                 .iter()
-                .any(|own| project.mounts_share_host_local_files(own, theirs))
+                .any(|own| project.mounts_share_local_files(own, theirs))
         })
     };
     let is_required = plan.local.iter().any(|local| {
-        plan.starts_regardless_of_profile(local)
+        plan.starts_despite_profile(local)
             && project.services[*local]
                 .required_dependencies()
                 .any(|required| required == name)
     });
     Service {
-        qualified: project.cluster_wide_service_name(name),
+        qualified: project.cluster_wide_name(name),
         is_active: (service.is_enabled_by_profiles() || is_required) && service.replicas() > 0,
         is_job: project.is_job(name),
-        is_local: plan.local.contains(name) && plan.is_part_of_running_project(name),
+        is_local: plan.local.contains(name) && plan.is_in_running_project(name),
         is_unmanaged: plan
             .newest_container(name)
             .is_some_and(|container| container.is_running && container.is_unmanaged()),
         is_built: service.build.is_some(),
         image: service.image.clone(),
         shares: other_services_matching(project, name, |other| {
-            has_same_files(other) || !project.shared_mounts_and_namespaces(name, other).is_empty()
+            has_same_files(other) || !project.shared_host_resources(name, other).is_empty()
         }),
         data,
         home: plan.home_if_stateful(name).map(|home| home.host.clone()),
@@ -127,13 +127,13 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: ServiceDataPresence) -> Vec<me
 }
 
 pub(super) fn pending_work_from_steps(
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     steps: &[DeployStep<'_>],
 ) -> RemainingHostDeployWork {
-    let (placement, previous) = (&release.plan.placement, &release.plan.previous);
+    let (placement, previous) = (&version.plan.placement, &version.plan.previous);
     let has_more = placement.services != previous.services
         || placement.profiles != previous.profiles
-        || !release.plan.restart_policies_to_restore().is_empty();
+        || !version.plan.policies_to_restore().is_empty();
     let mut work = RemainingHostDeployWork {
         has_more,
         is_override_outdated: placement.sets_name != previous.sets_name,
@@ -156,12 +156,12 @@ pub(super) fn pending_work_from_steps(
             | DeployStep::Retire(_)
             | DeployStep::Remove { .. } => ServiceDeployAction::Replace,
         };
-        if matches!(step, DeployStep::Remove { service, .. } if !release.project.services.contains_key(*service))
+        if matches!(step, DeployStep::Remove { service, .. } if !version.project.services.contains_key(*service))
         {
             work.orphans.push(names[0].to_owned());
         }
         for name in names {
-            match release.service_owning_override_entry(name) {
+            match version.override_entry_owner(name) {
                 Some(owner) if work.actions.iter().any(|(known, _)| known == owner) => {}
                 Some(owner) => work.actions.push((owner.to_owned(), action)),
                 None => work.has_more = true,

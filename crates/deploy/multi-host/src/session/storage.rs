@@ -14,7 +14,7 @@ use std::{
 };
 
 use compose::files::{
-    content::{self, add_to_hash, create_world_readable_directory},
+    content::{self, add_to_hash, create_readable_dir},
     prefix_error_with_path,
     tree::{walk, walk_files},
 };
@@ -164,7 +164,7 @@ pub(super) fn send_archive(path: &Path, input: &SessionInput) -> Result<String, 
 /// Replaces everything at `path` with an archive stream, and syncs it to disk. Returns the
 /// checksum.
 pub(super) fn receive_archive(path: &Path, input: &SessionInput) -> Result<String, Error> {
-    create_world_readable_directory(path.parent().unwrap_or(path))?;
+    create_readable_dir(path.parent().unwrap_or(path))?;
     // Delete only the entries, since the directory itself may be a mount point.
     for entry in path.read_dir().into_iter().flatten() {
         let entry = entry.map_err(prefix_error_with_path(path))?;

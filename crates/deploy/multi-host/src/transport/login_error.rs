@@ -6,7 +6,7 @@
 
 use problem::{Problem, shell_quote};
 
-const UNREACHABLE_HOST_MESSAGES: [&str; 4] = [
+const UNREACHABLE_MESSAGES: [&str; 4] = [
     "timed out",
     "No route to host",
     "is unreachable",
@@ -76,7 +76,7 @@ fn add_suggested_fix(problem: Problem, destination: &str, stderr: &str) -> Probl
             "start sshd on the host; if it uses another port, write the host as \
              ssh://USER@HOST:PORT in sidecar.yaml",
         )
-    } else if UNREACHABLE_HOST_MESSAGES
+    } else if UNREACHABLE_MESSAGES
         .iter()
         .any(|text| stderr.contains(text))
     {

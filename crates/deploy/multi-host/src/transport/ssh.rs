@@ -79,7 +79,7 @@ fn session_command_with_config(
 
 /// Runs a session that [marks its output](SessionOptions::marks_output), and drops what the login
 /// shell prints before that. Returns the exit code of the remote command.
-pub fn run_stripping_login_banner(mut ssh: Command) -> io::Result<i32> {
+pub fn run_stripping_banner(mut ssh: Command) -> io::Result<i32> {
     let mut ssh = ssh.stdout(Stdio::piped()).spawn()?;
     let mut output = BufReader::new(ssh.stdout.take().expect("it is piped"));
     let copied = read_hello(&mut output).map(|_| io::copy(&mut output, &mut BlockingStdout));
@@ -178,7 +178,7 @@ pub fn open_sessions(
 fn shield_from_ctrl_c(mut ssh: Command, config: &SshConfig<'_>) -> Command {
     // An `ssh` that uses a `ControlMaster` handles SIGINT even if the signal was set to be ignored.
     // Put it in its own process group instead, which Ctrl-C does not reach.
-    if config.is_multiplexed_without_prompt() {
+    if config.can_multiplex_silently() {
         ssh.process_group(0);
         return ssh;
     }
@@ -240,7 +240,7 @@ impl SshConnection {
 
     fn await_hello(mut self) -> Result<Session, Error> {
         match read_hello(&mut self.output) {
-            None => Err(self.wait_and_explain_login_failure().into()),
+            None => Err(self.wait_for_login_error().into()),
             Some(SessionHelloLine { protocol, .. }) if protocol != PROTOCOL_VERSION => {
                 let problem = Problem::failed(
                     &self.destination,
@@ -268,7 +268,7 @@ impl SshConnection {
         }
     }
 
-    fn wait_and_explain_login_failure(&mut self) -> Problem {
+    fn wait_for_login_error(&mut self) -> Problem {
         let code = self.close_and_wait_for_exit();
         let lines = lock(&self.login_lines).take().unwrap_or_default();
         login_error::explain_login_failure(&self.destination, code, &lines.join(" "))

@@ -58,7 +58,7 @@ impl<'a> SshConfig<'a> {
     ///
     /// With a jump host or proxy command, returns `true` only if the master is already connected.
     /// Otherwise the jump host might ask for a password, which it can do even in batch mode.
-    pub(super) fn is_multiplexed_without_prompt(&self) -> bool {
+    pub(super) fn can_multiplex_silently(&self) -> bool {
         let has_proxy = self.get("proxyjump").is_some() || self.get("proxycommand").is_some();
         let has_master = || {
             run_blocking_with_input(

@@ -31,7 +31,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Timestamp, WallAndMonotonicTime};
+use catalog::{Moment, Timestamp};
 use sys::text::pluralize;
 
 /// This host's clock is not corrected while it is within this offset of the cluster's time. The
@@ -42,7 +42,7 @@ pub const CLOCK_OFFSET_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 pub const TRACKED_PEER_CLOCKS_MAX: usize = 64;
 /// Number of clocks, including this host's, that are needed to decide on a correction. A smaller
 /// cluster needs the clocks of all its members.
-const CLOCKS_NEEDED_FOR_CORRECTION: usize = 5;
+const CORRECTION_QUORUM: usize = 5;
 /// How long to wait for a quorum of clocks. After that, the clocks known so far decide.
 const CLOCK_QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time between two readings of the clocks. Regular readings are needed so that a much
@@ -50,10 +50,10 @@ const CLOCK_QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOCK_READ_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Minimum gap between two clock readings that counts as a pause of this process or a suspend of
 /// its machine.
-const PAUSE_DETECTION_THRESHOLD: Duration = Duration::from_secs(120);
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(120);
 /// How long to ignore peers' clock samples after this process was paused. Messages may have been
 /// queued during the pause, so their clocks are outdated.
-const SAMPLE_IGNORE_TIME_AFTER_PAUSE: Duration = Duration::from_secs(30);
+const PAUSE_SETTLE_TIME: Duration = Duration::from_secs(30);
 
 /// A difference of clocks, in nanoseconds.
 type Nanos = i128;
@@ -62,13 +62,13 @@ const CLOCK_OFFSET_TOLERANCE_NANOS: Nanos = CLOCK_OFFSET_TOLERANCE.as_nanos().ca
 
 /// Backward steps of the cluster's time up to this size are ignored and cause no record to be
 /// dropped. A delayed message can make a peer's clock appear this far behind.
-const TOLERATED_BACKWARD_STEP_NANOS: Nanos = 5_000_000_000;
+const BACKWARD_STEP_NANOS_MAX: Nanos = 5_000_000_000;
 
 /// Result of reading the clocks.
 #[derive(Debug, Clone, Copy)]
 pub struct ClockReading {
     /// The current time, within [`CLOCK_OFFSET_TOLERANCE`] of the cluster's.
-    pub now: WallAndMonotonicTime,
+    pub now: Moment,
     /// Offset from `now` to the cluster's time, against which peers' timestamps are validated.
     pub offset_to_cluster: ClockOffset,
     /// Whether the cluster's time, as seen here, has gone back since the last reading. Also set for
@@ -224,21 +224,17 @@ impl ClusterClock {
     /// Turns `own`, a reading of this host's clocks, into the corrected time, and reports clock
     /// jumps and pauses. `agents` is the number of cluster members, including this host and any Go
     /// Sidecars.
-    pub fn read_corrected_time(
-        &mut self,
-        own: WallAndMonotonicTime,
-        agents: usize,
-    ) -> ClockReading {
+    pub fn read_corrected_time(&mut self, own: Moment, agents: usize) -> ClockReading {
         self.monotonic.base.get_or_insert(own.monotonic);
         let at = self.monotonic.elapsed_at(own.monotonic);
         let gap = at.saturating_sub(self.monotonic.last);
         self.monotonic.last = self.monotonic.last.max(at);
-        let paused = (gap >= PAUSE_DETECTION_THRESHOLD).then_some(gap);
+        let paused = (gap >= PAUSE_THRESHOLD).then_some(gap);
         if paused.is_some() {
-            self.samples_ignored_until = at + SAMPLE_IGNORE_TIME_AFTER_PAUSE;
+            self.samples_ignored_until = at + PAUSE_SETTLE_TIME;
         }
         let zero = own.wall.as_unix_nanos() - duration_to_nanos(at);
-        self.recompute_clock_correction(zero, at, agents);
+        self.recompute_correction(zero, at, agents);
 
         let cluster = zero.saturating_add(self.correction);
         let reference = *self.zero_at_last_jump.get_or_insert(cluster);
@@ -252,7 +248,7 @@ impl ClusterClock {
         // Treat the first reading as a backward step too. That makes the caller validate the
         // timestamps of records that were loaded before it.
         let back = self.last_exact.is_none()
-            || exact.saturating_add(TOLERATED_BACKWARD_STEP_NANOS) < previous_exact;
+            || exact.saturating_add(BACKWARD_STEP_NANOS_MAX) < previous_exact;
         // Keep the higher value after a small backward step. Accepted records then stay valid, and
         // a series of small steps is still detected once their sum is large.
         self.last_exact = Some(if back {
@@ -263,7 +259,7 @@ impl ClusterClock {
         let wall = Timestamp::from_unix_nanos(cluster.saturating_add(duration_to_nanos(at)));
         let monotonic = own.monotonic;
         ClockReading {
-            now: WallAndMonotonicTime { wall, monotonic },
+            now: Moment { wall, monotonic },
             offset_to_cluster: ClockOffset(exact - cluster),
             went_back: back,
             jump: moved,
@@ -273,7 +269,7 @@ impl ClusterClock {
 
     /// Recomputes the correction of this host's clock from the peers' clocks. `own` is this host's
     /// uncorrected wall-clock time at the zero point of the monotonic clock.
-    fn recompute_clock_correction(&mut self, own: Nanos, at: Duration, agents: usize) {
+    fn recompute_correction(&mut self, own: Nanos, at: Duration, agents: usize) {
         if self.peers.is_empty() {
             // No peer clocks are known, so keep the last correction. Drop it only if this host's
             // wall clock has jumped since it was last compared with the peers' clocks.
@@ -291,8 +287,7 @@ impl ClusterClock {
             .collect();
         let current = own.saturating_add(self.correction);
         let far = |clock: &Nanos| (clock - current).abs() >= CLOCK_OFFSET_TOLERANCE_NANOS;
-        let disputed =
-            clocks.iter().any(far) && clocks.len() + 1 < agents.min(CLOCKS_NEEDED_FOR_CORRECTION);
+        let disputed = clocks.iter().any(far) && clocks.len() + 1 < agents.min(CORRECTION_QUORUM);
         if !disputed {
             self.disputed_since = None;
         } else if at < *self.disputed_since.get_or_insert(at) + CLOCK_QUORUM_TIMEOUT {

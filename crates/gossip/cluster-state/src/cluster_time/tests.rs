@@ -7,9 +7,9 @@ const MINUTE: i64 = 60;
 
 /// Reads the clocks `at` seconds into the test, on a host with a wall clock that is off by `error`
 /// seconds.
-fn own(base: Instant, at: u64, error: i64) -> WallAndMonotonicTime {
+fn own(base: Instant, at: u64, error: i64) -> Moment {
     let at = Duration::from_secs(at);
-    WallAndMonotonicTime {
+    Moment {
         wall: wall(at, error),
         monotonic: base + at,
     }
@@ -171,7 +171,7 @@ fn suspend_is_a_pause_and_not_a_clock_step() {
     // The monotonic clock stopped, the wall clock did not.
     let slept = Duration::from_secs(4 * 3600);
     host.clock.set_total_suspended_time(slept);
-    let now = WallAndMonotonicTime {
+    let now = Moment {
         wall: wall(slept + Duration::from_secs(61), 0),
         monotonic: own(host.base, 61, 0).monotonic,
     };
@@ -192,7 +192,7 @@ fn samples_queued_during_a_pause_are_ignored() {
     // Sent an hour ago, received now.
     host.sample("b", -3600);
     assert_eq!(host.error_left(), 0);
-    host.at += SAMPLE_IGNORE_TIME_AFTER_PAUSE.as_secs();
+    host.at += PAUSE_SETTLE_TIME.as_secs();
     host.sample("b", -3600);
     assert_eq!(host.error_left(), -3600);
 }

@@ -7,20 +7,20 @@
 
 use std::time::Duration;
 
-use catalog::{Home, Service};
+use catalog::{Home, InstanceRecord};
 
 /// The Docker daemon reports a container's creation time in whole seconds.
-pub(super) const CONTAINER_CREATED_TIME_RESOLUTION: Duration = Duration::from_secs(1);
+pub(super) const CREATED_TIME_RESOLUTION: Duration = Duration::from_secs(1);
 
 /// Returns the instance to which a service seems to have moved from its recorded `home`. `records`
 /// are all records of the service.
 ///
 /// There is such an instance only if the service now runs on exactly one other host, and was
 /// created there after it was last used on the home.
-pub(super) fn find_replacement_instance<'a>(
+pub(super) fn find_replacement<'a>(
     home: &Home,
-    records: &[&'a Service],
-) -> Option<&'a Service> {
+    records: &[&'a InstanceRecord],
+) -> Option<&'a InstanceRecord> {
     let host = home.host()?;
     let mut running = records
         .iter()
@@ -35,7 +35,7 @@ pub(super) fn find_replacement_instance<'a>(
         .filter(|record| record.hostname == host)
         .map(|record| record.updated);
     let last_use = ends.fold(home.decision().since, Ord::max);
-    (is_alone && first.created.plus(CONTAINER_CREATED_TIME_RESOLUTION) > last_use).then_some(first)
+    (is_alone && first.created.plus(CREATED_TIME_RESOLUTION) > last_use).then_some(first)
 }
 
 #[cfg(test)]
@@ -48,10 +48,10 @@ mod tests {
         Timestamp::EPOCH.plus(Duration::from_secs(60 * minute))
     }
 
-    fn record(host: &str, status: Status, minute: u64) -> Service {
+    fn record(host: &str, status: Status, minute: u64) -> InstanceRecord {
         let mut traits = Tags::default();
         traits.mark_as_storing_data();
-        Service {
+        InstanceRecord {
             id: host.into(),
             name: "shop/db".into(),
             image: String::new(),
@@ -89,7 +89,7 @@ mod tests {
             (&[&record("former", Status::Alive, 1)], false),
         ] {
             assert_eq!(
-                find_replacement_instance(homes.get("shop/db").unwrap(), records).is_some(),
+                find_replacement(homes.get("shop/db").unwrap(), records).is_some(),
                 is_moved,
                 "{records:?}"
             );

@@ -46,7 +46,7 @@ enum ExchangeStage {
 pub struct HomesTableExchange {
     stage: ExchangeStage,
     /// The operator's decision, until it has been recorded in the table.
-    decision: Option<DataHomeChange>,
+    change: Option<DataHomeChange>,
     unanswered: Vec<String>,
     has_failed_to_store: bool,
 }
@@ -59,20 +59,20 @@ impl HomesTableExchange {
     ) -> Self {
         Self {
             stage: ExchangeStage::Fetching(members, table.table_to_share(context)),
-            decision: None,
+            change: None,
             unanswered: Vec::new(),
             has_failed_to_store: false,
         }
     }
 
     /// Starts an exchange with all members, during which this host records `decision`.
-    pub fn with_home_change_to_record(
-        decision: DataHomeChange,
+    pub fn with_change(
+        change: DataHomeChange,
         table: &DataHomesTable,
         context: &DataHomesClusterSnapshot,
     ) -> Self {
         Self {
-            decision: Some(decision),
+            change: Some(change),
             ..Self::with_members(context.peers_supporting_homes(), table, context)
         }
     }
@@ -146,8 +146,8 @@ impl HomesTableExchange {
         context: &DataHomesClusterSnapshot,
     ) -> ExchangeStage {
         let mut unconfirmed = mem::take(&mut self.unanswered);
-        if let Some(decision) = self.decision.take() {
-            return match table.record_decision(&decision, context) {
+        if let Some(change) = self.change.take() {
+            return match table.record_decision(&change, context) {
                 Ok(()) => ExchangeStage::Storing,
                 Err(error) => ExchangeStage::Finished(Err(error)),
             };

@@ -82,7 +82,7 @@ impl HomesTableSyncMachine {
         Some(HomesTableExchange::with_members(partners, table, context))
     }
 
-    /// Ends a round. Call [`HomesTableSyncMachine::start_round_early_if_needed`] next, to process
+    /// Ends a round. Call [`HomesTableSyncMachine::start_early_if_needed`] next, to process
     /// changes made during the round.
     pub fn handle_exchange_result(
         &mut self,
@@ -114,7 +114,7 @@ impl HomesTableSyncMachine {
 
     /// Handles a change to the homes table, the member list or the catalog, starting a round early
     /// if needed.
-    pub fn start_round_early_if_needed(
+    pub fn start_early_if_needed(
         &mut self,
         table: &DataHomesTable,
         context: &DataHomesClusterSnapshot,
@@ -159,7 +159,7 @@ impl HomesTableSyncMachine {
             .service_host_pairs()
             .filter(|(_, host)| *host == context.hostname());
         let own: Vec<_> = own.map(|(service, _)| service).collect();
-        if !own.is_empty() && self.may_have_missed_data_move(lost, context) {
+        if !own.is_empty() && self.may_have_missed_move(lost, context) {
             problems.push(unconfirmed_homes_problem(&own));
         }
         if !self.homeless.is_empty()
@@ -171,7 +171,7 @@ impl HomesTableSyncMachine {
     }
 
     /// Whether other hosts could have moved a service's data without this host knowing.
-    fn may_have_missed_data_move(
+    fn may_have_missed_move(
         &self,
         lost: &[LostMember],
         context: &DataHomesClusterSnapshot,

@@ -5,14 +5,14 @@ use std::{net::IpAddr, ops::Range};
 
 use catalog::{Homes, Timestamp};
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile};
+use sys::files::state_file::{RecoveryPolicy, StateDirectory, StateFile};
 
 pub(crate) const HOMES_FILE: StateFile = StateFile {
     name: "homes.json",
     version: 1,
     // Fits a full table with names of maximum length.
     bytes_max: 8 << 20,
-    kind: StaleOrCorruptFilePolicy::Plain,
+    recovery: RecoveryPolicy::Plain,
     consequence_if_lost: "the agent must learn from other agents which hosts have the data of stateful services",
 };
 
@@ -23,12 +23,12 @@ pub struct StoredHomes {
     pub homes: Homes,
     /// The host and cluster for which the table is valid.
     #[serde(flatten)]
-    pub origin: HomesTableHostAndCluster,
+    pub scope: HomesTableScope,
 }
 
 /// The host and cluster for which a stored homes table is valid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HomesTableHostAndCluster {
+pub struct HomesTableScope {
     /// The name that this host has in the table.
     pub(crate) host: String,
     pub(crate) address: Option<IpAddr>,
@@ -38,7 +38,7 @@ pub struct HomesTableHostAndCluster {
     /// Whether this machine is a [clone](super::machine_copy) of the host named in `host`.
     #[serde(rename = "is_copy")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_copy: bool,
+    pub is_clone: bool,
     /// The previous address of this host, if it holds service data and has started at a new
     /// address. Kept until the host has checked whether it is a clone of the machine at that
     /// address.
@@ -57,16 +57,16 @@ pub struct HomesTableHostAndCluster {
 pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHomes {
     // Use the file only if this host wrote it. If both name and address differ, this host was
     // cloned from an image of the host that wrote the file.
-    let is_own = |StoredHomes { origin, .. }: &StoredHomes| {
-        origin.host == name || (origin.address == Some(address) && !origin.is_copy)
+    let is_own = |StoredHomes { scope, .. }: &StoredHomes| {
+        scope.host == name || (scope.address == Some(address) && !scope.is_clone)
     };
     let mut stored = directory
         .load_json(HOMES_FILE)
         .filter(is_own)
         .unwrap_or_else(|| StoredHomes {
-            origin: HomesTableHostAndCluster {
+            scope: HomesTableScope {
                 host: name.to_owned(),
-                ..HomesTableHostAndCluster::default()
+                ..HomesTableScope::default()
             },
             ..StoredHomes::default()
         });
@@ -74,12 +74,12 @@ pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHo
         .homes
         .service_host_pairs()
         .any(|(_, host)| host == name);
-    stored.origin.former_address = stored
-        .origin
+    stored.scope.former_address = stored
+        .scope
         .address
         .filter(|former| is_home && *former != address);
-    let ends = stored.origin.stopped.zip(history_modified_at(directory));
-    stored.origin.downgrade = ends.map(|(stopped, last_event)| stopped..last_event);
+    let ends = stored.scope.stopped.zip(history_modified_at(directory));
+    stored.scope.downgrade = ends.map(|(stopped, last_event)| stopped..last_event);
     stored
 }
 

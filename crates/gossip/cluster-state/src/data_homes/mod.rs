@@ -8,26 +8,26 @@
 //! less often. A cluster without homes sends nothing after startup.
 //!
 //! [`HomesTableSyncMachine`] schedules those rounds. A [`HomesTableExchange`] runs one round, or
-//! one operator's decision, on the host's [`DataHomesTable`]. These three are pure; [`HomeManager`]
+//! one operator's decision, on the host's [`DataHomesTable`]. These three are pure; [`HomesReplicator`]
 //! performs their I/O.
 
+pub mod cloned_machine;
 mod downgrade;
 mod exchange;
 mod home_sync;
 pub mod homes_file;
-pub mod machine_copy;
-mod manager;
 mod observation;
 mod problems;
+mod replicator;
 mod sync_schedule;
 mod table;
 
 pub use self::{
     exchange::{Action, HomesTableExchange},
     home_sync::HomesTableSyncMachine,
-    manager::HomeManager,
     observation::DataHomesClusterSnapshot,
     problems::homes_unsupported_problem,
+    replicator::HomesReplicator,
     table::{DataHomeChange, DataHomesTable, HomesQuery, HomesResponse},
 };
 

@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use catalog::WallAndMonotonicTime;
+use catalog::Moment;
 use memberlist::Member;
 use routes::RoutingView;
 
@@ -20,7 +20,7 @@ pub struct DataHomesClusterSnapshot {
     /// Whether this host has left gossip because peers cannot connect to it.
     pub is_detached: bool,
     /// The current time.
-    pub now: WallAndMonotonicTime,
+    pub now: Moment,
 }
 
 impl DataHomesClusterSnapshot {

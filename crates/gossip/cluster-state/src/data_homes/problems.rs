@@ -2,13 +2,13 @@
 
 use catalog::HomeError;
 use problem::Problem;
-use routes::DATA_AT_RISK_PROBLEM_COMPONENT;
+use routes::DATA_AT_RISK_COMPONENT;
 use sys::text::format_list;
 
 /// Builds the warning about agents that are too old to support homes.
 pub fn homes_unsupported_problem(hosts: &[String]) -> Problem {
     let what = format!("agents before 0.5.0 run on {}", format_list(hosts));
-    Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what)
+    Problem::warning(DATA_AT_RISK_COMPONENT, what)
         .with_cause(
             "they do not support job locks or track which host has a service's \
              data, so their clients may reach an outdated copy",
@@ -18,7 +18,7 @@ pub fn homes_unsupported_problem(hosts: &[String]) -> Problem {
 
 pub(super) fn unconfirmed_homes_problem(services: &[&str]) -> Problem {
     let services = format_list(services);
-    Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, format!("no other host confirms that this one is still the home of {services}"))
+    Problem::warning(DATA_AT_RISK_COMPONENT, format!("no other host confirms that this one is still the home of {services}"))
         .with_cause("no other host responds, so local clients use the local data, which may be outdated")
         .with_remedy("if the data was restored elsewhere, stop this copy; otherwise restore the connection, or forget hosts that are gone")
         .with_command("sidecar members")
@@ -27,7 +27,7 @@ pub(super) fn unconfirmed_homes_problem(services: &[&str]) -> Problem {
 pub(super) fn homes_table_full_problem(homeless: &[(String, String)]) -> Problem {
     let services = format_list(homeless.iter().map(|(service, _)| service));
     Problem::failed(
-        DATA_AT_RISK_PROBLEM_COMPONENT,
+        DATA_AT_RISK_COMPONENT,
         format!("no home is recorded for {services}"),
     )
     .with_cause(HomeError::Full)

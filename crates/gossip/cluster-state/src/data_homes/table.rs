@@ -3,14 +3,14 @@
 
 use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
-use catalog::{HomeDecisionMetadata, HomeError, HomeReason, Homes, Service};
+use catalog::{HomeDecisionMetadata, HomeError, HomeReason, Homes, InstanceRecord};
 use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::{
     downgrade,
-    homes_file::{HomesTableHostAndCluster, StoredHomes},
+    homes_file::{HomesTableScope, StoredHomes},
     observation::{DataHomesClusterSnapshot, supports_homes},
 };
 use crate::peer_query::{self, QueryTopic};
@@ -58,17 +58,17 @@ pub struct DataHomeChange {
 #[derive(Debug)]
 pub struct DataHomesTable {
     homes: Arc<Homes>,
-    pub(super) origin: HomesTableHostAndCluster,
+    pub(super) scope: HomesTableScope,
 }
 
 impl DataHomesTable {
     /// Creates the table from what the previous agent process stored.
-    pub fn new(StoredHomes { homes, origin }: StoredHomes) -> Self {
+    pub fn new(StoredHomes { homes, scope }: StoredHomes) -> Self {
         Self {
             homes: Arc::new(homes),
-            origin: HomesTableHostAndCluster {
+            scope: HomesTableScope {
                 stopped: None,
-                ..origin
+                ..scope
             },
         }
     }
@@ -81,21 +81,21 @@ impl DataHomesTable {
 
     /// Returns the new contents of the homes file, with `address` as this host's address. Returns
     /// `None` if `stored` is up to date or the table is empty.
-    pub fn contents_to_store_if_changed(
+    pub fn contents_if_changed(
         &self,
         stored: &StoredHomes,
         address: Option<IpAddr>,
     ) -> Option<StoredHomes> {
-        let origin = HomesTableHostAndCluster {
-            address: self.origin.former_address.or(address),
-            ..self.origin.clone()
+        let scope = HomesTableScope {
+            address: self.scope.former_address.or(address),
+            ..self.scope.clone()
         };
-        let is_stored = *self.homes == stored.homes && origin == stored.origin;
+        let is_stored = *self.homes == stored.homes && scope == stored.scope;
         if self.homes.is_empty() || is_stored {
             return None;
         }
         let homes = Homes::clone(&self.homes);
-        Some(StoredHomes { homes, origin })
+        Some(StoredHomes { homes, scope })
     }
 
     /// Responds to another agent's query, after merging the table that it contains, if any.
@@ -115,7 +115,7 @@ impl DataHomesTable {
     /// Returns the table to share with peers. A host that has moved here from another cluster
     /// shares an empty table until it has received its new peers' table.
     pub(super) fn table_to_share(&self, context: &DataHomesClusterSnapshot) -> Arc<Homes> {
-        if self.origin.cluster == context.cluster_id() {
+        if self.scope.cluster == context.cluster_id() {
             self.homes.clone()
         } else {
             Arc::default()
@@ -126,35 +126,35 @@ impl DataHomesTable {
     /// the peer's table replaces the local one instead.
     pub(super) fn merge_peer_table(&mut self, theirs: &Homes, context: &DataHomesClusterSnapshot) {
         let (mut homes, cluster) = (Homes::clone(&self.homes), context.cluster_id());
-        if self.origin.cluster == cluster {
+        if self.scope.cluster == cluster {
             homes.merge(theirs);
         } else {
             homes.merge_on_cluster_join(theirs);
         }
-        self.origin.cluster = cluster;
+        self.scope.cluster = cluster;
         self.replace(homes);
     }
 
     pub(super) fn record_decision(
         &mut self,
-        decision: &DataHomeChange,
+        change: &DataHomeChange,
         context: &DataHomesClusterSnapshot,
     ) -> Result<(), HomeError> {
         if self.homes.is_empty() {
-            self.origin.cluster = context.cluster_id();
+            self.scope.cluster = context.cluster_id();
         }
-        let by = match decision.client {
+        let by = match change.client {
             Some(client) => format!("{client} through {}", context.hostname()),
             None => context.hostname().to_owned(),
         };
         let occasion = HomeDecisionMetadata {
             by: &by,
-            reason: decision.reason,
+            reason: change.reason,
             now: context.now.wall,
             members: context.members.len(),
         };
         let mut homes = Homes::clone(&self.homes);
-        homes.record_decision(&decision.service, decision.host.as_deref(), occasion)?;
+        homes.record_decision(&change.service, change.host.as_deref(), occasion)?;
         self.replace(homes);
         Ok(())
     }
@@ -184,20 +184,20 @@ impl DataHomesTable {
         reason: HomeReason,
         context: &DataHomesClusterSnapshot,
     ) {
-        let decision = DataHomeChange {
+        let change = DataHomeChange {
             service,
             host: Some(host),
             reason,
             client: None,
         };
-        let _ = self.record_decision(&decision, context);
+        let _ = self.record_decision(&change, context);
     }
 
     /// After this host is renamed, updates the entries that name it as a service's home, since its
     /// volumes stay with it.
     fn apply_host_rename(&mut self, context: &DataHomesClusterSnapshot) {
         let own = context.hostname();
-        let former = mem::replace(&mut self.origin.host, own.to_owned());
+        let former = mem::replace(&mut self.scope.host, own.to_owned());
         let former_name_owner = context.member(&former);
         if former == own
             || former_name_owner.is_some_and(|other| Some(other.addr.ip()) != context.address)
@@ -232,29 +232,22 @@ impl DataHomesTable {
             &context.view,
             context.agents_without_home_support(),
         );
-        let downgrade = self
-            .origin
-            .downgrade
-            .clone()
-            .filter(|time| !time.is_empty());
+        let downgrade = self.scope.downgrade.clone().filter(|time| !time.is_empty());
         if older.is_empty() && downgrade.is_none() {
             return Vec::new();
         }
-        let all = || view.catalog.services().map(AsRef::as_ref);
-        let copies = all().filter(|record| {
-            !record.is_tombstone() && homes.is_data_instance_away_from_home(record)
-        });
-        let moves = copies.filter_map(|copy: &Service| {
+        let all = || view.catalog.instances().map(AsRef::as_ref);
+        let copies =
+            all().filter(|record| !record.is_tombstone() && homes.is_away_from_home(record));
+        let moves = copies.filter_map(|copy: &InstanceRecord| {
             let records: Vec<_> = all().filter(|record| record.name == copy.name).collect();
-            let successor = downgrade::find_replacement_instance(homes.get(&copy.name)?, &records)?;
+            let successor = downgrade::find_replacement(homes.get(&copy.name)?, &records)?;
             // Accept the move only if the new host ran an agent too old to record data moves. A
             // current agent would have recorded a real move. So if the agent was current, the new
             // instance must come from running `sidecar up` on the wrong host.
             let had_older_agent = if *successor.hostname == *view.catalog.hostname {
                 let time = downgrade.as_ref()?;
-                (time
-                    .start
-                    .minus(downgrade::CONTAINER_CREATED_TIME_RESOLUTION)..time.end)
+                (time.start.minus(downgrade::CREATED_TIME_RESOLUTION)..time.end)
                     .contains(&successor.created)
             } else {
                 older.contains(&successor.hostname)
@@ -271,7 +264,7 @@ impl DataHomesTable {
             if !context.member(&host).is_some_and(supports_homes) {
                 continue;
             }
-            let mut copies = context.view.catalog.services();
+            let mut copies = context.view.catalog.instances();
             let has_other_copy = copies
                 .any(|copy| copy.name == service && copy.hostname != host && !copy.is_tombstone());
             let reason = if has_other_copy {

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, time::Duration};
 
 use catalog::{DepartedHost, DepartureKind, Timestamp, json};
 use memberlist::LostMember;
-use sys::files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile};
+use sys::files::state_file::{RecoveryPolicy, StateDirectory, StateFile};
 
 use crate::join::known_members::KnownMembers;
 
@@ -19,7 +19,7 @@ pub(crate) const DEPARTED_HOSTS_FILE: StateFile = StateFile {
     version: 1,
     // `STORED_INSTANCES_BYTES_MAX`, plus space for the host entries with names of maximum length.
     bytes_max: 3 << 20,
-    kind: StaleOrCorruptFilePolicy::Plain,
+    recovery: RecoveryPolicy::Plain,
     consequence_if_lost: "the agent knows the services of dead hosts only from other agents",
 };
 
@@ -33,13 +33,13 @@ pub fn load(
         return Vec::new();
     }
     let stored = directory.load_json(DEPARTED_HOSTS_FILE);
-    reconcile_with_stored_members(stored.unwrap_or_default(), &members.lost_members(), now)
+    reconcile_with_members(stored.unwrap_or_default(), &members.lost_members(), now)
 }
 
 /// Keeps only the departed hosts that are also in the stored member list, and adds the failed
 /// members that have no entry. The member list is discarded when this host may have moved to
 /// another cluster, so the old cluster's departed hosts are then dropped too.
-fn reconcile_with_stored_members(
+fn reconcile_with_members(
     mut stored: Vec<DepartedHost>,
     members: &[LostMember],
     now: Timestamp,
@@ -79,7 +79,7 @@ pub(crate) fn sort_and_limit_size(mut hosts: Vec<DepartedHost>) -> Vec<DepartedH
     let mut bytes_left = STORED_INSTANCES_BYTES_MAX;
     for host in &mut hosts {
         let sizes = host.instances.iter();
-        let bytes: usize = sizes.map(|record| json::encode_service(record).len()).sum();
+        let bytes: usize = sizes.map(|record| json::encode_record(record).len()).sum();
         match bytes_left.checked_sub(bytes) {
             Some(rest) => bytes_left = rest,
             None => host.instances.clear(),
@@ -120,7 +120,7 @@ mod tests {
             lost("known", Some(5)),
             lost("older", Some(100)),
         ];
-        let restored = reconcile_with_stored_members(stored, &members, now);
+        let restored = reconcile_with_members(stored, &members, now);
         let [first, older] = restored.as_slice() else {
             panic!("{restored:?}");
         };

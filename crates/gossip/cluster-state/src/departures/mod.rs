@@ -47,7 +47,7 @@ const MEMBER_REAPPEAR_TIMEOUT: Duration = Duration::from_secs(30);
 /// Average number of agents that ask a dead host's predecessor about the death. The predecessor is
 /// the member before the dead host in name order, and has probed that host most often. More queries
 /// would exhaust the predecessor's connections.
-const AGENTS_ASKING_PREDECESSOR_PER_DEATH: f64 = 32.0;
+const QUERIES_PER_DEATH: f64 = 32.0;
 
 /// Query with the sender's list of departed hosts, without their instances.
 #[derive(Debug, Serialize, Deserialize)]
@@ -91,7 +91,7 @@ impl DepartedHostsSync {
         DeparturesQuery { mut departed }: DeparturesQuery,
     ) -> Option<Vec<DepartedHost>> {
         let snapshot = self.snapshot();
-        let updates = departures_unknown_to_peer(&departed, &snapshot);
+        let updates = unknown_to_peer(&departed, &snapshot);
         // Merge only the hosts that have left. Dead hosts are learned from responses instead,
         // because a query omits their instances.
         departed.retain(|host| {
@@ -173,7 +173,7 @@ impl DepartedHostsSync {
         let exchange = async {
             tokio::join!(
                 self.run_sync_rounds(Pcg64Mcg::seed_from_u64(seed)),
-                self.clear_list_on_cluster_change(),
+                self.clear_on_cluster_change(),
                 self.mark_missing_members_dead(),
             )
         };
@@ -254,7 +254,7 @@ impl DepartedHostsSync {
     }
 
     /// Clears the list of departed hosts whenever this host moves to another cluster.
-    async fn clear_list_on_cluster_change(&self) {
+    async fn clear_on_cluster_change(&self) {
         let (own, mut members_rx) = (
             self.snapshot().hostname.clone(),
             self.gossip.watch_members(),
@@ -330,7 +330,7 @@ fn departed_without_instances(snapshot: &Snapshot) -> Vec<DepartedHost> {
 
 /// Returns the departed hosts of `snapshot` that a peer's list, `theirs`, lacks or has in an older
 /// version.
-fn departures_unknown_to_peer(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
+fn unknown_to_peer(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
     let mut updates = snapshot.departed.clone();
     for other in theirs {
         if updates
@@ -363,7 +363,7 @@ fn choose_sync_peer(
             && MemberMeta::parse(&member.meta).supports(Feature::Departures)
     });
     if let Some(dead) = new_death
-        && rng.random::<f64>() * (agents.len() as f64) < AGENTS_ASKING_PREDECESSOR_PER_DEATH
+        && rng.random::<f64>() * (agents.len() as f64) < QUERIES_PER_DEATH
     {
         let before = agents.iter().rfind(|member| member.name < *dead);
         return before.or_else(|| agents.last()).cloned();

@@ -8,7 +8,7 @@
 
 use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 
-use catalog::{Protocol, Service, SilentHost};
+use catalog::{InstanceRecord, Protocol, SilentHost};
 use futures_util::future::join_all;
 use net::half_open;
 use routes::RoutingView;
@@ -40,11 +40,7 @@ pub async fn probe_silent_hosts(departures: DepartedHostsSync, is_expelled: impl
                     .send_command(WriterCommand::EndGracePeriod(name.clone()))
                     .await;
             } else if tests.len() < PROBED_DEAD_HOSTS_MAX {
-                tests.push(end_grace_period_if_no_agent(
-                    &departures,
-                    name.clone(),
-                    host,
-                ));
+                tests.push(end_grace_if_no_agent(&departures, name.clone(), host));
             }
         }
         join_all(tests).await;
@@ -52,22 +48,18 @@ pub async fn probe_silent_hosts(departures: DepartedHostsSync, is_expelled: impl
     }
 }
 
-async fn end_grace_period_if_no_agent(
-    departures: &DepartedHostsSync,
-    name: Arc<str>,
-    host: &SilentHost,
-) {
-    if is_machine_up_without_agent(host).await {
+async fn end_grace_if_no_agent(departures: &DepartedHostsSync, name: Arc<str>, host: &SilentHost) {
+    if is_up_without_agent(host).await {
         departures
             .send_command(WriterCommand::EndGracePeriod(name))
             .await;
     }
 }
 
-async fn is_machine_up_without_agent(host: &SilentHost) -> bool {
+async fn is_up_without_agent(host: &SilentHost) -> bool {
     // Probe the instance's port before the gossip port. In the opposite order, a host that comes
     // back between the two probes would seem to have a working instance but no agent.
-    let serves = match instance_endpoint_to_probe(host) {
+    let serves = match endpoint_to_probe(host) {
         Some(port) => matches!(
             timeout(DEAD_HOST_PROBE_INTERVAL / 2, half_open::probe(port)).await,
             Ok(Ok(()))
@@ -83,7 +75,7 @@ async fn is_machine_up_without_agent(host: &SilentHost) -> bool {
 
 /// Returns an instance endpoint with which to test whether the dead host's machine is still up. It
 /// must be a TCP port that other hosts can reach, at the same IP address as the host's gossip port.
-fn instance_endpoint_to_probe(host: &SilentHost) -> Option<SocketAddr> {
+fn endpoint_to_probe(host: &SilentHost) -> Option<SocketAddr> {
     let ip = host.address.ip();
     let mut ports = host
         .instances
@@ -92,7 +84,7 @@ fn instance_endpoint_to_probe(host: &SilentHost) -> Option<SocketAddr> {
     let port = ports.find(|port| {
         port.is_routable()
             && port.protocol() == Some(Protocol::Tcp)
-            && Service::port_ip_address(port) == Some(ip)
+            && InstanceRecord::port_ip_address(port) == Some(ip)
     })?;
     Some(SocketAddr::new(ip, port.port))
 }

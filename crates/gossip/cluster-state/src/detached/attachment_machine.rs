@@ -31,7 +31,7 @@ use std::{
 use sys::backoff::Backoff;
 
 use super::{
-    observation::{GossipAndCatalogSnapshot, GossipProbeCounts, ReachabilityTestPeer},
+    observation::{AttachmentContext, GossipProbeCounts, ReachabilityTestPeer},
     path_search::PathSearchSchedule,
 };
 use crate::{
@@ -45,18 +45,18 @@ use crate::{
 };
 
 /// How often the gossip and catalog state is read while in the `Member` state. Other states use
-/// [`UNREACHABLE_CONTEXT_POLL_INTERVAL`].
-const MEMBER_CONTEXT_POLL_INTERVAL: Duration = Duration::from_secs(2);
-const UNREACHABLE_CONTEXT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// [`UNREACHABLE_POLL_INTERVAL`].
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const UNREACHABLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time between rounds of reachability tests while all tests succeed. After a failure,
-/// [`REACH_TEST_RETRY_INTERVAL`] applies. The tests must be repeated on a timer because no event
+/// [`TEST_RETRY_INTERVAL`] applies. The tests must be repeated on a timer because no event
 /// signals that a network path works again.
 const REACH_TEST_INTERVAL: Duration = Duration::from_secs(90);
-const REACH_TEST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const TEST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of peers asked for a reachability test after a change or a failure. A routine round asks
-/// only one, and the rounds before detaching ask [`PEERS_TO_ASK_BEFORE_DETACH`].
-const PEERS_PER_REACHABILITY_ROUND: usize = 3;
-const PEERS_TO_ASK_BEFORE_DETACH: usize = 8;
+/// only one, and the rounds before detaching ask [`PEERS_BEFORE_DETACH`].
+const PEERS_PER_ROUND: usize = 3;
+const PEERS_BEFORE_DETACH: usize = 8;
 /// How long all reachability tests must fail before a previously reachable host detaches (leaves
 /// gossip). A host that no peer has reached yet detaches after two failed tests.
 const OUTAGE_BEFORE_DETACH_MIN: Duration = Duration::from_secs(30);
@@ -122,7 +122,7 @@ struct ReachTestRound {
 pub struct AttachmentMachine {
     attachment: GossipAttachmentState,
     since: Instant,
-    context: GossipAndCatalogSnapshot,
+    context: AttachmentContext,
     context_updated_at: Instant,
     stale_since: Option<Instant>,
 
@@ -148,7 +148,7 @@ pub struct AttachmentMachine {
 
 impl AttachmentMachine {
     /// Creates the state machine in the `Member` state.
-    pub fn new(context: GossipAndCatalogSnapshot, now: Instant) -> Self {
+    pub fn new(context: AttachmentContext, now: Instant) -> Self {
         Self {
             attachment: Member,
             since: now,
@@ -185,17 +185,17 @@ impl AttachmentMachine {
     /// Time of the next call to [`AttachmentMachine::handle_timeout`].
     pub fn poll_timeout(&self) -> Instant {
         match self.attachment {
-            Member => self.context_updated_at + MEMBER_CONTEXT_POLL_INTERVAL,
-            _ => self.context_updated_at + UNREACHABLE_CONTEXT_POLL_INTERVAL,
+            Member => self.context_updated_at + MEMBER_POLL_INTERVAL,
+            _ => self.context_updated_at + UNREACHABLE_POLL_INTERVAL,
         }
     }
 
     /// Takes in the current gossip and catalog state, and starts the reachability tests that are
     /// due.
-    pub fn handle_timeout(&mut self, context: GossipAndCatalogSnapshot, now: Instant) {
+    pub fn handle_timeout(&mut self, context: AttachmentContext, now: Instant) {
         let was_contacted = context.counts.exchanges != self.context.counts.exchanges;
         self.update_context(context, now);
-        if self.attachment == Detached && self.must_rejoin_without_reach_test(was_contacted, now) {
+        if self.attachment == Detached && self.must_rejoin_untested(was_contacted, now) {
             self.force_attachment(Member, now);
         } else if self.round.is_none() {
             self.start_test_round_if_due(now);
@@ -217,15 +217,14 @@ impl AttachmentMachine {
         report: Option<ReachabilityTestReport>,
         now: Instant,
     ) {
-        let report =
-            report.filter(|report| self.context.is_report_from_peer_about_us(&peer, report));
+        let report = report.filter(|report| self.context.is_expected_report(&peer, report));
         match (purpose, &mut self.round) {
             (ReachTestPurpose::Round(number), Some(round)) if number == self.round_number => {
                 round.outstanding -= 1;
                 round
                     .reports
                     .extend(report.map(|report| (peer.name, report)));
-                self.end_test_round_if_complete(now);
+                self.end_round_if_complete(now);
             }
             (ReachTestPurpose::Round(_), _) => {}
             (ReachTestPurpose::Search, _) => {
@@ -238,7 +237,7 @@ impl AttachmentMachine {
         }
     }
 
-    fn update_context(&mut self, context: GossipAndCatalogSnapshot, now: Instant) {
+    fn update_context(&mut self, context: AttachmentContext, now: Instant) {
         if context.address != self.context.address {
             self.reached_by.clear();
             self.reports.clear();
@@ -255,7 +254,7 @@ impl AttachmentMachine {
     /// Whether a host that has left gossip must rejoin although no reachability test has succeeded.
     /// That happens if its catalog has gone stale, or if no member can test it, in most cases only
     /// after a delay.
-    fn must_rejoin_without_reach_test(&self, was_contacted: bool, now: Instant) -> bool {
+    fn must_rejoin_untested(&self, was_contacted: bool, now: Instant) -> bool {
         match self.stale_since {
             Some(since) => {
                 was_contacted || now >= since.max(self.since) + STALE_CATALOG_REJOIN_DELAY
@@ -308,8 +307,8 @@ impl AttachmentMachine {
         let delay = match (is_same, was_suspected) {
             // The addresses to test have changed. Test them soon, but not immediately, since
             // instances may change constantly.
-            (false, _) => self.round_delay.min(MEMBER_CONTEXT_POLL_INTERVAL / 2),
-            (true, true) => self.round_delay.min(REACH_TEST_RETRY_INTERVAL),
+            (false, _) => self.round_delay.min(MEMBER_POLL_INTERVAL / 2),
+            (true, true) => self.round_delay.min(TEST_RETRY_INTERVAL),
             (true, false) => self.round_delay,
         };
         if now >= self.round_ended + delay {
@@ -320,7 +319,7 @@ impl AttachmentMachine {
     }
 
     fn start_test_round(&mut self, is_routine: bool, now: Instant) {
-        let peers = self.choose_peers_for_test_round(is_routine);
+        let peers = self.choose_peers(is_routine);
         self.round_number += usize::from(!peers.is_empty());
         let purpose = ReachTestPurpose::Round(self.round_number);
         let requests = peers.iter().map(|peer| Action::Ask(peer.clone(), purpose));
@@ -331,15 +330,12 @@ impl AttachmentMachine {
             is_routine,
             reports: ReachReportsByPeer::new(),
         });
-        self.end_test_round_if_complete(now);
+        self.end_round_if_complete(now);
     }
 
     /// Returns the peers for the next round. Equally suitable members are used round-robin.
-    fn choose_peers_for_test_round(&self, is_routine: bool) -> Vec<ReachabilityTestPeer> {
-        let mut peers = Vec::from_iter(
-            self.context
-                .peers_to_ask_for_reach_test(self.attachment == Detached),
-        );
+    fn choose_peers(&self, is_routine: bool) -> Vec<ReachabilityTestPeer> {
+        let mut peers = Vec::from_iter(self.context.reach_test_peers(self.attachment == Detached));
         let first = self.round_number.checked_rem(peers.len());
         peers.rotate_left(first.unwrap_or_default());
         let is_needed = |peer: &ReachabilityTestPeer| {
@@ -348,7 +344,7 @@ impl AttachmentMachine {
         };
         let count = match self.attachment {
             Member if is_routine => 1,
-            Member => PEERS_PER_REACHABILITY_ROUND,
+            Member => PEERS_PER_ROUND,
             // Re-ask one peer whose last test failed and one whose last test succeeded. The results
             // then stay mixed, and the host stays partly reachable while the fault lasts.
             PartlyReachable => {
@@ -360,15 +356,15 @@ impl AttachmentMachine {
                         peers[..=at].rotate_right(1);
                     }
                 }
-                PEERS_PER_REACHABILITY_ROUND
+                PEERS_PER_ROUND
             }
             // Prefer peers that are likely to connect, and whose success would keep this host in
             // gossip.
             SeemsUnreachable => {
                 peers.sort_by_key(|peer| (!is_needed(peer), !self.reached_by.contains(&peer.name)));
-                PEERS_TO_ASK_BEFORE_DETACH
+                PEERS_BEFORE_DETACH
             }
-            Detached if self.context.this_host_has_instances() => PEERS_PER_REACHABILITY_ROUND,
+            Detached if self.context.this_host_has_instances() => PEERS_PER_ROUND,
             // A host without instances, such as a laptop, may stay out of gossip permanently. Ask
             // only one peer, to keep its test rounds cheap.
             Detached => {
@@ -380,7 +376,7 @@ impl AttachmentMachine {
         peers
     }
 
-    fn end_test_round_if_complete(&mut self, now: Instant) {
+    fn end_round_if_complete(&mut self, now: Instant) {
         let Some(round) = self.round.take_if(|round| round.outstanding == 0) else {
             return;
         };
@@ -391,7 +387,7 @@ impl AttachmentMachine {
         self.replace_reach_reports(round.reports);
         let (before, next) = (
             self.attachment,
-            self.attachment_from_reach_reports(has_asked, now),
+            self.attachment_from_reports(has_asked, now),
         );
         // Choose the members to poll for catalog changes. A host that is still in gossip misses
         // only the changes of the peers that cannot reach it, so it polls those. A host that has
@@ -417,12 +413,10 @@ impl AttachmentMachine {
             // Back off: the same instances are still unreachable, and testing each one costs
             // packets.
             (_, Member) if round.is_routine => {
-                (3 * self.round_delay).clamp(REACH_TEST_RETRY_INTERVAL, REACH_TEST_INTERVAL)
+                (3 * self.round_delay).clamp(TEST_RETRY_INTERVAL, REACH_TEST_INTERVAL)
             }
-            (Member, SeemsUnreachable) if self.reached_by.is_empty() => {
-                MEMBER_CONTEXT_POLL_INTERVAL
-            }
-            _ => REACH_TEST_RETRY_INTERVAL,
+            (Member, SeemsUnreachable) if self.reached_by.is_empty() => MEMBER_POLL_INTERVAL,
+            _ => TEST_RETRY_INTERVAL,
         };
     }
 
@@ -502,21 +496,17 @@ impl AttachmentMachine {
         let is_beyond_nat = |(name, report): (&String, &ReachabilityTestReport)| {
             !report.has_reached_gossip_address()
                 && !self.reached_by.contains(name)
-                && self.context.is_from_host_with_instances(name, report)
+                && self.context.sender_has_instances(name, report)
         };
         !self.context.this_host_has_instances()
-            && !self.context.is_from_host_with_instances(peer, report)
+            && !self.context.sender_has_instances(peer, report)
             && self.context.is_current
             && self.reports.iter().any(is_beyond_nat)
     }
 
     /// Returns the attachment state that follows from the stored reachability reports. `has_asked`
     /// tells whether the last round asked any peer.
-    fn attachment_from_reach_reports(
-        &self,
-        has_asked: bool,
-        now: Instant,
-    ) -> GossipAttachmentState {
+    fn attachment_from_reports(&self, has_asked: bool, now: Instant) -> GossipAttachmentState {
         let has_success = self
             .reports
             .values()

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use catalog::{InstanceDiff, Service, Snapshot, json};
+use catalog::{InstanceDiff, InstanceRecord, Snapshot, json};
 use futures_util::future::BoxFuture;
 use memberlist::Handle;
 use routes::RoutingView;
@@ -34,7 +34,7 @@ pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const PENDING_LONG_POLLS_MAX: usize = 128;
 /// Number of recently served catalog snapshots that are kept. A polling host that has one of them
 /// is sent only the changes since that snapshot.
-const RETAINED_BASE_SNAPSHOTS_MAX: usize = 32;
+const BASE_SNAPSHOTS_MAX: usize = 32;
 
 /// Serves followers' long-poll requests for catalog changes.
 #[derive(Debug)]
@@ -106,10 +106,10 @@ impl ChangeFeed {
     /// Returns the reply to a host that polls for the catalog changes since `position`. The reply
     /// repeats the member table hash from `position`: if a new member table is sent along, the
     /// polling host computes its hash itself.
-    pub(crate) fn encode_reply_for_position(&self, position: ChangeFeedPosition) -> Option<Bytes> {
+    pub(crate) fn encode_reply(&self, position: ChangeFeedPosition) -> Option<Bytes> {
         let gossip = self.gossip.get()?;
         let catalog = self.view_rx.borrow().catalog.clone();
-        let base = remember_and_find_base_snapshot(&mut lock(&self.served), &catalog, position);
+        let base = remember_and_find_base(&mut lock(&self.served), &catalog, position);
         let position = feed_position(&catalog, position.members, gossip);
         let update = build_feed_update(base.as_deref(), &catalog, position);
         Some(update.encode(&MessageHeader::from_snapshot(&catalog, now().wall)))
@@ -136,7 +136,7 @@ pub fn build_feed_update(
         )
     };
     let records = changed.unwrap_or_else(all).into_iter();
-    let records = Vec::from_iter(records.map(|record| json::encode_service(record)));
+    let records = Vec::from_iter(records.map(|record| json::encode_record(record)));
     Message::FeedUpdate {
         position,
         is_full_catalog: is_whole,
@@ -156,7 +156,7 @@ fn feed_position(catalog: &Snapshot, members: u64, gossip: &Handle) -> ChangeFee
 /// Adds `current` to the recently served snapshots, and returns the snapshot that the polling host
 /// already has according to its `position`. Any snapshot with the same root hash will do, since
 /// that host may have got its records from another member.
-fn remember_and_find_base_snapshot(
+fn remember_and_find_base(
     served: &mut VecDeque<Arc<Snapshot>>,
     current: &Arc<Snapshot>,
     position: ChangeFeedPosition,
@@ -166,7 +166,7 @@ fn remember_and_find_base_snapshot(
         .is_none_or(|last| last.version != current.version)
     {
         served.push_front(current.clone());
-        served.truncate(RETAINED_BASE_SNAPSHOTS_MAX);
+        served.truncate(BASE_SNAPSHOTS_MAX);
     }
     let mut alike = served
         .iter()
@@ -180,7 +180,10 @@ fn remember_and_find_base_snapshot(
 /// Returns the records that have changed since `base`, as their own hosts announced them. Returns
 /// `None` if a live record has disappeared without a tombstone, which a list of changes cannot
 /// express.
-fn changed_records<'a>(base: &Snapshot, current: &'a Snapshot) -> Option<Vec<&'a Arc<Service>>> {
+fn changed_records<'a>(
+    base: &Snapshot,
+    current: &'a Snapshot,
+) -> Option<Vec<&'a Arc<InstanceRecord>>> {
     let mut records = Vec::new();
     for InstanceDiff { before, after } in current.changes_since(base) {
         match after {
@@ -206,7 +209,7 @@ mod tests {
             r#"{{"ID":"{id}","Name":"web","Hostname":"b","Status":{status},"Updated":"{}"}}"#,
             now.wall
         );
-        let record = json::decode_service(record.as_bytes()).unwrap();
+        let record = json::decode_record(record.as_bytes()).unwrap();
         state.merge_record(record, RecordAuthor::Peer, now).unwrap();
     }
 
@@ -219,8 +222,7 @@ mod tests {
         }
         let (mut served, first) = (VecDeque::new(), Arc::new(state.snapshot().clone()));
         assert!(
-            remember_and_find_base_snapshot(&mut served, &first, ChangeFeedPosition::default())
-                .is_none()
+            remember_and_find_base(&mut served, &first, ChangeFeedPosition::default()).is_none()
         );
 
         put(&mut state, "removed", 1);
@@ -230,14 +232,14 @@ mod tests {
             root: first.digest.root_hash(),
             ..ChangeFeedPosition::default()
         };
-        let base = remember_and_find_base_snapshot(&mut served, &second, position).unwrap();
+        let base = remember_and_find_base(&mut served, &second, position).unwrap();
         let changed = changed_records(&base, &second).unwrap();
         let ids = Vec::from_iter(changed.iter().map(|record| record.id.as_str()));
         assert_eq!(ids, ["new", "removed"]);
 
         state.mark_member_down("b", now());
         assert_eq!(changed_records(&second, state.snapshot()), Some(Vec::new()));
-        state.remove_records_of_other_hosts("a", now());
+        state.forget_other_hosts("a", now());
         assert_eq!(changed_records(&second, state.snapshot()), None);
     }
 }

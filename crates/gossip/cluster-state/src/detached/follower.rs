@@ -44,9 +44,9 @@ use crate::{
 /// host notice an unresponsive member, or a NAT that has dropped the connection.
 const LONG_POLL_EXTRA_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a reply that may contain the whole catalog.
-const FULL_CATALOG_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+const FULL_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for failing over to another member before the catalog counts as stale.
-const POLLED_MEMBER_FAILOVER_GRACE: Duration = Duration::from_secs(1);
+const FAILOVER_GRACE: Duration = Duration::from_secs(1);
 /// Interval between polls of a member that can only send its whole state. It is half of Go
 /// Sidecar's default exchange interval, so that a record's refresh arrives before the record
 /// expires.
@@ -59,7 +59,7 @@ const FULL_RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(30);
 const POLL_DELAY_AFTER_CHANGES: Duration = Duration::from_millis(50);
 const POLL_DELAY_PER_MEMBER: Duration = Duration::from_millis(3);
 /// How often to fetch gossip keys from members that do not report key changes, in seconds.
-const GOSSIP_KEY_FETCH_INTERVAL_SECONDS: u64 = 60;
+const KEY_FETCH_INTERVAL_SECONDS: u64 = 60;
 /// Backoff after failed requests.
 const FAILED_POLL_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
@@ -118,11 +118,11 @@ impl CatalogFollower {
         let current_until = Mutex::default();
         loop {
             let is_reached = *attachment_rx.borrow_and_update() == GossipAttachmentState::Member;
-            self.publish_catalog_freshness(*lock(&current_until));
+            self.publish_freshness(*lock(&current_until));
             tokio::select! {
                 changed = attachment_rx.changed() => if changed.is_err() { return },
                 () = self.poll_members_for_changes(&current_until), if !is_reached => {}
-                () = self.mark_catalog_stale_on_expiry(&current_until), if !is_reached => {}
+                () = self.mark_stale_on_expiry(&current_until), if !is_reached => {}
             }
         }
     }
@@ -133,26 +133,26 @@ impl CatalogFollower {
 
     /// Returns the root hash that a member's catalog digest would have if that member had the same
     /// records as this host.
-    fn expected_member_root_hash(&self) -> u64 {
+    fn expected_root_hash(&self) -> u64 {
         let catalog = self.view_rx.borrow().catalog.clone();
         match self.is_detached() {
-            true => catalog.digest_root_of_other_hosts(),
+            true => catalog.root_hash_of_others(),
             false => catalog.digest.root_hash(),
         }
     }
 
     /// Publishes whether the catalog is up to date. That is the case if this host receives gossip,
     /// or if the last reply has not expired. `until` is that reply's expiry, as a time since boot.
-    fn publish_catalog_freshness(&self, until: Duration) {
+    fn publish_freshness(&self, until: Duration) {
         let is_current = self.attachment_rx.borrow().receives_gossip() || time_since_boot() < until;
         self.is_current_tx
             .send_if_modified(|was| std::mem::replace(was, is_current) != is_current);
     }
 
-    async fn mark_catalog_stale_on_expiry(&self, current_until: &Mutex<Duration>) {
+    async fn mark_stale_on_expiry(&self, current_until: &Mutex<Duration>) {
         loop {
             sleep(SUSPEND_SAFE_SLEEP_MAX).await;
-            self.publish_catalog_freshness(*lock(current_until));
+            self.publish_freshness(*lock(current_until));
         }
     }
 
@@ -163,8 +163,7 @@ impl CatalogFollower {
             let seeds = self.gossip.seeds().await;
             let chosen = selector.choose(self.source_candidates(), &seeds, &mut rand::rng());
             if let Some((address, protocol)) = chosen {
-                let mut source =
-                    FollowedMember::new(address, protocol, self.expected_member_root_hash());
+                let mut source = FollowedMember::new(address, protocol, self.expected_root_hash());
                 loop {
                     let step =
                         self.poll_member_once(&mut source, current_until, &mut resync_not_before);
@@ -203,7 +202,7 @@ impl CatalogFollower {
     ) -> Result<(), PeerRequestError> {
         let (asked_at, before) = (time_since_boot(), source.position);
         let state = self.fetch_with_timeout(source).await?;
-        let is_whole = source.update_position_from_reply(&state)?;
+        let is_whole = source.update_position(&state)?;
         let is_same = self.merge_fetched_state(state).await;
         // Decide whether this reply extends the time for which the catalog counts as up to date. It
         // does in three cases:
@@ -216,11 +215,11 @@ impl CatalogFollower {
         if is_same || is_whole || *self.is_current_tx.borrow() {
             let until = source.catalog_fresh_until(asked_at);
             *lock(current_until) = until;
-            self.publish_catalog_freshness(until);
+            self.publish_freshness(until);
         }
         self.fetch_keys_if_changed(source).await;
         let delay = self.next_poll_delay(source, before, asked_at);
-        source.request_full_resync_on_mismatch(is_same, resync_not_before);
+        source.resync_on_mismatch(is_same, resync_not_before);
         sleep_until_uptime(time_since_boot() + delay).await;
         Ok(())
     }
@@ -261,7 +260,7 @@ impl CatalogFollower {
         source: &mut FollowedMember,
     ) -> Result<Bytes, PeerRequestError> {
         let within = match source.position.version {
-            0 => FULL_CATALOG_REPLY_TIMEOUT,
+            0 => FULL_REPLY_TIMEOUT,
             _ => LONG_POLL_TIMEOUT + LONG_POLL_EXTRA_TIMEOUT,
         };
         let mut advertise_rx = self.advertise_rx.clone();
@@ -288,7 +287,7 @@ impl CatalogFollower {
             source.position,
         );
         if source.protocol == FetchProtocol::Roots {
-            let (records, members) = (self.expected_member_root_hash(), Some(position.members));
+            let (records, members) = (self.expected_root_hash(), Some(position.members));
             let root = Message::Root { records, members }.encode(&head);
             let (reply, _) = self.gossip.fetch_state(source.address, root).await?;
             let members = MemberTableComparison::Same;
@@ -361,15 +360,12 @@ impl FollowedMember {
         // or a suspend before the merge would make old content look new.
         let answered =
             time_since_boot().min(asked_at + LONG_POLL_TIMEOUT + LONG_POLL_EXTRA_TIMEOUT);
-        answered
-            + self.idle_reply_interval()
-            + LONG_POLL_EXTRA_TIMEOUT
-            + POLLED_MEMBER_FAILOVER_GRACE
+        answered + self.idle_reply_interval() + LONG_POLL_EXTRA_TIMEOUT + FAILOVER_GRACE
     }
 
     /// Makes the next request ask for all records if the two catalogs have differed twice in a row.
     /// Does nothing before the time `resync_not_before`.
-    fn request_full_resync_on_mismatch(&mut self, is_same: bool, resync_not_before: &mut Duration) {
+    fn resync_on_mismatch(&mut self, is_same: bool, resync_not_before: &mut Duration) {
         self.mismatches = if is_same { 0 } else { self.mismatches + 1 };
         if self.mismatches > 1 && time_since_boot() >= *resync_not_before {
             *resync_not_before = time_since_boot() + FULL_RESYNC_INTERVAL_MIN;
@@ -381,7 +377,7 @@ impl FollowedMember {
     }
 
     /// Updates the position from a reply. Returns whether the reply contains all records.
-    fn update_position_from_reply(&mut self, state: &Bytes) -> Result<bool, PeerRequestError> {
+    fn update_position(&mut self, state: &Bytes) -> Result<bool, PeerRequestError> {
         match (self.protocol, Message::decode(state)) {
             (
                 FetchProtocol::Feed,
@@ -403,8 +399,7 @@ impl FollowedMember {
             }
             // An agent that was suspended for too long sends an empty state.
             (FetchProtocol::Roots | FetchProtocol::WholeState, _) if !state.is_empty() => {
-                self.position.keys =
-                    time_since_boot().as_secs() / GOSSIP_KEY_FETCH_INTERVAL_SECONDS;
+                self.position.keys = time_since_boot().as_secs() / KEY_FETCH_INTERVAL_SECONDS;
                 Ok(true)
             }
             _ => Err(malformed_response_error()),

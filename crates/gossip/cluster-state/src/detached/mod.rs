@@ -18,6 +18,6 @@ mod tests;
 
 pub use self::{
     attachment_machine::{Action, AttachmentMachine, ReachTestPurpose},
-    observation::{GossipAndCatalogSnapshot, GossipProbeCounts, ReachabilityTestPeer},
+    observation::{AttachmentContext, GossipProbeCounts, ReachabilityTestPeer},
     reach_prober::ReachProber,
 };

@@ -18,7 +18,7 @@ const ONE_WAY_PATH_ACKS_MIN: u64 = 20;
 
 /// A snapshot of this host's gossip and catalog state.
 #[derive(Debug, Clone)]
-pub struct GossipAndCatalogSnapshot {
+pub struct AttachmentContext {
     /// The advertised gossip address.
     pub address: SocketAddr,
     /// This host's current catalog snapshot.
@@ -57,18 +57,14 @@ pub struct GossipProbeCounts {
     pub exchanges: u64,
 }
 
-impl GossipAndCatalogSnapshot {
+impl AttachmentContext {
     pub(super) fn this_host_has_instances(&self) -> bool {
         has_instances(&self.catalog, &self.catalog.hostname)
     }
 
     /// Whether the sender of a report has instances. The report takes precedence over the catalog,
     /// which may list the sender as dead.
-    pub(super) fn is_from_host_with_instances(
-        &self,
-        peer: &str,
-        report: &ReachabilityTestReport,
-    ) -> bool {
+    pub(super) fn sender_has_instances(&self, peer: &str, report: &ReachabilityTestReport) -> bool {
         match &report.tester {
             Some(tester) => tester.has_instances,
             None => has_instances(&self.catalog, peer),
@@ -80,7 +76,7 @@ impl GossipAndCatalogSnapshot {
     ///
     /// The sender is checked only if the peer is not a member. The address of a dead or departed
     /// member may have been reassigned, or that member may have moved to another cluster.
-    pub(super) fn is_report_from_peer_about_us(
+    pub(super) fn is_expected_report(
         &self,
         peer: &ReachabilityTestPeer,
         report: &ReachabilityTestReport,
@@ -110,7 +106,7 @@ impl GossipAndCatalogSnapshot {
     /// Returns the members that can test whether this host is reachable. The list starts with the
     /// member that follows this host in name order, so that test requests are spread evenly over
     /// the cluster.
-    pub(super) fn peers_to_ask_for_reach_test(
+    pub(super) fn reach_test_peers(
         &self,
         is_detached: bool,
     ) -> impl Iterator<Item = ReachabilityTestPeer> {
@@ -130,7 +126,7 @@ impl GossipAndCatalogSnapshot {
     }
 
     pub(super) fn can_be_tested_while_detached(&self) -> bool {
-        self.peers_to_ask_for_reach_test(true).next().is_some()
+        self.reach_test_peers(true).next().is_some()
     }
 }
 

@@ -7,13 +7,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::observation::{GossipAndCatalogSnapshot, ReachabilityTestPeer};
+use super::observation::{AttachmentContext, ReachabilityTestPeer};
 
 /// Maximum number of hosts asked per search.
-const PEERS_PER_PATH_SEARCH_MAX: usize = 8;
+const PEERS_PER_SEARCH_MAX: usize = 8;
 /// Time between searches while this host is alone, has a stale catalog, or has instances that peers
 /// cannot reach. Otherwise [`PATH_SEARCH_INTERVAL`] applies.
-const URGENT_PATH_SEARCH_INTERVAL: Duration = Duration::from_secs(4);
+const URGENT_SEARCH_INTERVAL: Duration = Duration::from_secs(4);
 const PATH_SEARCH_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Schedules the searches for a working network path to dead or departed members.
@@ -29,11 +29,11 @@ impl PathSearchSchedule {
     /// `is_reached` tells whether all members that were asked can connect to this host.
     pub(super) fn take_peers_due_for_test(
         &mut self,
-        context: &GossipAndCatalogSnapshot,
+        context: &AttachmentContext,
         is_reached: bool,
         now: Instant,
     ) -> Vec<ReachabilityTestPeer> {
-        let Some(interval) = lost_host_search_interval(context, is_reached) else {
+        let Some(interval) = path_search_interval(context, is_reached) else {
             return Vec::new();
         };
         let mut lost = Vec::from_iter(&context.lost);
@@ -52,7 +52,7 @@ impl PathSearchSchedule {
         // While the catalog is stale, also ask the hosts that are still listed as members. They may
         // have left gossip since this host last got the member table.
         let outdated = context
-            .peers_to_ask_for_reach_test(true)
+            .reach_test_peers(true)
             .filter(|_| !context.is_current);
         let mut peers = Vec::from_iter(lost.chain(outdated));
         peers.retain(|peer| {
@@ -60,7 +60,7 @@ impl PathSearchSchedule {
         });
         let first = self.next.checked_rem(peers.len()).unwrap_or_default();
         peers.rotate_left(first);
-        peers.truncate(PEERS_PER_PATH_SEARCH_MAX);
+        peers.truncate(PEERS_PER_SEARCH_MAX);
         self.next = first + peers.len();
         self.last = Some(now);
         peers
@@ -68,13 +68,10 @@ impl PathSearchSchedule {
 }
 
 /// Returns the time between path searches, or `None` if this host has no reason to search.
-fn lost_host_search_interval(
-    context: &GossipAndCatalogSnapshot,
-    is_reached: bool,
-) -> Option<Duration> {
+fn path_search_interval(context: &AttachmentContext, is_reached: bool) -> Option<Duration> {
     let is_alone = context.members.len() == 1;
     if is_alone || !context.is_current || !is_reached && context.this_host_has_instances() {
-        return Some(URGENT_PATH_SEARCH_INTERVAL);
+        return Some(URGENT_SEARCH_INTERVAL);
     }
     // Search if a member has died, since it may have been the only link between two parts of the
     // cluster. Only the smaller part needs to search.

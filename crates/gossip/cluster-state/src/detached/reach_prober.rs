@@ -14,7 +14,7 @@ use tracing::{debug, info};
 
 use super::{
     attachment_machine::{Action, AttachmentMachine, ReachTestPurpose},
-    observation::{GossipAndCatalogSnapshot, GossipProbeCounts, ReachabilityTestPeer},
+    observation::{AttachmentContext, GossipProbeCounts, ReachabilityTestPeer},
 };
 use crate::{
     attachment_state::GossipAttachmentState,
@@ -80,16 +80,16 @@ impl ReachProber {
                     Action::Follow(members) => drop(self.unreaching_tx.send_replace(members)),
                     Action::Change(attachment) => self.apply_attachment(attachment).await,
                     Action::Join(address) => self.gossip.join_without_adding_seed(address),
-                    Action::Publish(reports) => self.publish_reachability_status(&reports),
+                    Action::Publish(reports) => self.publish_status(&reports),
                 }
             }
         }
     }
 
-    async fn current_context(&self) -> GossipAndCatalogSnapshot {
+    async fn current_context(&self) -> AttachmentContext {
         let lost = self.gossip.lost_members().await;
         let stats = self.gossip.stats();
-        GossipAndCatalogSnapshot {
+        AttachmentContext {
             address: self.own_address(),
             catalog: self.view_rx.borrow().catalog.clone(),
             members: self.gossip.watch_members().borrow().clone(),
@@ -150,7 +150,7 @@ impl ReachProber {
         });
     }
 
-    fn publish_reachability_status(&self, reports: &ReachReportsByPeer) {
+    fn publish_status(&self, reports: &ReachReportsByPeer) {
         let catalog = self.view_rx.borrow().catalog.clone();
         let mut reachability =
             reachability_from_reports(reports, &catalog.hostname, self.own_address());

@@ -118,7 +118,7 @@ impl SourceSelector {
         rng: &mut impl Rng,
     ) -> bool {
         self.attempts = 1;
-        if has_better_member_to_poll(source, &members.suitable) {
+        if has_better_source(source, &members.suitable) {
             return false;
         }
         if 2 * members.all.len() <= self.known.len() {
@@ -135,10 +135,7 @@ impl SourceSelector {
 
 /// Whether this host should switch from the member that it polls to one of `members`. It should if
 /// one of them supports a better fetch protocol, or if the polled member is not among them.
-fn has_better_member_to_poll(
-    (address, protocol): SourceCandidate,
-    members: &[SourceCandidate],
-) -> bool {
+fn has_better_source((address, protocol): SourceCandidate, members: &[SourceCandidate]) -> bool {
     let is_missing = members.iter().all(|(other, _)| *other != address);
     let mut protocols = members.iter().map(|(_, protocol)| *protocol);
     protocols.any(|other| is_missing || other < protocol)
@@ -173,21 +170,18 @@ mod tests {
 
     #[test]
     fn source_yields_to_a_better_protocol_and_after_it_has_left() {
-        assert!(!has_better_member_to_poll(
+        assert!(!has_better_source(
             member(0, FetchProtocol::Feed),
             &members(2).all
         ));
-        assert!(has_better_member_to_poll(
+        assert!(has_better_source(
             member(0, FetchProtocol::Roots),
             &members(2).all
         ));
-        assert!(has_better_member_to_poll(
+        assert!(has_better_source(
             member(9, FetchProtocol::Feed),
             &members(2).all
         ));
-        assert!(!has_better_member_to_poll(
-            member(9, FetchProtocol::Feed),
-            &[]
-        ));
+        assert!(!has_better_source(member(9, FetchProtocol::Feed), &[]));
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use catalog::{CatalogState, MemberImplementation, RecordAuthor, Snapshot, json};
 use memberlist::{
-    ClusterId, ClusterIdAndSeedHash, LostMember, NodeState, wire::message::ProtocolVersions,
+    ClusterAffiliation, ClusterId, LostMember, NodeState, wire::message::ProtocolVersions,
 };
 
 use super::*;
@@ -29,7 +29,7 @@ fn address(number: u8) -> SocketAddr {
 fn member(number: u8, cluster: &str) -> memberlist::Member {
     let mut meta = MemberMeta::new("lab");
     let cluster = ClusterId::parse(cluster);
-    meta.membership = Some(ClusterIdAndSeedHash { cluster, seeds: 0 });
+    meta.affiliation = Some(ClusterAffiliation { cluster, seeds: 0 });
     memberlist::Member {
         name: format!("n{number}"),
         addr: address(number),
@@ -48,7 +48,7 @@ fn catalog(number: u8, has_instances: bool) -> Arc<Snapshot> {
             r#"{{"ID":"1","Hostname":"n{number}","Updated":"{}"}}"#,
             now().wall
         );
-        let record = json::decode_service(record.as_bytes()).unwrap();
+        let record = json::decode_record(record.as_bytes()).unwrap();
         state
             .merge_record(record, RecordAuthor::Own, now())
             .unwrap();
@@ -65,8 +65,8 @@ fn tester(number: u8, cluster: &str, has_instances: bool) -> ReachabilityReportS
 
 /// The host n0 among its peers n1, n2 and so on. A peer without a report does not respond.
 struct Bench {
-    decision: AttachmentMachine,
-    seen: GossipAndCatalogSnapshot,
+    attachment_machine: AttachmentMachine,
+    seen: AttachmentContext,
     reports: BTreeMap<SocketAddr, ReachabilityTestReport>,
     joined: Vec<SocketAddr>,
     requests: usize,
@@ -75,7 +75,7 @@ struct Bench {
 impl Bench {
     /// Creates a host without instances, whose peers all fail to connect to it.
     fn unreachable_for(peers: u8) -> Self {
-        let seen = GossipAndCatalogSnapshot {
+        let seen = AttachmentContext {
             address: address(0),
             catalog: catalog(0, false),
             members: Arc::new((0..=peers).map(|number| member(number, "a")).collect()),
@@ -84,7 +84,7 @@ impl Bench {
             is_current: true,
         };
         let mut bench = Self {
-            decision: AttachmentMachine::new(seen.clone(), Instant::now()),
+            attachment_machine: AttachmentMachine::new(seen.clone(), Instant::now()),
             seen,
             reports: BTreeMap::new(),
             joined: Vec::new(),
@@ -126,17 +126,18 @@ impl Bench {
 
     /// Returns the changes of the attachment in this time.
     fn pass(&mut self, seconds: u64) -> Vec<GossipAttachmentState> {
-        let end = self.decision.poll_timeout() + Duration::from_secs(seconds);
+        let end = self.attachment_machine.poll_timeout() + Duration::from_secs(seconds);
         let mut changes = Vec::new();
-        while self.decision.poll_timeout() < end {
-            let now = self.decision.poll_timeout();
-            self.decision.handle_timeout(self.seen.clone(), now);
-            while let Some(action) = self.decision.poll() {
+        while self.attachment_machine.poll_timeout() < end {
+            let now = self.attachment_machine.poll_timeout();
+            self.attachment_machine
+                .handle_timeout(self.seen.clone(), now);
+            while let Some(action) = self.attachment_machine.poll() {
                 match action {
                     Action::Ask(peer, purpose) => {
                         self.requests += 1;
                         let report = self.reports.get(&peer.address).cloned();
-                        self.decision
+                        self.attachment_machine
                             .handle_reach_report(peer, purpose, report, now);
                     }
                     Action::Change(attachment) => changes.push(attachment),

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
+    files::state_file::{RecoveryPolicy, StateDirectory, StateFile},
     task::changed_or_shutdown,
 };
 use tokio::sync::watch;
@@ -20,7 +20,7 @@ const DRAINS_FILE: StateFile = StateFile {
     bytes_max: 4 << 20,
     // A stale file is worse than none: the next agent falls back to the drains that the cluster
     // knows only if the file is missing.
-    kind: StaleOrCorruptFilePolicy::MustBeFresh,
+    recovery: RecoveryPolicy::MustBeFresh,
     consequence_if_lost: "the agent restores only the drains that other hosts know about",
 };
 

@@ -19,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Timestamp, WallAndMonotonicTime};
+use catalog::{Moment, Timestamp};
 use problem::{Problem, ProblemCode};
 use serde::{Deserialize, Serialize};
 use sys::{backoff::Backoff, text::format_timestamp_millis};
@@ -37,10 +37,10 @@ const UNDRAIN_STEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Durat
 const UNDRAIN_ATTEMPTS_MAX: u8 = 6;
 /// A drain restored from a previous run ends if discovery does not find its instance within this
 /// time. The timeout is long because the Docker daemon may start long after the agent.
-const RESTORED_DRAIN_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3600);
+const REDISCOVERY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time allowed after startup for peers or NTP to correct this host's clock. During this time, a
 /// drain restored from disk is kept even if it appears to have expired long ago.
-const STARTUP_CLOCK_SETTLE_TIME: Duration = Duration::from_secs(120);
+const CLOCK_SETTLE_TIME: Duration = Duration::from_secs(120);
 /// Maximum time between two checks of a drain's end time against the wall clock. A timer alone is
 /// not enough, because the monotonic clock stops during a suspend.
 const EXPIRY_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -105,7 +105,7 @@ struct ActiveDrain {
 }
 
 impl ActiveDrain {
-    fn new(until: Option<Timestamp>, now: WallAndMonotonicTime) -> Self {
+    fn new(until: Option<Timestamp>, now: Moment) -> Self {
         let mut drain = Self {
             until,
             check_at: None,
@@ -117,7 +117,7 @@ impl ActiveDrain {
     }
 
     /// Time until the drain ends, if it has an end.
-    fn remaining(&self, now: WallAndMonotonicTime) -> Option<Duration> {
+    fn remaining(&self, now: Moment) -> Option<Duration> {
         let until = self.until?;
         Some(match self.clock_settles_at {
             Some(at) if now.wall.since(until) > CLOCK_OFFSET_TOLERANCE => {
@@ -127,7 +127,7 @@ impl ActiveDrain {
         })
     }
 
-    fn schedule_expiry_check(&mut self, now: WallAndMonotonicTime) {
+    fn schedule_expiry_check(&mut self, now: Moment) {
         self.check_at = self
             .remaining(now)
             .map(|time| now.monotonic + time.min(EXPIRY_CHECK_INTERVAL_MAX));
@@ -165,7 +165,7 @@ pub(super) struct Drains {
 
 impl Drains {
     /// Restores the drains in `kept`, which is `None` if the previous agent stored no file.
-    pub(super) fn new(kept: Option<Vec<Drain>>, now: WallAndMonotonicTime) -> Self {
+    pub(super) fn new(kept: Option<Vec<Drain>>, now: Moment) -> Self {
         let mut drains = Self {
             active: BTreeMap::new(),
             host: None,
@@ -178,8 +178,8 @@ impl Drains {
             let key = (drain.hostname, drain.id);
             drains.start(key.clone(), drain.until, now);
             if let Some(drain) = drains.active.get_mut(&key) {
-                drain.discovery_deadline = Some(now.monotonic + RESTORED_DRAIN_DISCOVERY_TIMEOUT);
-                drain.clock_settles_at = Some(now.monotonic + STARTUP_CLOCK_SETTLE_TIME);
+                drain.discovery_deadline = Some(now.monotonic + REDISCOVERY_TIMEOUT);
+                drain.clock_settles_at = Some(now.monotonic + CLOCK_SETTLE_TIME);
             }
         }
         drains.changed = false;
@@ -215,12 +215,7 @@ impl Drains {
     }
 
     /// Starts a drain, or changes its end time.
-    pub(super) fn start(
-        &mut self,
-        key: InstanceKey,
-        until: Option<Timestamp>,
-        now: WallAndMonotonicTime,
-    ) {
+    pub(super) fn start(&mut self, key: InstanceKey, until: Option<Timestamp>, now: Moment) {
         self.pending_undrains.remove(&key);
         self.active.insert(key, ActiveDrain::new(until, now));
         self.changed = true;
@@ -232,25 +227,21 @@ impl Drains {
     }
 
     /// Starts or ends the drain of the whole host, or changes its end time.
-    pub(super) fn set_host_drain(&mut self, drain: Option<HostDrain>, now: WallAndMonotonicTime) {
+    pub(super) fn set_host_drain(&mut self, drain: Option<HostDrain>, now: Moment) {
         self.host = drain.map(|drain| ActiveDrain::new(drain.until, now));
         self.changed = true;
     }
 
     /// Restores the stored drain of the whole host.
-    pub(super) fn restore_host_drain(
-        &mut self,
-        stored: Option<HostDrain>,
-        now: WallAndMonotonicTime,
-    ) {
+    pub(super) fn restore_host_drain(&mut self, stored: Option<HostDrain>, now: Moment) {
         self.host = stored.map(|drain| ActiveDrain {
-            clock_settles_at: Some(now.monotonic + STARTUP_CLOCK_SETTLE_TIME),
+            clock_settles_at: Some(now.monotonic + CLOCK_SETTLE_TIME),
             ..ActiveDrain::new(drain.until, now)
         });
     }
 
     /// Whether the timeout of the host's drain has passed.
-    pub(super) fn is_host_drain_expired(&self, now: WallAndMonotonicTime) -> bool {
+    pub(super) fn is_host_drain_expired(&self, now: Moment) -> bool {
         self.host.and_then(|drain| drain.remaining(now)) == Some(Duration::ZERO)
     }
 
@@ -270,11 +261,7 @@ impl Drains {
     }
 
     /// Restores the drain of a newly found instance that the cluster lists as draining.
-    pub(super) fn restore_drain_from_catalog_record(
-        &mut self,
-        key: &InstanceKey,
-        now: WallAndMonotonicTime,
-    ) {
+    pub(super) fn restore_from_record(&mut self, key: &InstanceKey, now: Moment) {
         if self.restores_from_records
             && !self.has_drain(key)
             && !self.pending_undrains.contains_key(key)
@@ -302,11 +289,7 @@ impl Drains {
 
     /// Starts or repeats the two-step undrain (`Unknown`, then `Alive`). Returns `false` once all
     /// rounds are used up.
-    pub(super) fn start_undrain_attempt(
-        &mut self,
-        key: &InstanceKey,
-        now: WallAndMonotonicTime,
-    ) -> bool {
+    pub(super) fn start_undrain_attempt(&mut self, key: &InstanceKey, now: Moment) -> bool {
         let entry = self
             .pending_undrains
             .entry(key.clone())
@@ -327,10 +310,7 @@ impl Drains {
 
     /// Ends expired drains. Returns two lists: the instances whose drain has just ended, and the
     /// instances that are due for the second undrain step (`Alive`).
-    pub(super) fn advance_drains_and_undrains(
-        &mut self,
-        now: WallAndMonotonicTime,
-    ) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
+    pub(super) fn advance(&mut self, now: Moment) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
         let is_over = |drain: &ActiveDrain| {
             drain.remaining(now) == Some(Duration::ZERO)
                 || drain
@@ -355,7 +335,7 @@ impl Drains {
         (over, steps)
     }
 
-    /// When [`Drains::advance_drains_and_undrains`] must next be called.
+    /// When [`Drains::advance`] must next be called.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let active = self.active.values().chain(&self.host);
         let active = active.flat_map(|drain| [drain.check_at, drain.discovery_deadline]);
@@ -403,11 +383,8 @@ mod tests {
         assert_eq!(next.list(), kept);
         assert_eq!(next.take_drains_to_store(true), None, "nothing to write");
         next.mark_instance_discovered(&key("2"));
-        assert_eq!(next.advance_drains_and_undrains(now(699)), (vec![], vec![]));
-        assert_eq!(
-            next.advance_drains_and_undrains(now(700)),
-            (vec![key("2")], vec![])
-        );
+        assert_eq!(next.advance(now(699)), (vec![], vec![]));
+        assert_eq!(next.advance(now(700)), (vec![key("2")], vec![]));
         assert!(next.take_drains_to_store(true).is_some());
     }
 
@@ -416,9 +393,9 @@ mod tests {
         let kept = stored("me", "1", Some(50));
         let mut drains = Drains::new(Some(vec![kept]), now(100));
         assert_eq!(drains.next_deadline(), Some(now(100).monotonic));
-        assert_eq!(drains.advance_drains_and_undrains(now(100)).0, [key("1")]);
+        assert_eq!(drains.advance(now(100)).0, [key("1")]);
         // This drain has ended, so a record of the cluster does not restore it.
-        drains.restore_drain_from_catalog_record(&key("1"), now(101));
+        drains.restore_from_record(&key("1"), now(101));
         assert!(!drains.has_drain(&key("1")));
     }
 
@@ -428,7 +405,7 @@ mod tests {
         let mut drains = Drains::new(Some(kept), now(100));
         drains.mark_instance_discovered(&key("2"));
         assert_eq!(drains.next_deadline(), Some(now(3700).monotonic));
-        assert_eq!(drains.advance_drains_and_undrains(now(3700)).0, [key("1")]);
+        assert_eq!(drains.advance(now(3700)).0, [key("1")]);
         assert_eq!(drains.next_deadline(), None);
         assert!(drains.has_drain(&key("2")));
     }
@@ -440,11 +417,11 @@ mod tests {
         let look = drains.next_deadline().unwrap();
         assert!(look <= now(160).monotonic);
         // Two hours passed on the wall clock, one minute on the monotonic clock.
-        let woken = WallAndMonotonicTime {
+        let woken = Moment {
             wall: now(8000).wall,
             monotonic: now(160).monotonic,
         };
-        assert_eq!(drains.advance_drains_and_undrains(woken).0, [key("1")]);
+        assert_eq!(drains.advance(woken).0, [key("1")]);
     }
 
     #[test]
@@ -456,10 +433,7 @@ mod tests {
             assert!(drains.is_undraining_as_unknown(&key("1")));
             let wait = drains.next_deadline().unwrap() - now(0).monotonic;
             waits.push(wait.as_secs());
-            assert_eq!(
-                drains.advance_drains_and_undrains(now(wait.as_secs())).1,
-                [key("1")]
-            );
+            assert_eq!(drains.advance(now(wait.as_secs())).1, [key("1")]);
         }
         assert_eq!(waits, [1, 2, 4, 8, 16, 16]);
         drains.start(key("1"), None, now(0));
@@ -482,7 +456,7 @@ mod tests {
     fn stored_drain_keeps_its_end_despite_a_wrong_boot_clock() {
         let kept = stored("me", "1", Some(23_600));
         for wrong in [38_000, 2_000] {
-            let boot = WallAndMonotonicTime {
+            let boot = Moment {
                 wall: now(wrong).wall,
                 ..now(20_000)
             };
@@ -490,21 +464,15 @@ mod tests {
             clock.read_corrected_time(boot, 1);
             let mut drains = Drains::new(Some(vec![kept.clone()]), boot);
             drains.mark_instance_discovered(&key("1"));
-            assert_eq!(drains.advance_drains_and_undrains(boot).0, []);
+            assert_eq!(drains.advance(boot).0, []);
             drains.handle_clock_jump(clock.read_corrected_time(now(20_005), 1).jump.unwrap());
-            assert_eq!(drains.advance_drains_and_undrains(now(23_599)).0, []);
-            assert_eq!(
-                drains.advance_drains_and_undrains(now(23_600)).0,
-                [key("1")]
-            );
+            assert_eq!(drains.advance(now(23_599)).0, []);
+            assert_eq!(drains.advance(now(23_600)).0, [key("1")]);
         }
         // The host was really off for hours.
         let mut drains = Drains::new(Some(vec![kept]), now(38_000));
-        assert_eq!(drains.advance_drains_and_undrains(now(38_119)).0, []);
+        assert_eq!(drains.advance(now(38_119)).0, []);
         assert_eq!(drains.next_deadline(), Some(now(38_120).monotonic));
-        assert_eq!(
-            drains.advance_drains_and_undrains(now(38_120)).0,
-            [key("1")]
-        );
+        assert_eq!(drains.advance(now(38_120)).0, [key("1")]);
     }
 }

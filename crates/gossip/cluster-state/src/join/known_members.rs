@@ -20,10 +20,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use memberlist::{ClusterId, ClusterIdAndSeedHash, Handle, LostMember, Member};
+use memberlist::{ClusterAffiliation, ClusterId, Handle, LostMember, Member};
 use serde::{Deserialize, Serialize};
 use sys::files::state_file::{
-    StaleOrCorruptFilePolicy, StateDirectory, StateFile, was_written_by_other_host,
+    RecoveryPolicy, StateDirectory, StateFile, was_written_by_other_host,
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -36,7 +36,7 @@ const MEMBERS_FILE: StateFile = StateFile {
     version: 1,
     // Fits 768 members with names of maximum length.
     bytes_max: 384 << 10,
-    kind: StaleOrCorruptFilePolicy::Plain,
+    recovery: RecoveryPolicy::Plain,
     consequence_if_lost: "the agent finds its cluster only by the seeds",
 };
 /// Maximum number of live members in the file. The same limit applies separately to failed members
@@ -129,7 +129,7 @@ impl KnownMembers {
     pub fn load(&mut self, directory: &StateDirectory) {
         let stored = directory.load_json(MEMBERS_FILE);
         if let Some(stored) = stored {
-            self.adopt_valid_parts_of_file(&stored);
+            self.adopt_valid_parts(&stored);
         }
     }
 
@@ -145,19 +145,19 @@ impl KnownMembers {
 
     /// Takes over the previous agent's members from memory instead of from the file. Used by
     /// simulated hosts.
-    pub fn adopt_members_of_previous_agent(&mut self, previous: &Self) {
-        self.adopt_valid_parts_of_file(&previous.written);
+    pub fn adopt_previous_members(&mut self, previous: &Self) {
+        self.adopt_valid_parts(&previous.written);
     }
 
     /// Takes the parts of the previous agent's state that are valid for this host and its settings.
-    fn adopt_valid_parts_of_file(&mut self, stored: &MembersFile) {
+    fn adopt_valid_parts(&mut self, stored: &MembersFile) {
         let own = &mut self.written;
         let Some((name, ip)) = &own.host else { return };
-        let is_copy = stored
+        let is_clone = stored
             .host
             .as_ref()
             .is_some_and(|writer| was_written_by_other_host(writer, name, *ip));
-        if is_copy || stored.cluster != own.cluster {
+        if is_clone || stored.cluster != own.cluster {
             return;
         }
         let is_listed = stored
@@ -179,14 +179,14 @@ impl KnownMembers {
 
     /// Returns the stored cluster ID and the hash of the seeds, which this host announces at
     /// startup.
-    pub fn cluster_id_and_seed_hash(&self) -> ClusterIdAndSeedHash {
+    pub fn cluster_id_and_seed_hash(&self) -> ClusterAffiliation {
         let seeds = hash_seeds(&self.written.seeds);
         let stored = self
             .written
             .identities
             .iter()
             .find(|entry| entry.seeds == seeds);
-        ClusterIdAndSeedHash {
+        ClusterAffiliation {
             cluster: stored.and_then(|entry| ClusterId::parse(&entry.cluster)),
             seeds,
         }
@@ -383,12 +383,12 @@ mod tests {
     /// Stores the state of the host `me` as a member of this cluster.
     fn store(directory: &tempfile::TempDir, seed: &str, cluster: &str) {
         let mut stored = load(directory, seed);
-        let membership = ClusterIdAndSeedHash {
+        let affiliation = ClusterAffiliation {
             cluster: ClusterId::parse(cluster),
             ..stored.cluster_id_and_seed_hash()
         };
         let mut meta = member_meta::MemberMeta::new("default");
-        meta.membership = Some(membership);
+        meta.affiliation = Some(affiliation);
         let meta = meta.encode().unwrap();
         let own = crate::test_cluster::member("me", 1, meta);
         stored.update_member_lists(&[own], vec![lost("a", None)]);

@@ -27,7 +27,7 @@ use sys::backoff::Backoff;
 /// Initial retry delay after an attempt that left seeds missing.
 const JOIN_RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// Maximum retry delay while this host is alone.
-const JOIN_RETRY_DELAY_ALONE_MAX: Duration = Duration::from_secs(10);
+const ALONE_RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Maximum retry delay while there are other members and only some seeds are missing.
 pub const JOIN_RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Backoff between join attempts; see [`next_join_retry_delay`].
@@ -39,7 +39,7 @@ pub fn next_join_retry_delay(backoff: &mut Backoff, is_complete: bool, is_alone:
         *backoff = Backoff::new(JOIN_RETRY_DELAY_MAX, JOIN_RETRY_DELAY_MAX);
     }
     match is_alone {
-        true => backoff.next_delay_up_to(JOIN_RETRY_DELAY_ALONE_MAX),
+        true => backoff.next_delay_up_to(ALONE_RETRY_DELAY_MAX),
         false => backoff.next_delay(),
     }
 }
@@ -212,7 +212,7 @@ impl SeedJoiner {
                 tokio::select! {
                     () = shutdown.cancelled() => return,
                     Ok(()) = members.changed(), if !self.seed_errors.is_empty() || self.all_seeds_are_this_host() => {
-                        self.clear_errors_of_joined_seeds().await;
+                        self.clear_joined_seed_errors().await;
                     }
                     Ok(()) = self.advertise_rx.changed() => {
                         // This host's address has changed. Retry at once, since the seeds may be
@@ -230,7 +230,7 @@ impl SeedJoiner {
     }
 
     /// Removes the errors of seeds that have joined this host meanwhile.
-    async fn clear_errors_of_joined_seeds(&mut self) {
+    async fn clear_joined_seed_errors(&mut self) {
         for member in self.gossip.members() {
             if let Some(seed) = self.addresses.get(&member.addr) {
                 self.seed_errors.remove(seed);

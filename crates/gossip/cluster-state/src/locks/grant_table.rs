@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 /// Seconds without a renewal after which a lock expires.
 const LOCK_EXPIRY_SECONDS: u32 = 30;
 /// Seconds without a renewal after which the holder's machine is probed.
-const HOLDER_PROBE_DELAY_SECONDS: u32 = 3;
+const PROBE_DELAY_SECONDS: u32 = 3;
 /// Maximum number of locks that this host grants at a time.
 const GRANTED_LOCKS_MAX: usize = 1024;
-const LOCK_OR_HOST_NAME_BYTES_MAX: usize = 512;
+const NAME_BYTES_MAX: usize = 512;
 
 /// A lock request from a host to a grantor. Its JSON key distinguishes it from other peer queries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,10 +66,7 @@ impl GrantTable {
             GrantorRequest::Lock { address, .. } => {
                 let has_capacity =
                     self.locks.len() < GRANTED_LOCKS_MAX || self.locks.contains_key(job);
-                if !(has_capacity
-                    && is_valid_lock_or_host_name(job)
-                    && is_valid_lock_or_host_name(host))
-                {
+                if !(has_capacity && is_valid_name(job) && is_valid_name(host)) {
                     return None;
                 }
                 let lock = GrantedLock {
@@ -94,7 +91,7 @@ impl GrantTable {
     /// The holders that have stopped renewing a lock, with their addresses.
     pub(super) fn holders_not_renewing(&self) -> BTreeMap<String, SocketAddr> {
         let locks = self.locks.values();
-        let silent = locks.filter(|lock| lock.silent_seconds >= HOLDER_PROBE_DELAY_SECONDS);
+        let silent = locks.filter(|lock| lock.silent_seconds >= PROBE_DELAY_SECONDS);
         silent
             .map(|lock| (lock.holder.clone(), lock.address))
             .collect()
@@ -109,7 +106,7 @@ impl GrantTable {
         let mut ended = Vec::new();
         self.locks.retain(|job, lock| {
             lock.silent_seconds = match without_agent.contains(&lock.holder) {
-                true => HOLDER_PROBE_DELAY_SECONDS,
+                true => PROBE_DELAY_SECONDS,
                 false => lock.silent_seconds + 1,
             };
             let has_ended = lock.silent_seconds > LOCK_EXPIRY_SECONDS;
@@ -122,8 +119,8 @@ impl GrantTable {
     }
 }
 
-fn is_valid_lock_or_host_name(text: &str) -> bool {
-    text.len() <= LOCK_OR_HOST_NAME_BYTES_MAX && !text.contains(char::is_control)
+fn is_valid_name(text: &str) -> bool {
+    text.len() <= NAME_BYTES_MAX && !text.contains(char::is_control)
 }
 
 #[cfg(test)]
@@ -177,11 +174,7 @@ mod tests {
         assert_eq!(pass(&mut table, 10 * LOCK_EXPIRY_SECONDS, &["a"]), 0);
         assert!(table.holders_not_renewing().contains_key("a"));
         assert_eq!(
-            pass(
-                &mut table,
-                LOCK_EXPIRY_SECONDS - HOLDER_PROBE_DELAY_SECONDS,
-                &[]
-            ),
+            pass(&mut table, LOCK_EXPIRY_SECONDS - PROBE_DELAY_SECONDS, &[]),
             0
         );
         assert_eq!(pass(&mut table, 1, &[]), 1);
@@ -201,14 +194,7 @@ mod tests {
     fn table_is_bounded_and_still_renews() {
         let mut table = GrantTable::default();
         assert_eq!(lock(&mut table, "job", "a\n"), None);
-        assert_eq!(
-            lock(
-                &mut table,
-                &"j".repeat(LOCK_OR_HOST_NAME_BYTES_MAX + 1),
-                "a"
-            ),
-            None
-        );
+        assert_eq!(lock(&mut table, &"j".repeat(NAME_BYTES_MAX + 1), "a"), None);
         for job in 0..=GRANTED_LOCKS_MAX {
             lock(&mut table, &job.to_string(), "a");
         }

@@ -22,7 +22,7 @@ use tracing::warn;
 use super::grant_table::{GrantTable, GrantorRequest, GrantorResponse};
 
 /// Interval of [`GrantTable::age_and_expire_locks`], and the timeout of a probe.
-pub(super) const LOCK_EXPIRY_TICK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const EXPIRY_TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An action that [`LockGrantorStateMachine`] asks its driver to perform.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub enum Action {
     /// Write [`LockGrantorStateMachine::table`] to disk before sending any response.
     Store,
     /// Test whether the machine of this holder is up, and pass the result to
-    /// [`LockGrantorStateMachine::handle_holder_probe_result`].
+    /// [`LockGrantorStateMachine::handle_probe_result`].
     Probe(String, SocketAddr),
 }
 
@@ -84,7 +84,7 @@ impl LockGrantorStateMachine {
         let response = self.table.apply_request(request);
         if self.table.len() != earlier {
             self.actions.push_back(Action::Store);
-            self.tick_at.get_or_insert(now + LOCK_EXPIRY_TICK_INTERVAL);
+            self.tick_at.get_or_insert(now + EXPIRY_TICK_INTERVAL);
         }
         response
     }
@@ -104,7 +104,7 @@ impl LockGrantorStateMachine {
         for (job, holder) in ended {
             warn!(job, holder, "a lock expired: its host no longer renews it");
         }
-        self.tick_at = (self.table.len() > 0).then(|| now + LOCK_EXPIRY_TICK_INTERVAL);
+        self.tick_at = (self.table.len() > 0).then(|| now + EXPIRY_TICK_INTERVAL);
         for (host, address) in self.table.holders_not_renewing() {
             if is_agent_down(&host, address, members, catalog) {
                 self.outstanding_probes += 1;
@@ -114,7 +114,7 @@ impl LockGrantorStateMachine {
     }
 
     /// Handles the result of an [`Action::Probe`].
-    pub fn handle_holder_probe_result(&mut self, host: String, is_up: bool) {
+    pub fn handle_probe_result(&mut self, host: String, is_up: bool) {
         self.outstanding_probes -= 1;
         if is_up {
             self.without_agent.insert(host);

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use memberlist::Handle;
 use routes::RoutingView;
 use sys::{
-    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
+    files::state_file::{RecoveryPolicy, StateDirectory, StateFile},
     lock,
     task::run_blocking_work,
 };
@@ -23,14 +23,14 @@ use tokio::{
 
 use super::{
     grant_table::{GrantorRequest, GrantorResponse},
-    granting::{Action, LOCK_EXPIRY_TICK_INTERVAL, LockGrantorStateMachine},
+    granting::{Action, EXPIRY_TICK_INTERVAL, LockGrantorStateMachine},
 };
 
 pub(super) const LOCKS_FILE: StateFile = StateFile {
     name: "locks.json",
     version: 1,
     bytes_max: 4 << 20,
-    kind: StaleOrCorruptFilePolicy::MustBeFresh,
+    recovery: RecoveryPolicy::MustBeFresh,
     consequence_if_lost: "this host knows the locks of running jobs only once their hosts renew them",
 };
 
@@ -62,7 +62,7 @@ impl LockGrantor {
     pub fn respond(&self, request: &GrantorRequest) -> Option<GrantorResponse> {
         let mut granting = lock(&self.granting);
         let response = granting.handle_request(request, Instant::now());
-        self.store_table_and_take_probes(&mut granting);
+        self.store_and_take_probes(&mut granting);
         response
     }
 
@@ -80,10 +80,10 @@ impl LockGrantor {
             let step = move || {
                 let mut granting = lock(&grantor.granting);
                 for (host, is_up) in results {
-                    granting.handle_holder_probe_result(host, is_up);
+                    granting.handle_probe_result(host, is_up);
                 }
                 granting.handle_timeout(&members, &catalog, Instant::now());
-                let probes = grantor.store_table_and_take_probes(&mut granting);
+                let probes = grantor.store_and_take_probes(&mut granting);
                 (probes, granting.poll_timeout())
             };
             let (probes, due) = run_blocking_work(step).await;
@@ -102,7 +102,7 @@ impl LockGrantor {
     /// Runs the state machine's pending actions: stores the lock table if it has changed, and
     /// returns the holders to probe. Only [`LockGrantorStateMachine::handle_timeout`] produces
     /// probes. Blocks.
-    fn store_table_and_take_probes(
+    fn store_and_take_probes(
         &self,
         granting: &mut LockGrantorStateMachine,
     ) -> Vec<(String, SocketAddr)> {
@@ -128,7 +128,7 @@ impl LockGrantor {
 /// agent.
 async fn is_machine_up(gossip: &Handle, address: SocketAddr) -> bool {
     match timeout(
-        LOCK_EXPIRY_TICK_INTERVAL,
+        EXPIRY_TICK_INTERVAL,
         gossip.open_non_gossip_connection(address),
     )
     .await

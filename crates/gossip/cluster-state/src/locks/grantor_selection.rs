@@ -13,7 +13,7 @@ use routes::RoutingView;
 
 /// Number of members that are asked for every lock; these are the first members in name order. With
 /// three, at least one of them still knows about a lock after two members have joined or failed.
-const GRANTORS_ASKED_FOR_EVERY_LOCK: usize = 3;
+const COMMON_GRANTORS: usize = 3;
 
 /// The hosts to ask for one lock, sorted by name. All hosts ask in this order, which prevents
 /// deadlocks between two hosts that want the same lock.
@@ -51,13 +51,15 @@ pub(super) fn choose_grantors<'a>(
             );
         }
     }
-    let role = match grantors.is_empty() {
+    let reason = match grantors.is_empty() {
         true => ReasonToAskGrantor::Required,
         false => ReasonToAskGrantor::Optional,
     };
     let granting = members.iter().filter(|(_, grants)| **grants);
-    for (host, _) in granting.take(GRANTORS_ASKED_FOR_EVERY_LOCK) {
-        grantors.entry(host.clone()).or_insert_with(|| role.clone());
+    for (host, _) in granting.take(COMMON_GRANTORS) {
+        grantors
+            .entry(host.clone())
+            .or_insert_with(|| reason.clone());
     }
     grantors
 }
@@ -85,7 +87,7 @@ mod tests {
 
     fn required(grantors: &LockGrantorRolesByHost) -> Vec<&str> {
         let hosts = grantors.iter();
-        let required = hosts.filter(|(_, role)| **role != ReasonToAskGrantor::Optional);
+        let required = hosts.filter(|(_, reason)| **reason != ReasonToAskGrantor::Optional);
         required.map(|(host, _)| host.as_str()).collect()
     }
 

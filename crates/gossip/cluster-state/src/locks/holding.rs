@@ -46,7 +46,7 @@ const JOB_WAITING_FOR_LOCK_TTL: Duration = Duration::from_secs(5);
 const IDLE_JOB_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a starting agent waits before it takes over the previous agent's locks. The jobs that
 /// those locks protect may be about to start.
-const PREVIOUS_LOCKS_ADOPTION_DELAY: Duration = Duration::from_secs(4);
+const ADOPTION_DELAY: Duration = Duration::from_secs(4);
 /// Maximum number of API requests that may be queued, across all locks.
 const QUEUED_API_REQUESTS_MAX: usize = 256;
 
@@ -115,7 +115,7 @@ impl LockHolderStateMachine {
     pub fn new(context: &LockContext) -> Self {
         Self {
             locks: BTreeMap::new(),
-            inherit_at: Some(context.now + PREVIOUS_LOCKS_ADOPTION_DELAY),
+            inherit_at: Some(context.now + ADOPTION_DELAY),
             scanned_at: context.now,
             has_jobs: !context.jobs.existing.is_empty(),
             actions: VecDeque::new(),
@@ -149,7 +149,7 @@ impl LockHolderStateMachine {
         let lock = self.get_or_create_lock(&name, context.now);
         lock.requests.push(request);
         lock.is_due = true;
-        self.track_locks_of_local_jobs(context);
+        self.track_local_jobs(context);
         self.begin_due_rounds(context);
     }
 
@@ -158,7 +158,7 @@ impl LockHolderStateMachine {
         for lock in self.locks.values_mut() {
             lock.is_due = true;
         }
-        self.track_locks_of_local_jobs(context);
+        self.track_local_jobs(context);
         self.begin_due_rounds(context);
     }
 
@@ -169,7 +169,7 @@ impl LockHolderStateMachine {
             .next_job_scan_at()
             .is_some_and(|due| due <= context.now)
         {
-            self.track_locks_of_local_jobs(context);
+            self.track_local_jobs(context);
         }
         self.begin_due_rounds(context);
     }
@@ -214,7 +214,7 @@ impl LockHolderStateMachine {
     /// Scans this host's job containers. Tracks the lock of each running job, even without a
     /// request, takes over the previous agent's locks when that is due, and warns about jobs that
     /// may run on two hosts at once.
-    fn track_locks_of_local_jobs(&mut self, context: &LockContext) {
+    fn track_local_jobs(&mut self, context: &LockContext) {
         self.scanned_at = context.now;
         self.has_jobs = !context.jobs.existing.is_empty();
         for (name, job) in &context.jobs.by_name {
@@ -227,7 +227,7 @@ impl LockHolderStateMachine {
         if context.why_locks_unavailable().is_none()
             && self.inherit_at.is_some_and(|due| due <= context.now)
         {
-            self.adopt_previous_agents_locks(context);
+            self.adopt_previous_locks(context);
         }
         let overlaps = context
             .jobs
@@ -240,7 +240,7 @@ impl LockHolderStateMachine {
 
     /// Takes over the locks that the previous agent may have held. Assumes that there is one for
     /// every job on this host, so that the locks of jobs that have exited get released.
-    fn adopt_previous_agents_locks(&mut self, context: &LockContext) {
+    fn adopt_previous_locks(&mut self, context: &LockContext) {
         self.inherit_at = None;
         for (name, job) in &context.jobs.by_name {
             let lock = self.get_or_create_lock(name, context.now);
@@ -291,7 +291,7 @@ struct JobLock {
     /// Reply channels of the callers that are waiting for this round to acquire the lock.
     attempts: Vec<oneshot::Sender<LockOutcome>>,
     dependencies: Vec<String>,
-    demand: LockGrantUsage,
+    usage: LockGrantUsage,
     /// Grantors that may have recorded this host as the holder.
     granted_by: BTreeSet<String>,
     /// Reason for the last unsuccessful attempt, and its time.
@@ -307,7 +307,7 @@ impl JobLock {
             requests: Vec::new(),
             attempts: Vec::new(),
             dependencies: Vec::new(),
-            demand: LockGrantUsage::default(),
+            usage: LockGrantUsage::default(),
             granted_by: BTreeSet::new(),
             last_failure: None,
         }
@@ -354,7 +354,7 @@ impl JobLock {
                 HolderRequest::DeployLock { outcome_tx, .. } => self.attempts.push(outcome_tx),
                 HolderRequest::ReleaseDeployLock(_) => {
                     self.attempts.clear();
-                    self.demand.release_deploy_lock();
+                    self.usage.release_deploy_lock();
                 }
             }
         }
@@ -422,11 +422,11 @@ impl JobLock {
     fn failure_from_response(
         &self,
         grantor: &str,
-        role: &ReasonToAskGrantor,
+        ask_reason: &ReasonToAskGrantor,
         other_holder: Result<Option<String>, String>,
         context: &LockContext,
     ) -> Option<LockOutcome> {
-        Some(match (other_holder, role) {
+        Some(match (other_holder, ask_reason) {
             (Ok(None), _) | (Err(_), ReasonToAskGrantor::Optional) => return None,
             (Ok(Some(other_holder)), _) => {
                 let (catalog, members) = (&context.view.catalog, context.lock_support_by_member());
@@ -465,12 +465,12 @@ impl JobLock {
                 continue;
             }
             if is_deploy_lock(job) {
-                self.demand.grant_deploy_lock(context.now);
+                self.usage.grant_deploy_lock(context.now);
             } else {
                 info!(job, "this host has the lock of a job");
                 // `context` was captured before this grant. So its count of the job's starts does
                 // not yet include the start that this grant allows.
-                self.demand.record_grant(&context.job(job), context.now);
+                self.usage.record_grant(&context.job(job), context.now);
             }
         }
     }
@@ -485,7 +485,7 @@ impl JobLock {
         actions: &mut VecDeque<Action>,
     ) {
         let job = self.name.as_str();
-        let phase = self.demand.phase(&context.job(job), context.now);
+        let phase = self.usage.phase(&context.job(job), context.now);
         if phase == JobPhase::Abandoned {
             warn!(
                 job,
@@ -498,7 +498,7 @@ impl JobLock {
                 (grantors.into_keys().collect(), context.lock_request(job))
             }
             JobPhase::Abandoned | JobPhase::Idle => {
-                self.demand = LockGrantUsage::default();
+                self.usage = LockGrantUsage::default();
                 let hosts = mem::take(&mut self.granted_by).into_iter().collect();
                 let (job, host) = (job.to_owned(), context.hostname().to_owned());
                 (hosts, GrantorRequest::Unlock { job, host })

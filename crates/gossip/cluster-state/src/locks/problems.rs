@@ -10,7 +10,7 @@ use super::{grantor::LOCKS_FILE, grantor_selection::LockSupportByMember};
 
 const PROBLEM_CATEGORY: &str = "compose";
 /// Maximum number of hosts named in one message.
-const HOSTS_LISTED_IN_MESSAGE_MAX: usize = 4;
+const LISTED_HOSTS_MAX: usize = 4;
 /// Name prefix of deploy locks. It cannot clash with a job, as job names contain no spaces.
 const DEPLOY_LOCK_PREFIX: &str = "deploy of ";
 
@@ -116,7 +116,7 @@ pub(super) fn unlocked_job_warning(
     members: &LockSupportByMember,
 ) -> Option<Problem> {
     let prefix = job.split_inclusive('/').next()?;
-    let others = catalog.services().filter(|instance| {
+    let others = catalog.instances().filter(|instance| {
         instance.name.starts_with(prefix)
             && !instance.is_tombstone()
             && *instance.hostname != *catalog.hostname
@@ -136,7 +136,7 @@ pub(super) fn unlocked_job_warning(
         problem
             .with_cause(format!(
                 "the agents on these hosts do not support locks: {}",
-                format_list_up_to(&hosts, HOSTS_LISTED_IN_MESSAGE_MAX)
+                format_list_up_to(&hosts, LISTED_HOSTS_MAX)
             ))
             .with_remedy("deploy to one host at a time, or upgrade those agents and deploy again")
     };

@@ -13,7 +13,7 @@ use std::{borrow::Cow, net::SocketAddr, time::Duration};
 use bytes::Bytes;
 pub use catalog::MemberImplementation as Kind;
 use catalog::{Fingerprint, Locality, Timestamp, TunnelHost, json};
-use memberlist::{ClusterId, ClusterIdAndSeedHash, ClusterIdCodec, Member, node::META_BYTES_MAX};
+use memberlist::{ClusterAffiliation, ClusterId, ClusterIdCodec, Member, node::META_BYTES_MAX};
 use serde_json::value::RawValue;
 use sys::version::Version;
 
@@ -35,9 +35,9 @@ const HOST_KEY_FIELD_PREFIX: &str = ",\"HostKey\":\"";
 const CLUSTER_FIELD_PREFIX: &str = ",\"Cluster\":\"";
 
 /// Reads and writes the cluster affiliation in this metadata format.
-pub const CLUSTER_ID_AND_SEED_HASH_CODEC: ClusterIdCodec = ClusterIdCodec {
-    read: read_cluster_id_and_seed_hash,
-    write: replace_membership,
+pub const AFFILIATION_CODEC: ClusterIdCodec = ClusterIdCodec {
+    read: read_affiliation,
+    write: replace_affiliation,
 };
 
 /// A cluster name that does not fit into gossip metadata.
@@ -119,7 +119,7 @@ pub struct MemberMeta<'a> {
     /// announced in the JSON field `Queries`.
     pub level: u64,
     /// The member's cluster identity and the hash of its seeds.
-    pub membership: Option<ClusterIdAndSeedHash>,
+    pub affiliation: Option<ClusterAffiliation>,
     /// Whether the member has [`Feature::ReachTests`], which is announced in a separate field.
     pub tests_reach: bool,
 }
@@ -185,7 +185,7 @@ impl<'a> MemberMeta<'a> {
             started: None,
             version: None,
             level: FEATURE_LEVEL,
-            membership: None,
+            affiliation: None,
             tests_reach: true,
         }
     }
@@ -219,7 +219,7 @@ impl<'a> MemberMeta<'a> {
                 .map(|seconds| Timestamp::EPOCH.plus(Duration::from_secs(seconds.into()))),
             version: version.map(|(number, commit)| Version { number, commit }),
             level: raw_json_text(fields.queries).parse().unwrap_or(0),
-            membership: parse_membership(unquoted_json_string(fields.cluster)),
+            affiliation: parse_affiliation(unquoted_json_string(fields.cluster)),
             tests_reach: raw_json_text(fields.tests_reach) == "1",
         }
     }
@@ -251,7 +251,7 @@ impl<'a> MemberMeta<'a> {
                 .map(|tunnels| format!("{TUNNELS_FIELD_PREFIX}{}", tunnels as u8)),
         );
         let host_key = take_if_fits(self.host_key.map(encode_host_key_field));
-        let membership = take_if_fits(self.membership.map(encode_membership_field));
+        let affiliation = take_if_fits(self.affiliation.map(encode_affiliation_field));
         let started =
             take_if_fits(self.started.map(|started| {
                 format!(",\"Started\":{}", started.since(Timestamp::EPOCH).as_secs())
@@ -268,7 +268,7 @@ impl<'a> MemberMeta<'a> {
             started,
             version,
             level,
-            membership,
+            affiliation,
             tests_reach,
         ] {
             meta.push_str(&field);
@@ -377,13 +377,13 @@ pub fn accepts_tunnels(meta: &[u8]) -> bool {
 }
 
 /// Returns a member's cluster ID and seed hash, without parsing the other fields.
-pub fn read_cluster_id_and_seed_hash(meta: &[u8]) -> Option<ClusterIdAndSeedHash> {
-    parse_membership(find_string_field(meta, CLUSTER_FIELD_PREFIX)?)
+pub fn read_affiliation(meta: &[u8]) -> Option<ClusterAffiliation> {
+    parse_affiliation(find_string_field(meta, CLUSTER_FIELD_PREFIX)?)
 }
 
 /// Returns the cluster ID that the member `name` announces.
 pub fn cluster_id_of(name: &str, members: &[Member]) -> Option<ClusterId> {
-    read_cluster_id_and_seed_hash(&members.iter().find(|member| member.name == name)?.meta)?.cluster
+    read_affiliation(&members.iter().find(|member| member.name == name)?.meta)?.cluster
 }
 
 /// Returns the string value after the field prefix `start`, without parsing the other fields.
@@ -402,18 +402,16 @@ fn encode_feature_level_field(level: u64) -> String {
     format!(",\"Queries\":{level}")
 }
 
-fn encode_membership_field(
-    ClusterIdAndSeedHash { cluster, seeds }: ClusterIdAndSeedHash,
-) -> String {
+fn encode_affiliation_field(ClusterAffiliation { cluster, seeds }: ClusterAffiliation) -> String {
     let cluster = cluster
         .map(|cluster| cluster.to_string())
         .unwrap_or_default();
     format!("{CLUSTER_FIELD_PREFIX}{cluster:0>16}-{seeds:08x}\"")
 }
 
-fn parse_membership(text: &str) -> Option<ClusterIdAndSeedHash> {
+fn parse_affiliation(text: &str) -> Option<ClusterAffiliation> {
     let (cluster, seeds) = text.split_once('-')?;
-    Some(ClusterIdAndSeedHash {
+    Some(ClusterAffiliation {
         cluster: ClusterId::parse(cluster),
         seeds: u32::from_str_radix(seeds, 16).ok()?,
     })
@@ -421,9 +419,9 @@ fn parse_membership(text: &str) -> Option<ClusterIdAndSeedHash> {
 
 /// Returns this host's metadata `meta` with its cluster affiliation replaced. Returns `meta`
 /// unchanged if it cannot be re-encoded.
-fn replace_membership(meta: &[u8], membership: ClusterIdAndSeedHash) -> Bytes {
+fn replace_affiliation(meta: &[u8], affiliation: ClusterAffiliation) -> Bytes {
     let mut own = MemberMeta::parse(meta);
-    own.membership = Some(membership);
+    own.affiliation = Some(affiliation);
     match own.encode() {
         Ok(encoded) if own.kind == Kind::Ours => encoded,
         _ => Bytes::copy_from_slice(meta),

@@ -1,6 +1,6 @@
 use super::*;
 
-const MEMBER: ClusterIdAndSeedHash = ClusterIdAndSeedHash {
+const MEMBER: ClusterAffiliation = ClusterAffiliation {
     cluster: None,
     seeds: 7,
 };
@@ -16,7 +16,7 @@ fn complete(cluster_name: &str) -> MemberMeta<'_> {
             number: "0.4.0",
             commit: "364ea732",
         }),
-        membership: Some(MEMBER),
+        affiliation: Some(MEMBER),
         ..MemberMeta::new(cluster_name)
     }
 }
@@ -31,7 +31,7 @@ fn all_fields_round_trip_and_a_name_cannot_imitate_one() {
             assert_eq!(MemberMeta::parse(&encoded), meta);
             assert_eq!(host_key(&encoded), meta.host_key);
             assert_eq!(accepts_tunnels(&encoded), meta.tunnels.is_some());
-            assert_eq!(read_cluster_id_and_seed_hash(&encoded), meta.membership);
+            assert_eq!(read_affiliation(&encoded), meta.affiliation);
         }
     }
 }
@@ -70,7 +70,7 @@ fn fields_get_room_in_the_order_of_their_importance() {
             .filter(|key| text.contains(&format!("\"{key}\":")));
         assert_eq!(Vec::from_iter(present).join(" "), expected, "{room}");
         // Gossip writes the membership again when it changes.
-        assert_eq!(replace_membership(&encoded, MEMBER), encoded, "{room}");
+        assert_eq!(replace_affiliation(&encoded, MEMBER), encoded, "{room}");
     }
 }
 
@@ -146,10 +146,10 @@ fn membership_is_replaced_at_the_same_length() {
     let mut meta = complete("lab").encode().unwrap();
     let length = meta.len();
     for cluster in ["a1", "ffffffffffffffff", ""].map(ClusterId::parse) {
-        let written = ClusterIdAndSeedHash { cluster, seeds: 7 };
-        meta = replace_membership(&meta, written);
+        let written = ClusterAffiliation { cluster, seeds: 7 };
+        meta = replace_affiliation(&meta, written);
         assert_eq!(
-            (read_cluster_id_and_seed_hash(&meta), meta.len()),
+            (read_affiliation(&meta), meta.len()),
             (Some(written), length)
         );
     }

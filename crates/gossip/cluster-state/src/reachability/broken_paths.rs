@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    reachability::connect_error_with_timeout,
+    reachability::connect_error,
     status::{BlockedUdpPath, ClusterStatus, UnreachablePeer},
 };
 
@@ -40,7 +40,7 @@ pub async fn watch_broken_paths(
     let (mut failed, mut unanswered) = (BTreeSet::new(), BTreeSet::new());
     loop {
         tokio::time::sleep(PATH_CHECK_INTERVAL).await;
-        unanswered.extend(gossip.take_members_with_missed_pings().await);
+        unanswered.extend(gossip.take_missed_pings().await);
         let mut peers_to_test = &failed | &unanswered;
         while let Ok(name) = unreached_rx.try_recv() {
             peers_to_test.insert(name);
@@ -48,7 +48,7 @@ pub async fn watch_broken_paths(
         let tests = peers_to_test
             .iter()
             .take(PATH_TESTED_PEERS_MAX)
-            .map(|name| probe_peer_for_connect_failure(&gossip, name));
+            .map(|name| probe_peer(&gossip, name));
         let mut peers: Vec<_> = join_all(tests).await.into_iter().flatten().collect();
         // Report only paths that have failed twice in a row: one failure may just be a restart of
         // the peer's agent.
@@ -73,9 +73,9 @@ fn peer_names(peers: &[UnreachablePeer]) -> BTreeSet<String> {
     peers.iter().map(|path| path.peer.clone()).collect()
 }
 
-async fn probe_peer_for_connect_failure(gossip: &Handle, name: &str) -> Option<UnreachablePeer> {
+async fn probe_peer(gossip: &Handle, name: &str) -> Option<UnreachablePeer> {
     let address = gossip.member(name)?.addr;
-    let reason = connect_error_with_timeout(TcpStream::connect(address)).await?;
+    let reason = connect_error(TcpStream::connect(address)).await?;
     Some(UnreachablePeer {
         peer: name.to_owned(),
         address,

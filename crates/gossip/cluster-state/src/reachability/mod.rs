@@ -23,7 +23,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use catalog::{Protocol, Service, Snapshot};
+use catalog::{InstanceRecord, Protocol, Snapshot};
 use memberlist::Member;
 use problem::Problem;
 use rand::seq::IndexedRandom as _;
@@ -51,7 +51,7 @@ pub const REACH_REPORT_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum endpoints that a peer tests for one request, chosen at random.
 const TESTED_ENDPOINTS_MAX: usize = 16;
 /// Maximum number of test requests that a host handles concurrently; further ones get no response.
-const CONCURRENT_REACH_TESTS_MAX: usize = 4;
+const CONCURRENT_TESTS_MAX: usize = 4;
 /// Connect timeout. Linux retransmits a lost SYN after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
@@ -111,11 +111,11 @@ impl ReachabilityReportSender {
     pub fn describe_this_host(catalog: &Snapshot, members: &[Member]) -> Self {
         let name = &*catalog.hostname;
         let own = members.iter().find(|member| member.name == name);
-        let membership = own.and_then(|own| member_meta::read_cluster_id_and_seed_hash(&own.meta));
+        let affiliation = own.and_then(|own| member_meta::read_affiliation(&own.meta));
         Self {
             name: name.to_owned(),
-            cluster: membership.and_then(|own| Some(own.cluster?.to_string())),
-            seeds: membership.map_or(0, |own| own.seeds),
+            cluster: affiliation.and_then(|own| Some(own.cluster?.to_string())),
+            seeds: affiliation.map_or(0, |own| own.seeds),
             has_instances: has_instances(catalog, name),
         }
     }
@@ -157,14 +157,14 @@ pub(crate) fn has_instances(snapshot: &Snapshot, host: &str) -> bool {
 /// Returns the endpoints at which other hosts reach the healthy instances of a host.
 pub(crate) fn announced_endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<AnnouncedEndpoint> {
     let host = snapshot.hosts.get(host);
-    let services = host.into_iter().flat_map(|host| host.services());
-    let alive = services.filter(|service| service.is_alive());
-    alive.flat_map(|service| endpoints_of(service)).collect()
+    let services = host.into_iter().flat_map(|host| host.instances());
+    let alive = services.filter(|record| record.is_alive());
+    alive.flat_map(|record| endpoints_of(record)).collect()
 }
 
 /// Returns the endpoints of `host` that this host connects to directly. There are none if either
 /// host requires tunnels, as their ports may be closed.
-fn untunneled_endpoints_of_host(view: &RoutingView, host: &str) -> Vec<AnnouncedEndpoint> {
+fn untunneled_endpoints(view: &RoutingView, host: &str) -> Vec<AnnouncedEndpoint> {
     let peer = view.catalog.tunnel_hosts.get(host);
     match view.host.is_private || peer.is_some_and(|peer| peer.is_private) {
         true => Vec::new(),
@@ -172,24 +172,24 @@ fn untunneled_endpoints_of_host(view: &RoutingView, host: &str) -> Vec<Announced
     }
 }
 
-fn endpoints_of(service: &Service) -> impl Iterator<Item = AnnouncedEndpoint> {
-    let ports = service.public_ports();
+fn endpoints_of(record: &InstanceRecord) -> impl Iterator<Item = AnnouncedEndpoint> {
+    let ports = record.public_ports();
     let routed = ports.filter(|port| {
         port.service_port != 0 && port.port != 0 && port.protocol() == Some(Protocol::Tcp)
     });
     routed.filter_map(|port| {
-        let ip =
-            Service::port_ip_address(port).filter(|ip| !is_loopback(ip) && !ip.is_unspecified())?;
+        let ip = InstanceRecord::port_ip_address(port)
+            .filter(|ip| !is_loopback(ip) && !ip.is_unspecified())?;
         Some(AnnouncedEndpoint {
             address: SocketAddr::new(ip, port.port),
-            id: service.id.clone(),
-            service: service.name.clone(),
+            id: record.id.clone(),
+            service: record.name.clone(),
         })
     })
 }
 
 /// Awaits a connection attempt with a timeout, and returns the error message if it fails.
-pub(crate) async fn connect_error_with_timeout<T>(
+pub(crate) async fn connect_error<T>(
     connecting: impl Future<Output = io::Result<T>>,
 ) -> Option<String> {
     match timeout(CONNECT_TIMEOUT, connecting).await {
@@ -237,14 +237,14 @@ pub fn reachability_query_handler(
     unreached_tx: mpsc::Sender<String>,
     view_rx: watch::Receiver<Arc<RoutingView>>,
 ) -> impl Fn(ReachabilityTestQuery) -> Option<ReachabilityTestReport> {
-    let tests = Semaphore::new(CONCURRENT_REACH_TESTS_MAX);
+    let tests = Semaphore::new(CONCURRENT_TESTS_MAX);
     move |query| {
         let name = query.name.as_str();
         let listed = gossip.member(name).map(|member| member.addr);
         let address = query.address.or(listed)?;
         let _permit = tests.try_acquire().ok()?;
         let view = view_rx.borrow().clone();
-        let all = untunneled_endpoints_of_host(&view, name);
+        let all = untunneled_endpoints(&view, name);
         let chosen = all.sample(&mut rand::rng(), TESTED_ENDPOINTS_MAX).cloned();
         let test = test_reachability(address, chosen.collect());
         let mut report = tokio::runtime::Handle::current().block_on(test);
@@ -268,7 +268,7 @@ async fn test_reachability(
     let mut tests = JoinSet::new();
     for endpoint in endpoints {
         tests.spawn(async move {
-            let reason = connect_error_with_timeout(half_open::probe(endpoint.address)).await?;
+            let reason = connect_error(half_open::probe(endpoint.address)).await?;
             Some(UnreachableEndpoint {
                 id: endpoint.id,
                 service: endpoint.service,
@@ -279,7 +279,7 @@ async fn test_reachability(
     }
     // Test the gossip port with a normal connection that is closed cleanly. Members log a reset as
     // an error, but recognise a connection without a message as a test.
-    let gossip = connect_error_with_timeout(TcpStream::connect(address)).await;
+    let gossip = connect_error(TcpStream::connect(address)).await;
     let mut instances: Vec<UnreachableEndpoint> =
         tests.join_all().await.into_iter().flatten().collect();
     instances.sort_by_key(|instance| instance.endpoint);
@@ -384,7 +384,7 @@ mod tests {
         let record = r#"{"ID":"1","Hostname":"b","Updated":"2026-01-01T00:00:00Z","Ports":[
             {"Type":"tcp","Port":32768,"ServicePort":9500,"IP":"10.0.0.2"},
             {"Type":"tunnel-tcp-9501","Port":80,"ServicePort":0,"IP":"172.17.0.2"}]}"#;
-        let record = catalog::json::decode_service(record.as_bytes()).unwrap();
+        let record = catalog::json::decode_record(record.as_bytes()).unwrap();
         let (mut state, mut now) = (catalog::CatalogState::new("a", "lab"), crate::writer::now());
         now.wall = record.updated;
         state
@@ -394,7 +394,7 @@ mod tests {
             [(false, false, 1), (true, false, 0), (false, true, 0)]
         {
             let address = ([10, 0, 0, 2], 7946).into();
-            state.set_member_tunnel_endpoint(
+            state.set_tunnel_endpoint(
                 "b",
                 Some(catalog::TunnelHost {
                     address,
@@ -403,7 +403,7 @@ mod tests {
             );
             let mut view = RoutingView::from_snapshot(state.snapshot().clone());
             Arc::make_mut(&mut view.host).is_private = is_own_private;
-            assert_eq!(untunneled_endpoints_of_host(&view, "b").len(), count);
+            assert_eq!(untunneled_endpoints(&view, "b").len(), count);
         }
     }
 

@@ -11,7 +11,7 @@ use crate::connect_failure::remedy_for;
 use crate::status::{BlockedUdpPath, ClusterStatus, UnreachableInstance, UnreachablePeer};
 
 /// Maximum number of peers named in one problem.
-const PEERS_LISTED_IN_PROBLEM_MAX: usize = 4;
+const LISTED_PEERS_MAX: usize = 4;
 
 /// Reports the problems of the host `own` whenever its cluster status changes.
 pub async fn report_connectivity_problems(
@@ -86,7 +86,7 @@ pub(crate) fn peers_cannot_reach_us_problem(
     reason: &str,
 ) -> Problem {
     let (peers, port) = (
-        format_list_up_to(peers.iter().copied(), PEERS_LISTED_IN_PROBLEM_MAX),
+        format_list_up_to(peers.iter().copied(), LISTED_PEERS_MAX),
         address.port(),
     );
     Problem::warning(
@@ -123,7 +123,7 @@ fn cannot_reach_peer_problem(own: &str, path: &UnreachablePeer) -> Problem {
 fn blocked_udp_problem(closed: &[BlockedUdpPath], direction: &str) -> Option<Problem> {
     let closed = closed.iter().filter(|path| path.direction == direction);
     let port = closed.clone().next()?.address.port();
-    let peers = format_list_up_to(closed.map(|path| &path.peer), PEERS_LISTED_IN_PROBLEM_MAX);
+    let peers = format_list_up_to(closed.map(|path| &path.peer), LISTED_PEERS_MAX);
     let (summary, host) = match direction {
         "to_peer" => (
             "UDP from this host does not reach some peers",

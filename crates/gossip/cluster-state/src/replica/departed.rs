@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use catalog::{DepartedHost, DepartureKind, Service, Timestamp, WallAndMonotonicTime};
+use catalog::{DepartedHost, DepartureKind, InstanceRecord, Moment, Timestamp};
 use memberlist::{Member, NodeState};
 
 use super::CatalogReplica;
@@ -10,7 +10,7 @@ use crate::member_meta;
 
 impl CatalogReplica {
     /// Handles a member that gossip reports as dead or left, and lists it as departed.
-    pub(crate) fn member_departed(&mut self, member: &Member, now: WallAndMonotonicTime) {
+    pub(crate) fn member_departed(&mut self, member: &Member, now: Moment) {
         let (departure, last_heard) = match member.state {
             NodeState::Left => (DepartureKind::Left, Some(now.wall)),
             _ => {
@@ -33,7 +33,7 @@ impl CatalogReplica {
         };
         if host.is_dead() {
             self.state
-                .start_silent_host_grace_period(&member.name, member.addr, now);
+                .start_grace_period(&member.name, member.addr, now);
         }
         self.member_down(&member.name, now);
         if member.name != self.hostname {
@@ -46,7 +46,7 @@ impl CatalogReplica {
         &self,
         name: &str,
         last_heard: Option<Timestamp>,
-    ) -> Vec<Arc<Service>> {
+    ) -> Vec<Arc<InstanceRecord>> {
         // If there is a Go Sidecar, also count instances whose tombstones are newer than the last
         // contact. Go Sidecar writes tombstones for a host that it finds dead, and they may arrive
         // before gossip reports the death.
@@ -64,11 +64,7 @@ impl CatalogReplica {
 
     /// Merges departed hosts that the previous agent stored or a peer sent, and removes expired
     /// entries.
-    pub(crate) fn merge_departed_hosts(
-        &mut self,
-        hosts: Vec<DepartedHost>,
-        now: WallAndMonotonicTime,
-    ) {
+    pub(crate) fn merge_departed_hosts(&mut self, hosts: Vec<DepartedHost>, now: Moment) {
         for host in hosts {
             self.state.merge_departed_host(host, now);
         }
@@ -77,8 +73,8 @@ impl CatalogReplica {
 
     /// Ends the grace period of a dead host. During that period, the host is assumed to be possibly
     /// cut off rather than down.
-    pub(crate) fn end_dead_host_grace_period(&mut self, name: &str) {
-        self.state.end_silent_host_grace_period(name);
+    pub(crate) fn end_grace_period(&mut self, name: &str) {
+        self.state.end_grace_period(name);
     }
 
     /// Removes all departed-host entries.
@@ -102,7 +98,7 @@ mod tests {
     fn death_beside(peer: Kind) -> Arc<DepartedHost> {
         let start = writer::now();
         let silence = Duration::from_secs(5);
-        let now = WallAndMonotonicTime {
+        let now = Moment {
             wall: start.wall.plus(silence),
             monotonic: start.monotonic + silence,
         };
@@ -118,7 +114,7 @@ mod tests {
             let record = format!(
                 r#"{{"ID":"{id}","Name":"web","Hostname":"b","Status":{status},"Updated":"{updated}"}}"#
             );
-            replica.merge_remote(json::decode_service(record.as_bytes()).unwrap(), now);
+            replica.merge_remote(json::decode_record(record.as_bytes()).unwrap(), now);
         }
         let dead = Member {
             state: NodeState::Dead,

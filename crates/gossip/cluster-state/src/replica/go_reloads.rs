@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Service, Status, Tags, Timestamp, WallAndMonotonicTime};
+use catalog::{InstanceRecord, Moment, Status, Tags, Timestamp};
 use sys::backoff::Backoff;
 
 use super::{CatalogReplica, InstanceKey};
@@ -27,7 +27,7 @@ const SECOND_RELOAD_DELAY_MIN: Duration = Duration::from_secs(30);
 
 /// Pending Go Sidecar proxy reloads, one entry per instance that has recently changed its address.
 #[derive(Debug, Default)]
-pub(super) struct GoSidecarProxyReloadSchedule(BTreeMap<InstanceKey, ScheduledReload>);
+pub(super) struct GoReloadSchedule(BTreeMap<InstanceKey, ScheduledReload>);
 
 #[derive(Debug)]
 struct ScheduledReload {
@@ -38,9 +38,9 @@ struct ScheduledReload {
     is_repeated: bool,
 }
 
-impl GoSidecarProxyReloadSchedule {
+impl GoReloadSchedule {
     /// Schedules the Go Sidecar proxy reloads for an instance whose address has changed.
-    pub(super) fn schedule_after_address_change(&mut self, key: &InstanceKey, now: Instant) {
+    pub(super) fn schedule_reloads(&mut self, key: &InstanceKey, now: Instant) {
         self.0
             .retain(|_, reload| reload.due.is_some() || now < reload.changed_at + RELOAD_DELAY_MAX);
         let previous = self.0.remove(key);
@@ -78,7 +78,7 @@ impl GoSidecarProxyReloadSchedule {
 impl CatalogReplica {
     /// Makes Go Sidecars reload their proxies if a reload is due, by publishing a dummy tombstone.
     /// One tombstone covers all due reloads.
-    pub(super) fn trigger_go_proxy_reloads(&mut self, now: WallAndMonotonicTime) {
+    pub(super) fn trigger_go_proxy_reloads(&mut self, now: Moment) {
         let due = self.go_reloads.take_due(now.monotonic);
         // Skip removed instances: their real tombstone already triggers a reload.
         let moved = due.iter().find_map(|key| self.live_record(key));
@@ -87,7 +87,7 @@ impl CatalogReplica {
         };
         // Keep the service's real name and proxy mode in the dummy tombstone, since Go Sidecar may
         // read a service's proxy mode from a tombstone.
-        let tombstone = Service {
+        let tombstone = InstanceRecord {
             id: format!(
                 "go-reload-{:x}",
                 now.wall.since(Timestamp::EPOCH).as_millis()
@@ -96,7 +96,7 @@ impl CatalogReplica {
             status: Status::Tombstone,
             ports: None,
             tags: Tags::default(),
-            ..Service::clone(moved)
+            ..InstanceRecord::clone(moved)
         };
         self.publish_record(tombstone, now, Timestamp::EPOCH);
     }
@@ -124,17 +124,17 @@ mod tests {
             if changes_at(second) {
                 host = 3 - host;
             }
-            let mut service = service("me", "db", 0, Status::Alive);
-            service.ports = Some(vec![catalog::Port {
+            let mut instance = service("me", "db", 0, Status::Alive);
+            instance.ports = Some(vec![catalog::Port {
                 kind: "tcp".into(),
                 port: 5432,
                 service_port: 10_432,
                 ip: format!("10.0.0.{host}"),
-                access: catalog::PortReachability::Public,
+                reachability: catalog::PortReachability::Public,
                 claim_state: catalog::ServicePortOwnership::Holding,
             }]);
             let update = LocalInstanceUpdate::Present {
-                service,
+                record: instance,
                 checked: true,
                 can_serve: false,
                 container_names: Vec::new(),

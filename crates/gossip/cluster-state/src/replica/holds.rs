@@ -7,14 +7,14 @@
 
 use std::time::{Duration, Instant};
 
-use catalog::{PortClaimantFilter, Service, WallAndMonotonicTime};
+use catalog::{InstanceRecord, Moment, PortClaimantFilter};
 
 use super::{CatalogReplica, InstanceKey, key_of};
 
 /// How long a deploy's hold keeps traffic away from new instances unless it is renewed.
 const TRAFFIC_HOLD_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of services whose new instances a deploy can keep out of traffic at one time.
-pub const SERVICES_WITH_TRAFFIC_HOLD_MAX: usize = 256;
+pub const HELD_SERVICES_MAX: usize = 256;
 
 /// A command that starts, renews or ends the hold on a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum TrafficHoldOperation {
     End,
 }
 
-/// Error: a hold was rejected because [`SERVICES_WITH_TRAFFIC_HOLD_MAX`] is reached. Nothing has
+/// Error: a hold was rejected because [`HELD_SERVICES_MAX`] is reached. Nothing has
 /// changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooManyTrafficHolds;
@@ -44,16 +44,16 @@ pub(super) struct TrafficHold {
 
 impl CatalogReplica {
     /// Starts, renews or ends a hold, which keeps traffic away from the service's new instances.
-    pub(crate) fn apply_traffic_hold_command(
+    pub(crate) fn apply_traffic_hold(
         &mut self,
         service: &str,
         operation: TrafficHoldOperation,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Result<(), TooManyTrafficHolds> {
         let index = self.holds.iter().position(|hold| hold.service == service);
         let previous = index.map(|index| self.holds.swap_remove(index));
         if let TrafficHoldOperation::Take { except } = operation {
-            if self.holds.len() >= SERVICES_WITH_TRAFFIC_HOLD_MAX {
+            if self.holds.len() >= HELD_SERVICES_MAX {
                 return Err(TooManyTrafficHolds);
             }
             let mut hold = TrafficHold {
@@ -69,34 +69,34 @@ impl CatalogReplica {
         } else if let Some(ended) = previous {
             self.start_or_renew_watch(service, &ended.except, now.monotonic);
         }
-        self.announce_instances_of_service(service, now);
+        self.announce_service(service, now);
         Ok(())
     }
 
     /// Ends expired traffic holds. For each remaining hold, decides again whether its instances
     /// must serve anyway. Call this after every input.
-    pub(crate) fn reevaluate_traffic_holds(&mut self, now: WallAndMonotonicTime) {
+    pub(crate) fn reevaluate_traffic_holds(&mut self, now: Moment) {
         for index in (0..self.holds.len()).rev() {
             let hold = &self.holds[index];
             let is_suspended = self.held_instances_must_serve(hold);
             if hold.until <= now.monotonic {
                 let expired = self.holds.swap_remove(index);
-                self.announce_instances_of_service(&expired.service, now);
+                self.announce_service(&expired.service, now);
             } else if is_suspended != hold.is_suspended {
                 let service = hold.service.clone();
                 self.holds[index].is_suspended = is_suspended;
-                self.announce_instances_of_service(&service, now);
+                self.announce_service(&service, now);
             }
         }
     }
 
     /// Whether a hold keeps traffic away from a local instance.
-    pub(super) fn is_traffic_withheld_from(&self, instance: &Service) -> bool {
+    pub(super) fn is_traffic_withheld_from(&self, instance: &InstanceRecord) -> bool {
         let mut holds = self.holds.iter();
-        holds.any(|hold| !hold.is_suspended && self.traffic_hold_covers_instance(hold, instance))
+        holds.any(|hold| !hold.is_suspended && self.hold_covers(hold, instance))
     }
 
-    fn traffic_hold_covers_instance(&self, hold: &TrafficHold, instance: &Service) -> bool {
+    fn hold_covers(&self, hold: &TrafficHold, instance: &InstanceRecord) -> bool {
         instance.name == hold.service
             && instance.hostname == self.hostname
             && !hold.except.contains(&instance.id)
@@ -111,11 +111,9 @@ impl CatalogReplica {
         let groups = [PortClaimantFilter::InProject, PortClaimantFilter::OfService];
         let mut has_substitute = false;
         for group in groups {
-            let instances = self
-                .state
-                .port_claiming_instances(group(hold.service.clone()));
+            let instances = self.state.port_claimants(group(hold.service.clone()));
             for instance in instances.filter(|instance| instance.is_alive()) {
-                if !self.traffic_hold_covers_instance(hold, instance) {
+                if !self.hold_covers(hold, instance) {
                     has_substitute |= self.can_replace_held_instances(instance);
                 } else if hold.is_suspended {
                     return true;
@@ -127,7 +125,7 @@ impl CatalogReplica {
 
     /// Whether the healthy `instance` can serve in place of the new local instances that a deploy
     /// keeps out of traffic.
-    fn can_replace_held_instances(&self, instance: &Service) -> bool {
+    fn can_replace_held_instances(&self, instance: &InstanceRecord) -> bool {
         if instance.hostname != self.hostname {
             return !instance.tags.stores_local_data() && !instance.has_port_without_tunnel();
         }
@@ -137,15 +135,11 @@ impl CatalogReplica {
         own.is_none_or(|own| !own.can_serve)
     }
 
-    pub(super) fn announce_instances_of_service(
-        &mut self,
-        service: &str,
-        now: WallAndMonotonicTime,
-    ) {
+    pub(super) fn announce_service(&mut self, service: &str, now: Moment) {
         let instances = self.instances.of_service(service);
         let keys: Vec<InstanceKey> = instances.map(|(key, _)| key.clone()).collect();
         for key in keys {
-            self.announce_instance_if_changed(&key, now);
+            self.announce_if_changed(&key, now);
         }
     }
 }

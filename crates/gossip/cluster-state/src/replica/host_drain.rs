@@ -3,7 +3,7 @@
 //! The drain does not cover instances that this agent announces under the names of other hosts.
 //! Those instances keep running, and other agents may announce them too.
 
-use catalog::WallAndMonotonicTime;
+use catalog::Moment;
 
 use super::{CatalogReplica, InstanceKey};
 use crate::drains::{DrainOperation, HostDrain};
@@ -12,7 +12,7 @@ impl CatalogReplica {
     /// Restores the drain of the host that the previous agent stored. Call it after
     /// [`Self::with_stored_drains`].
     #[must_use]
-    pub fn with_host_drain(mut self, stored: Option<HostDrain>, now: WallAndMonotonicTime) -> Self {
+    pub fn with_host_drain(mut self, stored: Option<HostDrain>, now: Moment) -> Self {
         self.drains.restore_host_drain(stored, now);
         self
     }
@@ -23,11 +23,7 @@ impl CatalogReplica {
     }
 
     /// Starts or ends the drain of the whole host. Drains of single instances are not affected.
-    pub fn apply_host_drain_command(
-        &mut self,
-        operation: DrainOperation,
-        now: WallAndMonotonicTime,
-    ) {
+    pub fn apply_host_drain_command(&mut self, operation: DrainOperation, now: Moment) {
         let drain = match operation {
             DrainOperation::Drain { timeout } => {
                 let until = timeout.map(|timeout| now.wall.plus(timeout));
@@ -43,7 +39,7 @@ impl CatalogReplica {
             if drain.is_none() {
                 self.drains.end(&key);
             }
-            self.announce_instance_if_changed(&key, now);
+            self.announce_if_changed(&key, now);
         }
     }
 

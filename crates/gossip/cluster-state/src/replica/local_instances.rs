@@ -9,8 +9,7 @@ use std::{
 };
 
 use catalog::{
-    AddressChange, RecordAuthor, Service, ServicePortOwnership, Status, Timestamp,
-    WallAndMonotonicTime,
+    AddressChange, InstanceRecord, Moment, RecordAuthor, ServicePortOwnership, Status, Timestamp,
 };
 use routes::{RESERVATION_TTL, RenameStableWorkload};
 
@@ -32,7 +31,7 @@ const NAMES_PER_CONTAINER_MAX: usize = 8;
 const RECORD_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Jitter: refresh intervals are up to this much shorter than [`RECORD_REFRESH_INTERVAL`], so that
 /// records discovered together are not all refreshed at once.
-const RECORD_REFRESH_JITTER_MAX: Duration = Duration::from_secs(10);
+const REFRESH_JITTER_MAX: Duration = Duration::from_secs(10);
 
 /// The state of a local instance after a drain or undrain command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +52,7 @@ pub struct DrainResult {
 #[derive(Debug)]
 pub(super) struct LocalInstance {
     /// The instance as last reported by the health checks.
-    pub(super) service: Service,
+    pub(super) record: InstanceRecord,
     pub(super) checked: bool,
     /// Whether the instance can still serve requests although its status says otherwise, for
     /// example because it is only stopping.
@@ -147,7 +146,7 @@ impl LocalInstances {
     fn insert(&mut self, key: &InstanceKey, own: LocalInstance) -> Option<LocalInstance> {
         let replaced = self.remove(key);
         self.by_service
-            .insert((own.service.name.clone(), key.clone()));
+            .insert((own.record.name.clone(), key.clone()));
         if own.can_serve || own.crash.is_some() {
             self.fallbacks.insert(key.clone());
         }
@@ -158,7 +157,7 @@ impl LocalInstances {
     fn remove(&mut self, key: &InstanceKey) -> Option<LocalInstance> {
         let own = self.all.remove(key)?;
         self.by_service
-            .remove(&(own.service.name.clone(), key.clone()));
+            .remove(&(own.record.name.clone(), key.clone()));
         self.fallbacks.remove(key);
         Some(own)
     }
@@ -174,7 +173,7 @@ impl LocalInstance {
 
     /// Whether the instance may have to keep serving, or stay listed after a crash, if its service
     /// has no other instance.
-    fn can_be_kept_as_last_instance(&self, now: WallAndMonotonicTime) -> bool {
+    fn can_be_kept_as_last(&self, now: Moment) -> bool {
         let is_unsettled = self.crash.is_some_and(|crash| {
             self.is_last || crash.settled_at.is_none_or(|at| now.monotonic < at)
         });
@@ -187,14 +186,14 @@ impl LocalInstance {
     ///
     /// The exception is a service that was already waiting for the port before the crash. If it
     /// qualified, a restart loop would hand the port's clients to that service.
-    fn could_be_replaced_by(&self, other: &Service) -> bool {
-        if other.name == self.service.name {
+    fn could_be_replaced_by(&self, other: &InstanceRecord) -> bool {
+        if other.name == self.record.name {
             return true;
         }
         let Some(crash) = self.crash else {
             return false;
         };
-        let ports = self.service.port_list().iter();
+        let ports = self.record.port_list().iter();
         let ports = ports.filter(|port| port.service_port != 0);
         let mut claims = ports
             .filter_map(|port| other.port_for_service_port(port.service_port, port.protocol()?));
@@ -205,14 +204,14 @@ impl LocalInstance {
 
     /// Whether the competing instance `other` replaces this one. When the last instances on two
     /// hosts stop or crash together, the newer one stays.
-    fn is_replaced_by(&self, other: &Service, own_age: &(Timestamp, InstanceKey)) -> bool {
+    fn is_replaced_by(&self, other: &InstanceRecord, own_age: &(Timestamp, InstanceKey)) -> bool {
         match other.status {
             Status::Tombstone => false,
             Status::Alive if self.crash.is_none() => {
                 !self.is_last || is_created_after(other, own_age)
             }
             _ if self.crash.is_none() => false,
-            _ if self.stays_listed_as_crashed_despite(other) => false,
+            _ if self.stays_listed_despite(other) => false,
             // An unhealthy `other` may have crashed too. If this instance is already listed as its
             // service's last instance, only a newer instance replaces it.
             Status::Unhealthy => !self.is_last || is_created_after(other, own_age),
@@ -225,8 +224,8 @@ impl LocalInstance {
     /// Only instances of Compose services stay listed. Compose removes the containers that a
     /// project no longer wants, so a crashed container is still wanted until a newer container on
     /// this host replaces it. An instance with data never stays listed next to another instance.
-    fn stays_listed_as_crashed_despite(&self, other: &Service) -> bool {
-        let own = &self.service;
+    fn stays_listed_despite(&self, other: &InstanceRecord) -> bool {
+        let own = &self.record;
         let is_successor = other.hostname == own.hostname
             && self
                 .crash
@@ -251,7 +250,7 @@ impl LocalInstance {
 impl CatalogReplica {
     /// Whether some local instance has no health check result yet, and no status known from the
     /// cluster either.
-    pub fn any_instance_status_unknown(&self) -> bool {
+    pub fn any_status_unknown(&self) -> bool {
         let unchecked = self.instances.iter().filter(|(_, own)| !own.checked);
         let mut records = unchecked.map(|((host, id), _)| self.state.stored_record(host, id));
         records.any(|stored| {
@@ -260,10 +259,10 @@ impl CatalogReplica {
     }
 
     /// Handles an update from this host's own discovery and health checks.
-    pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, now: WallAndMonotonicTime) {
+    pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, now: Moment) {
         match update {
             LocalInstanceUpdate::Present {
-                service,
+                record: service,
                 checked,
                 can_serve,
                 container_names,
@@ -275,7 +274,10 @@ impl CatalogReplica {
                 };
                 self.update_instance(service, container_names, health, now);
             }
-            LocalInstanceUpdate::Crashed { service, ended } => {
+            LocalInstanceUpdate::Crashed {
+                record: service,
+                ended,
+            } => {
                 let health = ReportedHealth {
                     checked: true,
                     can_serve: false,
@@ -294,7 +296,7 @@ impl CatalogReplica {
             }
             LocalInstanceUpdate::Listed(source) => {
                 self.pending_sources.remove(&source);
-                self.tombstone_stale_own_records(now);
+                self.tombstone_stale_records(now);
             }
         }
     }
@@ -302,18 +304,18 @@ impl CatalogReplica {
     /// Announces an instance that is new or has changed.
     fn update_instance(
         &mut self,
-        service: Service,
+        record: InstanceRecord,
         mut container_names: Vec<String>,
         health: ReportedHealth,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) {
         let ReportedHealth {
             checked,
             can_serve,
             crashed_at,
         } = health;
-        let key = key_of(&service);
-        let refresh_at = now.monotonic + refresh_interval(&service.id);
+        let key = key_of(&record);
+        let refresh_at = now.monotonic + refresh_interval(&record.id);
         let previous = self.instances.get(&key);
         let previous_crash = previous.and_then(|own| own.crash);
         // If the crash was reported before, keep the times recorded then.
@@ -327,9 +329,8 @@ impl CatalogReplica {
         let is_last = can_stay_last && previous.is_some_and(|own| own.is_last);
         let is_found_at_start =
             previous.map_or_else(|| !self.is_startup_complete(), |own| own.is_found_at_start);
-        let first_created = previous.map_or(service.created, |own| {
-            own.first_created.min(service.created)
-        });
+        let first_created =
+            previous.map_or(record.created, |own| own.first_created.min(record.created));
         for name in previous.iter().flat_map(|own| &own.container_names) {
             if container_names.len() < NAMES_PER_CONTAINER_MAX && !container_names.contains(name) {
                 container_names.push(name.clone());
@@ -337,9 +338,9 @@ impl CatalogReplica {
         }
         let is_new = previous.is_none();
         let own = LocalInstance {
-            is_static: service.is_static(),
+            is_static: record.is_static(),
             container_names,
-            service,
+            record,
             checked,
             can_serve,
             crash,
@@ -372,18 +373,18 @@ impl CatalogReplica {
         if is_new && crashed_at.is_none() && self.joined {
             self.restore_drain(&key, now);
         }
-        self.announce_instance_if_changed(&key, now);
+        self.announce_if_changed(&key, now);
     }
 
     /// Whether this record must be re-announced periodically so that peers do not expire it. That
     /// is the case if a Go Sidecar is a member, or if the record has another host's name.
-    pub(super) fn needs_periodic_reannouncement(&self, key: &InstanceKey) -> bool {
+    pub(super) fn needs_periodic_refresh(&self, key: &InstanceKey) -> bool {
         !self.go_members.is_empty() || key.0 != self.hostname
     }
 
     /// Sets the time of the next refresh of a local instance, if peers need one.
     pub(super) fn schedule_refresh(&mut self, key: &InstanceKey, at: Instant) {
-        let is_needed = self.needs_periodic_reannouncement(key);
+        let is_needed = self.needs_periodic_refresh(key);
         let Some(own) = self.instances.get_mut(key) else {
             return;
         };
@@ -401,7 +402,7 @@ impl CatalogReplica {
         &mut self,
         id: &str,
         operation: DrainOperation,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Option<DrainResult> {
         let key = self.local_keys_with_id(id).into_iter().next()?;
         let until = match operation {
@@ -416,7 +417,7 @@ impl CatalogReplica {
             }
             DrainOperation::Undrain => return self.drain_status(&key, None),
         };
-        self.announce_instance_if_changed(&key, now);
+        self.announce_if_changed(&key, now);
         self.drain_status(&key, until)
     }
 
@@ -439,15 +440,15 @@ impl CatalogReplica {
     fn drain_status(&self, key: &InstanceKey, until: Option<Timestamp>) -> Option<DrainResult> {
         let own = self.instances.get(key)?;
         let status = match own.checked {
-            _ if self.is_drained(key) || self.is_traffic_withheld_from(&own.service) => {
+            _ if self.is_drained(key) || self.is_traffic_withheld_from(&own.record) => {
                 Status::Draining
             }
             true if own.serves_as_last_instance() => Status::Alive,
-            true => own.service.status,
+            true => own.record.status,
             false => Status::Unknown,
         };
         Some(DrainResult {
-            name: own.service.name.clone(),
+            name: own.record.name.clone(),
             hostname: key.0.clone(),
             status,
             until,
@@ -457,7 +458,7 @@ impl CatalogReplica {
 
     /// Returns the record of a local instance; `None` before the first join, and while an undrain
     /// temporarily announces the instance as `Unknown`.
-    pub fn local_record_if_status_final(&self, id: &str) -> Option<&Arc<Service>> {
+    pub fn settled_local_record(&self, id: &str) -> Option<&Arc<InstanceRecord>> {
         let key = self.local_keys_with_id(id).into_iter().next()?;
         let record = self.state.stored_record(&key.0, &key.1);
         record.filter(|_| self.joined && !self.drains.is_undraining_as_unknown(&key))
@@ -466,7 +467,7 @@ impl CatalogReplica {
     /// Writes tombstones for all instances that this host announces, except crashed ones. The
     /// records of crashed instances stay, so that the next agent can tell a crash from a normal
     /// stop.
-    pub fn deregister_all(&mut self, now: WallAndMonotonicTime) {
+    pub fn deregister_all(&mut self, now: Moment) {
         self.refreshes.clear();
         for (key, own) in std::mem::take(&mut self.instances).all {
             if own.crash.is_none() {
@@ -478,33 +479,33 @@ impl CatalogReplica {
     /// Resumes the drain of an instance that the cluster lists as draining. Call this before the
     /// instance is first announced. Otherwise an instance that has already passed its health check
     /// would be announced as alive, which ends the drain.
-    pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: WallAndMonotonicTime) {
+    pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: Moment) {
         let stored = self.state.stored_record(&key.0, &key.1);
         if stored.is_some_and(|stored| {
             stored.status == Status::Draining && !stored.tags.is_drained_by_deploy()
         }) {
-            self.drains.restore_drain_from_catalog_record(key, now);
+            self.drains.restore_from_record(key, now);
         }
     }
 
     /// Checks again which local instances must be kept because their service has no other instance,
     /// and announces those whose record changes as a result. A kept instance goes on serving, or
     /// stays listed after a crash. Does nothing unless the current input has changed the catalog.
-    pub fn reevaluate_kept_last_instances(&mut self, now: WallAndMonotonicTime) {
+    pub fn reevaluate_kept_as_last(&mut self, now: Moment) {
         if self.effects.changes.is_empty() {
             return;
         }
         let keys = self.instances.fallbacks.iter();
-        let keys = keys.filter(|key| self.instances[*key].can_be_kept_as_last_instance(now));
+        let keys = keys.filter(|key| self.instances[*key].can_be_kept_as_last(now));
         for key in Vec::from_iter(keys.cloned()) {
-            self.announce_instance_if_changed(&key, now);
+            self.announce_if_changed(&key, now);
         }
     }
 
     /// Decides whether an instance must be kept because its service has no other instance. A kept
     /// instance goes on serving even if it is stopping, paused, or held back by a deploy. If it has
     /// crashed, it only stays listed.
-    fn decide_keep_as_last_instance(&mut self, key: &InstanceKey, now: WallAndMonotonicTime) {
+    fn decide_keep_as_last(&mut self, key: &InstanceKey, now: Moment) {
         let stored = self.state.stored_record(&key.0, &key.1);
         let buried_at = stored.filter(|stored| stored.is_tombstone());
         let buried_at = buried_at.map(|stored| stored.updated);
@@ -524,11 +525,11 @@ impl CatalogReplica {
             };
             crash.settled_at = Some(now.monotonic + left);
         }
-        if !own.can_be_kept_as_last_instance(now) {
+        if !own.can_be_kept_as_last(now) {
             return;
         }
         let own_age = (own.first_created, key.clone());
-        let mut services = self.state.snapshot().services();
+        let mut services = self.state.snapshot().instances();
         own.is_last = !services.any(|other| {
             own.could_be_replaced_by(other)
                 && key_of(other) != *key
@@ -537,20 +538,12 @@ impl CatalogReplica {
     }
 
     /// Announces a local instance if its record has changed.
-    pub(super) fn announce_instance_if_changed(
-        &mut self,
-        key: &InstanceKey,
-        now: WallAndMonotonicTime,
-    ) {
+    pub(super) fn announce_if_changed(&mut self, key: &InstanceKey, now: Moment) {
         self.build_and_publish_record(key, UnchangedRecordPolicy::Skip, now);
     }
 
     /// Announces a local instance with a new timestamp, even if nothing else has changed.
-    pub(super) fn reannounce_with_new_timestamp(
-        &mut self,
-        key: &InstanceKey,
-        now: WallAndMonotonicTime,
-    ) {
+    pub(super) fn reannounce(&mut self, key: &InstanceKey, now: Moment) {
         self.build_and_publish_record(key, UnchangedRecordPolicy::Refresh, now);
     }
 
@@ -558,14 +551,14 @@ impl CatalogReplica {
         &mut self,
         key: &InstanceKey,
         if_unchanged: UnchangedRecordPolicy,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) {
         if !self.joined {
             // Announce nothing before the first join. Peers may have better information about the
             // instance's status, creation time and drain.
             return;
         }
-        self.decide_keep_as_last_instance(key, now);
+        self.decide_keep_as_last(key, now);
         let Some(own) = self.instances.get(key) else {
             return;
         };
@@ -578,16 +571,16 @@ impl CatalogReplica {
         let was_draining = stored
             .as_ref()
             .is_some_and(|stored| stored.status == Status::Draining);
-        let shows_failure = own.service.tags.announces_unhealthy_while_draining()
-            && own.service.status == Status::Unhealthy;
+        let shows_failure = own.record.tags.announces_unhealthy_while_draining()
+            && own.record.status == Status::Unhealthy;
         let is_drained = self.is_drained(key);
         let is_held =
-            !is_drained && own.crash.is_none() && self.is_traffic_withheld_from(&own.service);
+            !is_drained && own.crash.is_none() && self.is_traffic_withheld_from(&own.record);
         let status = match (&stored, own.checked) {
             (_, true) if shows_failure && (is_drained || is_held) => Status::Unhealthy,
             _ if is_drained || is_held => Status::Draining,
             (_, true) if own.serves_as_last_instance() => Status::Alive,
-            (_, true) => own.service.status,
+            (_, true) => own.record.status,
             // The last known status stands until the first check, so that a restart takes no
             // instance out of service.
             (Some(stored), false) if !was_draining => stored.status,
@@ -599,7 +592,7 @@ impl CatalogReplica {
         // Go Sidecar ignores a change from `Draining` to `Alive`, so announce `Unknown` in between.
         let status = match status {
             Status::Alive if self.drains.is_undraining_as_unknown(key) => Status::Unknown,
-            Status::Alive if was_draining && self.needs_periodic_reannouncement(key) => {
+            Status::Alive if was_draining && self.needs_periodic_refresh(key) => {
                 let has_begun_step = self.drains.start_undrain_attempt(key, now);
                 if has_begun_step {
                     Status::Unknown
@@ -609,10 +602,10 @@ impl CatalogReplica {
             }
             status => status,
         };
-        let mut record = Service {
+        let mut record = InstanceRecord {
             status,
             created: own.first_created,
-            ..own.service.clone()
+            ..own.record.clone()
         };
         self.use_loopback_if_peer_does(&mut record);
         if is_drained || is_held {
@@ -628,16 +621,15 @@ impl CatalogReplica {
         // of traffic by a deploy, routing must not fall back to it, even if no healthy instance is
         // left.
         if status == Status::Unhealthy && (own.crash.is_some() || is_drained || is_held) {
-            record.tags.clear_routable_when_all_unhealthy();
+            record.tags.clear_last_resort();
         }
-        self.decide_port_claims_of_instance(key, now);
+        self.decide_port_claims(key, now);
         let record = self.with_port_claim_states(record);
         if stored
             .as_ref()
             .is_some_and(|stored| !AddressChange::between(stored, &record).is_empty())
         {
-            self.go_reloads
-                .schedule_after_address_change(key, now.monotonic);
+            self.go_reloads.schedule_reloads(key, now.monotonic);
         }
         let has_changed = stored.is_none_or(|stored| {
             stored.differs_ignoring_timestamp(&record) || self.predates_agent_start(&stored, now)
@@ -650,19 +642,13 @@ impl CatalogReplica {
     /// Writes the tombstone of a crashed instance. Normally the tombstone keeps other services from
     /// taking the instance's service ports. It does not if the crash is older than
     /// [`RESERVATION_TTL`].
-    fn write_crash_tombstone(
-        &mut self,
-        key: &InstanceKey,
-        crash: InstanceCrash,
-        now: WallAndMonotonicTime,
-    ) {
+    fn write_crash_tombstone(&mut self, key: &InstanceKey, crash: InstanceCrash, now: Moment) {
         let reserved_until = crash.settled_at.map(|at| at + RESERVATION_TTL);
         if reserved_until.is_none_or(|until| now.monotonic < until) {
             return self.write_tombstone(key, Timestamp::EPOCH, now);
         }
         if let Some(stored) = self.live_record(key) {
-            let tombstone =
-                tombstone_of(stored).with_service_port_ownership(ServicePortOwnership::Waiting);
+            let tombstone = tombstone_of(stored).with_claim_state(ServicePortOwnership::Waiting);
             self.publish_record(tombstone, now, Timestamp::EPOCH);
         }
     }
@@ -678,8 +664,8 @@ impl CatalogReplica {
     /// current time, new records would lose against such records.
     pub(super) fn publish_record(
         &mut self,
-        record: Service,
-        now: WallAndMonotonicTime,
+        record: InstanceRecord,
+        now: Moment,
         newer_than: Timestamp,
     ) {
         let stored = self.state.stored_record(&record.hostname, &record.id);
@@ -690,7 +676,7 @@ impl CatalogReplica {
             .map_or(newer_than, |timestamp| newer_than.max(timestamp));
         let updated = now.wall.max(newer_than.next_nanosecond());
         self.last_timestamp = self.last_timestamp.max(updated);
-        let record = Arc::new(Service { updated, ..record });
+        let record = Arc::new(InstanceRecord { updated, ..record });
         // Compare with the stored record before `apply_record` replaces it.
         let brief = self.is_status_only_change(&record);
         let is_new = self.apply_record(record.clone(), RecordAuthor::Own, now);
@@ -708,14 +694,14 @@ impl CatalogReplica {
         &mut self,
         key: &InstanceKey,
         newer_than: Timestamp,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) {
         if let Some(stored) = self.live_record(key) {
             let tombstone = self.with_tombstone_claim_states(tombstone_of(stored));
             if let Some(own) = self.instances.get(key) {
                 let container = RenameStableWorkload::Named(&own.container_names);
                 self.local_claims
-                    .record_port_claims_released(&tombstone, container, now.monotonic);
+                    .release_claims(&tombstone, container, now.monotonic);
             }
             self.publish_record(tombstone, now, newer_than);
         }
@@ -724,21 +710,21 @@ impl CatalogReplica {
 
 /// Whether a record was created later than the instance with this creation time and key. The key
 /// breaks a tie.
-fn is_created_after(record: &Service, age: &(Timestamp, InstanceKey)) -> bool {
+fn is_created_after(record: &InstanceRecord, age: &(Timestamp, InstanceKey)) -> bool {
     (record.created, key_of(record)) > *age
 }
 
-fn tombstone_of(record: &Service) -> Service {
-    Service {
+fn tombstone_of(record: &InstanceRecord) -> InstanceRecord {
+    InstanceRecord {
         status: Status::Tombstone,
         ..record.clone()
     }
 }
 
-/// Returns [`RECORD_REFRESH_INTERVAL`] minus a share of [`RECORD_REFRESH_JITTER_MAX`] that depends
+/// Returns [`RECORD_REFRESH_INTERVAL`] minus a share of [`REFRESH_JITTER_MAX`] that depends
 /// only on the ID.
 pub(super) fn refresh_interval(id: &str) -> Duration {
-    RECORD_REFRESH_INTERVAL - RECORD_REFRESH_JITTER_MAX.mul_f64(jitter_fraction(id))
+    RECORD_REFRESH_INTERVAL - REFRESH_JITTER_MAX.mul_f64(jitter_fraction(id))
 }
 
 /// A number from 0 to 1 that depends only on the ID.

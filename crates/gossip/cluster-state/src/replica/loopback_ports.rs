@@ -10,23 +10,23 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use catalog::{LocalHost, PortClaimantFilter, Service, WallAndMonotonicTime};
+use catalog::{InstanceRecord, LocalHost, Moment, PortClaimantFilter};
 
 use super::CatalogReplica;
 
 impl CatalogReplica {
     /// Updates the loopback ports from [`LocalHost::loopback_ports`], and re-announces the
     /// instances if they changed.
-    pub fn set_loopback_ports(&mut self, host: &LocalHost, now: WallAndMonotonicTime) {
+    pub fn set_loopback_ports(&mut self, host: &LocalHost, now: Moment) {
         if self.loopback_ports != host.loopback_ports {
             self.loopback_ports.clone_from(&host.loopback_ports);
-            self.announce_all_local_instances(now);
+            self.announce_all(now);
         }
     }
 
     /// Re-announces the local instances of the services that the current input has changed, if the
     /// choice between loopback and advertised address may have changed.
-    pub fn reannounce_on_loopback_change(&mut self, now: WallAndMonotonicTime) {
+    pub fn reannounce_on_loopback_change(&mut self, now: Moment) {
         if self.loopback_ports.is_empty() {
             return;
         }
@@ -34,25 +34,25 @@ impl CatalogReplica {
             self.effects
                 .changes
                 .iter()
-                .map(|change| &change.service.name),
+                .map(|change| &change.record.name),
         );
         let instances = names
             .into_iter()
             .flat_map(|name| self.instances.of_service(name));
         for key in Vec::from_iter(instances.map(|(key, _)| key.clone())) {
-            self.announce_instance_if_changed(&key, now);
+            self.announce_if_changed(&key, now);
         }
     }
 
     /// Switches a local record's ports back to their loopback addresses if another host announces
     /// the same service only on loopback. The module documentation explains why.
-    pub(super) fn use_loopback_if_peer_does(&self, record: &mut Service) {
+    pub(super) fn use_loopback_if_peer_does(&self, record: &mut InstanceRecord) {
         if self.loopback_ports.is_empty() || record.locality.is_none() {
             return;
         }
         let mut others = self
             .state
-            .port_claiming_instances(PortClaimantFilter::OfService(record.name.clone()));
+            .port_claimants(PortClaimantFilter::OfService(record.name.clone()));
         if !others.any(|other| other.hostname != record.hostname && is_loopback_only(other)) {
             return;
         }
@@ -67,8 +67,10 @@ impl CatalogReplica {
     }
 }
 
-fn is_loopback_only(record: &Service) -> bool {
-    let mut addresses = record.public_ports().filter_map(Service::port_ip_address);
+fn is_loopback_only(record: &InstanceRecord) -> bool {
+    let mut addresses = record
+        .public_ports()
+        .filter_map(InstanceRecord::port_ip_address);
     !record.is_tombstone()
         && record.locality.is_none()
         && addresses.any(|ip: IpAddr| ip.is_loopback())

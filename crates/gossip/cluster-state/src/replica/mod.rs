@@ -43,13 +43,13 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    BucketSet, CatalogInstanceChange, CatalogState, FUTURE_CLOCK_SKEW_MAX, Locality, MergeOutcome,
-    Protocol, RecordAuthor, RecordRejection, Service, Timestamp, TunnelHost, WallAndMonotonicTime,
+    BucketSet, CatalogInstanceChange, CatalogState, FUTURE_CLOCK_SKEW_MAX, InstanceRecord,
+    Locality, MergeOutcome, Moment, Protocol, RecordAuthor, RecordRejection, Timestamp, TunnelHost,
 };
 use routes::LocalPortClaims;
 
 use self::{
-    go_reloads::GoSidecarProxyReloadSchedule,
+    go_reloads::GoReloadSchedule,
     holds::TrafficHold,
     local_instances::{LocalInstance, LocalInstances, jitter_fraction, refresh_interval},
     name_conflict::NameConflict,
@@ -58,7 +58,7 @@ use self::{
     watches::DeployWatch,
 };
 pub use self::{
-    holds::{SERVICES_WITH_TRAFFIC_HOLD_MAX, TooManyTrafficHolds, TrafficHoldOperation},
+    holds::{HELD_SERVICES_MAX, TooManyTrafficHolds, TrafficHoldOperation},
     local_instances::DrainResult,
 };
 use crate::{
@@ -71,17 +71,17 @@ use discovery::SourceName;
 
 /// When the first Go Sidecar joins, all records are refreshed within this time, because Go Sidecar
 /// rejects records with old timestamps.
-const GO_SIDECAR_JOIN_REFRESH_WINDOW: Duration = Duration::from_secs(5);
+const GO_JOIN_REFRESH_WINDOW: Duration = Duration::from_secs(5);
 
 /// Maximum number of changes from one state exchange that are relayed by gossip. If an exchange
 /// brings more, they are not relayed.
-const GOSSIPED_CHANGES_PER_EXCHANGE_MAX: usize = 64;
+const RELAYED_CHANGES_MAX: usize = 64;
 
 /// A record to broadcast to all members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordBroadcast {
     /// The whole record.
-    pub record: Arc<Service>,
+    pub record: Arc<InstanceRecord>,
     /// Whether the short status message is enough: only the status and timestamp have changed, and
     /// no member is a Go Sidecar.
     pub is_status_only: bool,
@@ -91,9 +91,9 @@ pub struct RecordBroadcast {
 }
 
 impl Deref for RecordBroadcast {
-    type Target = Service;
+    type Target = InstanceRecord;
 
-    fn deref(&self) -> &Service {
+    fn deref(&self) -> &InstanceRecord {
         &self.record
     }
 }
@@ -106,9 +106,9 @@ pub struct ReplicaEffects {
     /// Changes visible to readers.
     pub changes: Vec<CatalogInstanceChange>,
     /// Rejected records, with the reason.
-    pub rejected: Vec<(Arc<Service>, RecordRejection)>,
+    pub rejected: Vec<(Arc<InstanceRecord>, RecordRejection)>,
     /// Records under this host's name that another live agent announces.
-    pub name_conflict_records: Vec<Arc<Service>>,
+    pub name_conflict_records: Vec<Arc<InstanceRecord>>,
     /// IDs of the instances whose drain has timed out.
     pub undrained: Vec<String>,
 }
@@ -137,7 +137,7 @@ pub struct CatalogReplica {
     /// Time since which no other host has used this host's name: the start of this agent, or the
     /// end of the last name conflict. Older records under the name come from a previous run, or
     /// from a host that has gone. Slightly newer ones may too; see
-    /// [`CatalogReplica::latest_previous_run_timestamp`].
+    /// [`CatalogReplica::previous_run_cutoff`].
     sole_owner_since: Timestamp,
     name_conflict: Option<NameConflict>,
     /// This agent's start time as announced in its metadata, if the metadata had space for it.
@@ -157,7 +157,7 @@ pub struct CatalogReplica {
     pending_sources: BTreeSet<SourceName>,
     /// Go Sidecar members, which need records to be refreshed periodically.
     go_members: BTreeSet<String>,
-    go_reloads: GoSidecarProxyReloadSchedule,
+    go_reloads: GoReloadSchedule,
     /// Whether the first join was attempted. By then, reachable peers have sent the last records
     /// that they know of this host.
     joined: bool,
@@ -178,7 +178,7 @@ impl CatalogReplica {
         hostname: &str,
         cluster_name: &str,
         pending_sources: impl IntoIterator<Item = SourceName>,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Self {
         let mut state = CatalogState::new(hostname, cluster_name);
         state.mark_member_up(hostname, Kind::Ours.expiry_policy(), now);
@@ -191,11 +191,11 @@ impl CatalogReplica {
 
     /// Creates a replica that starts with the records in `state`, for the host that `state` belongs
     /// to. The replica behaves as if it had joined its cluster long ago.
-    pub fn from_existing_state(state: CatalogState, now: WallAndMonotonicTime) -> Self {
+    pub fn from_existing_state(state: CatalogState, now: Moment) -> Self {
         let hostname = state.snapshot().hostname.to_string();
         let restarted = now.wall.minus(PEER_RESTART_WAIT_MAX);
-        let is_old = |record: &Arc<Service>| record.updated < restarted;
-        let has_pre_restart_records = state.snapshot().services().any(is_old);
+        let is_old = |record: &Arc<InstanceRecord>| record.updated < restarted;
+        let has_pre_restart_records = state.snapshot().instances().any(is_old);
         Self {
             state,
             local_claims: LocalPortClaims::new(&hostname, []),
@@ -217,7 +217,7 @@ impl CatalogReplica {
             cluster_time_offset: ClockOffset::default(),
             pending_sources: BTreeSet::new(),
             go_members: BTreeSet::new(),
-            go_reloads: GoSidecarProxyReloadSchedule::default(),
+            go_reloads: GoReloadSchedule::default(),
             joined: true,
             has_pre_restart_records,
             awaits_peers: false,
@@ -229,7 +229,7 @@ impl CatalogReplica {
     /// Replaces the drains by those that the previous agent stored. If it stored none (`None`),
     /// they are learned from the records of the cluster.
     #[must_use]
-    pub fn with_stored_drains(self, kept: Option<Vec<Drain>>, now: WallAndMonotonicTime) -> Self {
+    pub fn with_stored_drains(self, kept: Option<Vec<Drain>>, now: Moment) -> Self {
         Self {
             drains: Drains::new(kept, now),
             ..self
@@ -252,12 +252,12 @@ impl CatalogReplica {
     }
 
     /// Returns the stored record of an instance, as the announcing host wrote it.
-    pub fn record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
+    pub fn record(&self, hostname: &str, id: &str) -> Option<&Arc<InstanceRecord>> {
         self.state.stored_record(hostname, id)
     }
 
     /// Records of this host that were written since the start.
-    pub fn own_records_since_start(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn own_records_since_start(&self) -> impl Iterator<Item = &Arc<InstanceRecord>> {
         let records = self.state.stored_records_of_host(&self.hostname);
         records.filter(|record| record.updated > self.sole_owner_since)
     }
@@ -270,14 +270,14 @@ impl CatalogReplica {
 
     /// Starts or ends the wait for restarting peers, during which instances without a status are
     /// not announced.
-    pub(crate) fn set_waiting_for_peers(&mut self, awaits_peers: bool, now: WallAndMonotonicTime) {
+    pub(crate) fn set_waiting_for_peers(&mut self, awaits_peers: bool, now: Moment) {
         self.awaits_peers = awaits_peers;
-        self.announce_all_local_instances(now);
+        self.announce_all(now);
     }
 
-    fn announce_all_local_instances(&mut self, now: WallAndMonotonicTime) {
+    fn announce_all(&mut self, now: Moment) {
         for key in Vec::from_iter(self.instances.keys().cloned()) {
-            self.announce_instance_if_changed(&key, now);
+            self.announce_if_changed(&key, now);
         }
     }
 
@@ -288,12 +288,12 @@ impl CatalogReplica {
             SourceName::Kubernetes => "kubernetes listing",
             SourceName::Static => "static file",
         });
-        let sources = sources
-            .chain((!self.joined).then_some(crate::readiness::AWAITING_FIRST_JOIN_CONDITION));
+        let sources =
+            sources.chain((!self.joined).then_some(crate::readiness::AWAITING_FIRST_JOIN));
         sources
             .chain(
                 self.awaits_peers
-                    .then_some(crate::readiness::AWAITING_RESTARTING_PEERS_CONDITION),
+                    .then_some(crate::readiness::AWAITING_RESTARTING_PEERS),
             )
             .collect()
     }
@@ -304,7 +304,7 @@ impl CatalogReplica {
     }
 
     /// Ends the wait for the first join, successful or not.
-    pub fn finish_first_join(&mut self, now: WallAndMonotonicTime) {
+    pub fn finish_first_join(&mut self, now: Moment) {
         if self.joined {
             return;
         }
@@ -312,28 +312,28 @@ impl CatalogReplica {
         let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
         for key in keys {
             self.restore_drain(&key, now);
-            self.announce_instance_if_changed(&key, now);
+            self.announce_if_changed(&key, now);
         }
-        self.tombstone_stale_own_records(now);
+        self.tombstone_stale_records(now);
         for record in Vec::from_iter(self.state.stored_records_of_host(&self.hostname).cloned()) {
             self.mark_unknown_if_port_predates_boot(&record, now);
         }
     }
 
     /// Merges a record received from a peer.
-    pub fn merge_remote(&mut self, record: impl Into<Arc<Service>>, now: WallAndMonotonicTime) {
+    pub fn merge_remote(&mut self, record: impl Into<Arc<InstanceRecord>>, now: Moment) {
         self.merge_remote_from(RecordAuthor::Peer, record.into(), now);
     }
 
     fn merge_remote_from(
         &mut self,
         author: RecordAuthor,
-        record: Arc<Service>,
-        now: WallAndMonotonicTime,
+        record: Arc<InstanceRecord>,
+        now: Moment,
     ) {
         if let Err(why) = self
             .state
-            .check_timestamp_plausible(&record, self.to_cluster_time(now))
+            .check_timestamp(&record, self.to_cluster_time(now))
         {
             self.effects.rejected.push((record, why));
             return;
@@ -348,9 +348,9 @@ impl CatalogReplica {
         // instance, or under this host's name, is checked against local state instead of being
         // merged.
         if self.instances.contains_key(&key) {
-            self.merge_peer_copy_of_local_record(&key, record, now);
+            self.merge_own_record(&key, record, now);
         } else if record.hostname == self.hostname {
-            self.merge_undiscovered_own_record(&key, record, now);
+            self.merge_undiscovered(&key, record, now);
         } else {
             self.merge_and_relay(author, record, now);
         }
@@ -365,10 +365,10 @@ impl CatalogReplica {
     pub fn merge_exchanged_records(
         &mut self,
         from: Option<&str>,
-        records: Vec<impl Into<Arc<Service>>>,
-        now: WallAndMonotonicTime,
-    ) -> Vec<Arc<Service>> {
-        let mut records: Vec<Arc<Service>> = records.into_iter().map(Into::into).collect();
+        records: Vec<impl Into<Arc<InstanceRecord>>>,
+        now: Moment,
+    ) -> Vec<Arc<InstanceRecord>> {
+        let mut records: Vec<Arc<InstanceRecord>> = records.into_iter().map(Into::into).collect();
         // Merge live records before tombstones. A tombstone may be dropped right after it is
         // merged, and from then on, live records older than that tombstone are rejected.
         records.sort_by_key(|record| record.is_tombstone());
@@ -384,7 +384,7 @@ impl CatalogReplica {
             better.extend(stored.filter(|stored| stored.supersedes(&record)).cloned());
         }
         let broadcasts = &mut self.effects.broadcasts;
-        if broadcasts.len() > GOSSIPED_CHANGES_PER_EXCHANGE_MAX {
+        if broadcasts.len() > RELAYED_CHANGES_MAX {
             broadcasts.retain(|broadcast| broadcast.hostname == self.hostname);
         }
         better
@@ -395,9 +395,9 @@ impl CatalogReplica {
     /// its tombstone may have expired by now.
     pub(crate) fn merge_fetched_records(
         &mut self,
-        records: Vec<Service>,
+        records: Vec<InstanceRecord>,
         is_whole: bool,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) {
         let listed: BTreeSet<InstanceKey> = records.iter().map(key_of).collect();
         for record in records {
@@ -415,21 +415,21 @@ impl CatalogReplica {
             if !is_own && !listed.contains(&key) {
                 self.effects
                     .changes
-                    .extend(self.state.remove_record_without_tombstone(record, now));
+                    .extend(self.state.forget_record(record, now));
             }
         }
     }
 
     /// Merges a peer's offer, which contains all its live records in the digest `buckets`. Returns
     /// this host's records that the peer lacks or has in an older version.
-    pub fn merge_peer_bucket_records(
+    pub fn merge_offer(
         &mut self,
         from: &str,
         buckets: &BucketSet,
-        records: Vec<impl Into<Arc<Service>>>,
-        now: WallAndMonotonicTime,
-    ) -> Vec<Arc<Service>> {
-        let records: Vec<Arc<Service>> = records.into_iter().map(Into::into).collect();
+        records: Vec<impl Into<Arc<InstanceRecord>>>,
+        now: Moment,
+    ) -> Vec<Arc<InstanceRecord>> {
+        let records: Vec<Arc<InstanceRecord>> = records.into_iter().map(Into::into).collect();
         let offered: BTreeSet<InstanceKey> = records.iter().map(|record| key_of(record)).collect();
         let mut better = self.merge_exchanged_records(Some(from), records, now);
         let ours = self.state.snapshot().records_in_buckets(buckets);
@@ -440,14 +440,14 @@ impl CatalogReplica {
     }
 
     /// Handles a member that joined, returned or changed its metadata.
-    pub fn member_up(&mut self, name: &str, kind: Kind, now: WallAndMonotonicTime) {
+    pub fn member_up(&mut self, name: &str, kind: Kind, now: Moment) {
         if kind == Kind::Go {
             let is_first = self.go_members.is_empty();
             self.go_members.insert(name.to_owned());
             if is_first {
                 let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
                 for key in keys {
-                    let within = GO_SIDECAR_JOIN_REFRESH_WINDOW.mul_f64(jitter_fraction(&key.1));
+                    let within = GO_JOIN_REFRESH_WINDOW.mul_f64(jitter_fraction(&key.1));
                     self.schedule_refresh(&key, now.monotonic + within);
                 }
             }
@@ -465,11 +465,11 @@ impl CatalogReplica {
 
     /// Sets whether and where a member accepts tunnels.
     pub fn set_tunnel_host(&mut self, name: &str, host: Option<TunnelHost>) {
-        self.state.set_member_tunnel_endpoint(name, host);
+        self.state.set_tunnel_endpoint(name, host);
     }
 
     /// Handles a member that died or left.
-    pub fn member_down(&mut self, name: &str, now: WallAndMonotonicTime) {
+    pub fn member_down(&mut self, name: &str, now: Moment) {
         self.go_members.remove(name);
         self.members_never_waiting.remove(name);
         let changes = self.state.mark_member_down(name, now);
@@ -477,21 +477,19 @@ impl CatalogReplica {
     }
 
     /// Advances time: refreshes due records, and expires records that were not refreshed.
-    pub fn tick(&mut self, now: WallAndMonotonicTime) {
-        self.effects
-            .changes
-            .extend(self.state.expire_records_and_tombstones(now));
-        self.end_name_conflict_if_expired(now);
-        self.reannounce_if_start_time_reached(now);
+    pub fn tick(&mut self, now: Moment) {
+        self.effects.changes.extend(self.state.expire_records(now));
+        self.expire_name_conflict(now);
+        self.reannounce_at_start_time(now);
         self.trigger_go_proxy_reloads(now);
         self.expire_watches(now);
         if self.drains.is_host_drain_expired(now) {
             self.apply_host_drain_command(DrainOperation::Undrain, now);
         }
-        let (over, steps) = self.drains.advance_drains_and_undrains(now);
+        let (over, steps) = self.drains.advance(now);
         self.effects.undrained = over.iter().map(|(_, id)| id.clone()).collect();
         for key in over.iter().chain(&steps) {
-            self.announce_instance_if_changed(key, now);
+            self.announce_if_changed(key, now);
         }
         while let Some((at, key)) = self.refreshes.pop_first() {
             if at > now.monotonic {
@@ -499,26 +497,24 @@ impl CatalogReplica {
                 break;
             }
             // Check again: the last Go Sidecar may have left since this refresh was scheduled.
-            if self.needs_periodic_reannouncement(&key) {
+            if self.needs_periodic_refresh(&key) {
                 self.schedule_refresh(&key, now.monotonic + refresh_interval(&key.1));
-                self.reannounce_with_new_timestamp(&key, now);
+                self.reannounce(&key, now);
             }
         }
     }
 
     /// Enforces the per-host limits on instances and ports, and adds the resulting changes to the
     /// effects.
-    pub(crate) fn enforce_per_host_limits(&mut self, now: WallAndMonotonicTime) {
+    pub(crate) fn enforce_per_host_limits(&mut self, now: Moment) {
         self.effects
             .changes
             .extend(self.state.enforce_per_host_limits(now));
     }
 
     /// Hosts that have reached the per-host limit on instances or ports.
-    pub(crate) fn hosts_at_instance_or_port_limit(
-        &self,
-    ) -> impl Iterator<Item = (&str, catalog::HostInstanceAndPortCounts)> {
-        self.state.hosts_at_instance_or_port_limit()
+    pub(crate) fn hosts_at_limit(&self) -> impl Iterator<Item = (&str, catalog::HostLoad)> {
+        self.state.hosts_at_limit()
     }
 
     /// Sets the offset from this host's time to the cluster's time (the median of the hosts' wall
@@ -527,9 +523,9 @@ impl CatalogReplica {
         self.cluster_time_offset = exact;
     }
 
-    fn to_cluster_time(&self, now: WallAndMonotonicTime) -> WallAndMonotonicTime {
+    fn to_cluster_time(&self, now: Moment) -> Moment {
         let wall = self.cluster_time_offset.add_to_timestamp(now.wall);
-        WallAndMonotonicTime { wall, ..now }
+        Moment { wall, ..now }
     }
 
     /// Handles a correction of the cluster's time. `moved` is the size of the jump, or `None` for a
@@ -542,13 +538,9 @@ impl CatalogReplica {
     /// accept, even if these are lower than before. After a small correction, it re-announces only
     /// the records that were dropped. In both cases, a tombstone is re-announced only if it was
     /// dropped.
-    pub fn handle_clock_jump(
-        &mut self,
-        moved: Option<ClockOffset>,
-        now: WallAndMonotonicTime,
-    ) -> bool {
+    pub fn handle_clock_jump(&mut self, moved: Option<ClockOffset>, now: Moment) -> bool {
         let limit = self.to_cluster_time(now).wall.plus(FUTURE_CLOCK_SKEW_MAX);
-        let lost = |stored: &&Arc<Service>| stored.updated > limit;
+        let lost = |stored: &&Arc<InstanceRecord>| stored.updated > limit;
         let own = self
             .instances
             .keys()
@@ -556,12 +548,12 @@ impl CatalogReplica {
         let own = own.filter(|stored| moved.is_some() || lost(stored));
         let buried = self.state.stored_records_of_host(&self.hostname);
         let buried = buried.filter(|stored| stored.is_tombstone() && lost(stored));
-        let republished: Vec<Arc<Service>> = own.chain(buried).cloned().collect();
+        let republished: Vec<Arc<InstanceRecord>> = own.chain(buried).cloned().collect();
         let keys: BTreeSet<InstanceKey> = republished.iter().map(|record| key_of(record)).collect();
         let mut changes = self.state.forget_records_newer_than(limit, now);
         // Hide the removal of the records that are republished below, so that readers never see
         // them disappear.
-        changes.retain(|change| !keys.contains(&key_of(&change.service)));
+        changes.retain(|change| !keys.contains(&key_of(&change.record)));
         if let Some(moved) = moved {
             self.sole_owner_since = moved.add_to_timestamp(self.sole_owner_since);
             self.drains.handle_clock_jump(moved);
@@ -572,24 +564,22 @@ impl CatalogReplica {
         }
         self.start = self.start.map(|start| AgentStartTime::new(start.time, now));
         for record in republished {
-            self.publish_record(Service::clone(&record), now, Timestamp::EPOCH);
+            self.publish_record(InstanceRecord::clone(&record), now, Timestamp::EPOCH);
         }
         self.effects.changes = changes;
         !self.effects.changes.is_empty()
     }
 
     /// Drops the records of all other hosts. The hosts remain members.
-    pub fn drop_remote_records(&mut self, now: WallAndMonotonicTime) {
+    pub fn drop_remote_records(&mut self, now: Moment) {
         // Keep the instances that this agent announces under another host's name.
         let keys = self.instances.keys().filter(|key| key.0 != self.hostname);
         let republished = Vec::from_iter(keys.filter_map(|key| self.live_record(key).cloned()));
         let keys: BTreeSet<InstanceKey> = republished.iter().map(|record| key_of(record)).collect();
-        let mut changes = self
-            .state
-            .remove_records_of_other_hosts(&self.hostname, now);
-        changes.retain(|change| !keys.contains(&key_of(&change.service)));
+        let mut changes = self.state.forget_other_hosts(&self.hostname, now);
+        changes.retain(|change| !keys.contains(&key_of(&change.record)));
         for record in republished {
-            self.publish_record(Service::clone(&record), now, record.updated);
+            self.publish_record(InstanceRecord::clone(&record), now, record.updated);
         }
         self.effects.changes = changes;
     }
@@ -614,19 +604,13 @@ impl CatalogReplica {
     }
 
     /// Whether this record can be broadcast as a short status update instead of in full.
-    fn is_status_only_change(&self, record: &Service) -> bool {
+    fn is_status_only_change(&self, record: &InstanceRecord) -> bool {
         let stored = self.state.stored_record(&record.hostname, &record.id);
-        self.go_members.is_empty()
-            && stored.is_some_and(|stored| stored.eq_ignoring_status_and_timestamp(record))
+        self.go_members.is_empty() && stored.is_some_and(|stored| stored.has_same_content(record))
     }
 
     /// Applies the record of another host, and relays it if it is new.
-    fn merge_and_relay(
-        &mut self,
-        author: RecordAuthor,
-        record: Arc<Service>,
-        now: WallAndMonotonicTime,
-    ) {
+    fn merge_and_relay(&mut self, author: RecordAuthor, record: Arc<InstanceRecord>, now: Moment) {
         // Compare with the stored record before `apply_record` replaces it.
         let is_status_only = self.is_status_only_change(&record);
         let is_first_of_host = !self.snapshot().hosts.contains_key(&*record.hostname);
@@ -651,9 +635,9 @@ impl CatalogReplica {
     /// Applies a record without gossiping it. Returns whether it was new.
     fn apply_record(
         &mut self,
-        record: Arc<Service>,
+        record: Arc<InstanceRecord>,
         author: RecordAuthor,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> bool {
         match self.state.merge_record(record.clone(), author, now) {
             Ok(MergeOutcome::New(change)) => {
@@ -669,14 +653,14 @@ impl CatalogReplica {
     }
 
     /// The stored record of an instance, unless it is a tombstone.
-    fn live_record(&self, key: &InstanceKey) -> Option<&Arc<Service>> {
+    fn live_record(&self, key: &InstanceKey) -> Option<&Arc<InstanceRecord>> {
         let stored = self.state.stored_record(&key.0, &key.1);
         stored.filter(|stored| !stored.is_tombstone())
     }
 }
 
-fn key_of(service: &Service) -> InstanceKey {
-    (service.hostname.clone(), service.id.clone())
+fn key_of(record: &InstanceRecord) -> InstanceKey {
+    (record.hostname.clone(), record.id.clone())
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use std::{
 };
 
 use catalog::{
-    FUTURE_CLOCK_SKEW_MAX, RecordAuthor, Service, ServicePortOwnership, Status, TOMBSTONE_LIFESPAN,
-    Timestamp, WallAndMonotonicTime,
+    FUTURE_CLOCK_SKEW_MAX, InstanceRecord, Moment, RecordAuthor, ServicePortOwnership, Status,
+    TOMBSTONE_LIFESPAN, Timestamp,
 };
 
 use super::{CatalogReplica, InstanceKey, key_of};
@@ -26,15 +26,15 @@ use super::{CatalogReplica, InstanceKey, key_of};
 /// cluster of a thousand hosts.
 const NAME_CONFLICT_TTL: Duration = Duration::from_secs(300);
 /// How long to wait for gossip to check whether another host has this name. The check takes 2 s.
-const NAME_CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum assumed skew between two correctly set clocks.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of times per [`OWN_RECORD_REFUTATION_WINDOW`] that this host refutes another
+/// Maximum number of times per [`REFUTATION_WINDOW`] that this host refutes another
 /// host's live record of a local instance.
 const REFUTATIONS_PER_WINDOW_MAX: u8 = 3;
 /// The time window in which refutations count towards [`REFUTATIONS_PER_WINDOW_MAX`]. If the other
 /// host repeats its record more often than that, this host gives in and accepts the record.
-const OWN_RECORD_REFUTATION_WINDOW: Duration = Duration::from_secs(60);
+const REFUTATION_WINDOW: Duration = Duration::from_secs(60);
 
 /// A conflict with another live host that uses this host's name.
 #[derive(Debug, Clone, Copy)]
@@ -57,7 +57,7 @@ enum NameConflictEvidence {
 
 impl CatalogReplica {
     /// Handles a report by gossip that another live host has this name.
-    pub fn name_conflict_confirmed(&mut self, now: WallAndMonotonicTime) {
+    pub fn name_conflict_confirmed(&mut self, now: Moment) {
         self.name_conflict = Some(NameConflict {
             until: now.monotonic + NAME_CONFLICT_TTL,
             evidence: NameConflictEvidence::Confirmed,
@@ -66,28 +66,28 @@ impl CatalogReplica {
 
     /// Marks a name conflict as suspected while gossip checks whether another live host has this
     /// host's name. The other host's records are kept until the result is known.
-    pub fn name_conflict_suspected(&mut self, now: WallAndMonotonicTime) {
+    pub fn name_conflict_suspected(&mut self, now: Moment) {
         self.name_conflict.get_or_insert(NameConflict {
-            until: now.monotonic + NAME_CONFLICT_CHECK_TIMEOUT,
+            until: now.monotonic + CONFLICT_CHECK_TIMEOUT,
             evidence: NameConflictEvidence::Suspected,
         });
     }
 
     /// Ends a suspected name conflict, because the other address turned out to be a former address
     /// of this host.
-    pub fn name_conflict_dismissed(&mut self, now: WallAndMonotonicTime) {
+    pub fn name_conflict_dismissed(&mut self, now: Moment) {
         let examined = |name_conflict: &&mut NameConflict| {
             name_conflict.evidence == NameConflictEvidence::Suspected
         };
         if let Some(name_conflict) = self.name_conflict.as_mut().filter(examined) {
             name_conflict.until = now.monotonic;
-            self.end_name_conflict_if_expired(now);
+            self.expire_name_conflict(now);
         }
     }
 
     /// Starts or extends a name conflict, because another live host keeps announcing a record under
     /// this host's name.
-    fn note_conflict_from_record(&mut self, now: WallAndMonotonicTime) {
+    fn note_name_conflict(&mut self, now: Moment) {
         self.name_conflict = Some(NameConflict {
             until: now.monotonic + NAME_CONFLICT_TTL,
             evidence: match self.name_conflict {
@@ -103,7 +103,7 @@ impl CatalogReplica {
 
     /// Ends the name conflict if it has expired. From then on, the records that the other host left
     /// behind count as stale. For an instance that both hosts announced, this host's record wins.
-    pub(super) fn end_name_conflict_if_expired(&mut self, now: WallAndMonotonicTime) {
+    pub(super) fn expire_name_conflict(&mut self, now: Moment) {
         let over = self
             .name_conflict
             .filter(|name_conflict| name_conflict.until <= now.monotonic);
@@ -113,11 +113,11 @@ impl CatalogReplica {
             self.sole_owner_since = now.wall;
         }
         if name_conflict.evidence != NameConflictEvidence::Records {
-            self.tombstone_stale_own_records(now);
+            self.tombstone_stale_records(now);
         }
         let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
         for key in keys {
-            self.announce_instance_if_changed(&key, now);
+            self.announce_if_changed(&key, now);
         }
     }
 
@@ -131,7 +131,7 @@ impl CatalogReplica {
     /// this agent's start, because the previous run's clock may have been ahead, or this host's
     /// clock may have been set back since. Peers accept only a limited clock error, which bounds
     /// the result.
-    fn latest_previous_run_timestamp(&self) -> Timestamp {
+    fn previous_run_cutoff(&self) -> Timestamp {
         let since = self
             .cluster_time_offset
             .add_to_timestamp(self.sole_owner_since);
@@ -144,14 +144,14 @@ impl CatalogReplica {
     ///
     /// The timestamp tells the two cases apart. A live host would override the tombstone with the
     /// current time, or with the next timestamp after the tombstone's.
-    fn is_from_previous_run(&self, record: &Service, now: WallAndMonotonicTime) -> bool {
+    fn is_from_previous_run(&self, record: &InstanceRecord, now: Moment) -> bool {
         let since = self
             .cluster_time_offset
             .add_to_timestamp(self.sole_owner_since);
         let answered_until = self.to_cluster_time(now).wall.plus(CLOCK_SKEW_MAX);
         record.updated <= since
             || (record.updated > answered_until
-                && record.updated <= self.min_timestamp_to_override_old_run(now))
+                && record.updated <= self.override_timestamp_min(now))
     }
 
     /// Minimum timestamp for a tombstone that must override a future-dated record from a previous
@@ -160,20 +160,18 @@ impl CatalogReplica {
     ///
     /// Other tombstones are not dated in the future. After a rollback to Go Sidecar, which uses the
     /// current time, such a tombstone would hide the instance until its timestamp has passed.
-    fn min_timestamp_to_override_old_run(&self, now: WallAndMonotonicTime) -> Timestamp {
-        let above = self
-            .latest_previous_run_timestamp()
-            .minus(FUTURE_CLOCK_SKEW_MAX / 2);
-        above.min(self.latest_timestamp_peers_accept(now))
+    fn override_timestamp_min(&self, now: Moment) -> Timestamp {
+        let above = self.previous_run_cutoff().minus(FUTURE_CLOCK_SKEW_MAX / 2);
+        above.min(self.safe_future_timestamp(now))
     }
 
     /// Writes tombstones for stale records: records of a previous run without an instance on this
     /// host.
-    pub(super) fn tombstone_stale_own_records(&mut self, now: WallAndMonotonicTime) {
+    pub(super) fn tombstone_stale_records(&mut self, now: Moment) {
         if !self.is_startup_complete() || self.name_conflict.is_some() {
             return;
         }
-        let until = self.latest_previous_run_timestamp();
+        let until = self.previous_run_cutoff();
         let stale: Vec<InstanceKey> = self
             .state
             .stored_records_of_host(&self.hostname)
@@ -188,89 +186,89 @@ impl CatalogReplica {
 
     /// Handles a peer's record of a local instance. The record is accepted if it comes from a
     /// previous run, or is this host's own record relayed back. A wrong record is refuted.
-    pub(super) fn merge_peer_copy_of_local_record(
+    pub(super) fn merge_own_record(
         &mut self,
         key: &InstanceKey,
-        record: Arc<Service>,
-        now: WallAndMonotonicTime,
+        record: Arc<InstanceRecord>,
+        now: Moment,
     ) {
         if self.shows_earlier_creation_time(key, &record)
             && let Some(own) = self.instances.get_mut(key)
         {
             own.first_created = record.created;
-            self.merge_peer_copy_of_local_record(key, record, now);
-            return self.announce_instance_if_changed(key, now);
+            self.merge_own_record(key, record, now);
+            return self.announce_if_changed(key, now);
         }
         let stored = self.state.stored_record(&key.0, &key.1).cloned();
         let Some(stored) = stored.filter(|_| self.joined || record.is_tombstone()) else {
             // This agent has not announced the instance yet. Adopt the peer's record, since it is
             // the last state that the cluster knew.
-            self.apply_own_record_without_gossip(record, now);
-            self.announce_instance_if_changed(key, now);
+            self.apply_without_gossip(record, now);
+            self.announce_if_changed(key, now);
             return;
         };
         let contradicts = record.status == Status::Draining && stored.status == Status::Alive;
         if contradicts
             && record.updated >= stored.updated
-            && self.needs_periodic_reannouncement(key)
+            && self.needs_periodic_refresh(key)
             && self.name_conflict.is_none()
             && self.drains.start_undrain_attempt(key, now)
         {
             // A Go Sidecar has missed the first step of the undrain, and has relayed this host's
             // `Alive` record as `Draining`. Repeat the undrain with a newer timestamp, which Go
             // Sidecar accepts.
-            let restamped = Service {
+            let restamped = InstanceRecord {
                 updated: record.updated,
-                ..Service::clone(&stored)
+                ..InstanceRecord::clone(&stored)
             };
-            self.apply_own_record_without_gossip(Arc::new(restamped), now);
-            self.announce_instance_if_changed(key, now);
+            self.apply_without_gossip(Arc::new(restamped), now);
+            self.announce_if_changed(key, now);
             return;
         }
         if !record.supersedes(&stored) {
             return;
         }
         if stored.differs_ignoring_timestamp(&record) {
-            if self.decide_to_yield_to_remote_record(key, &record, now) {
+            if self.decide_to_yield(key, &record, now) {
                 // Report a name conflict only for records under this host's own name. Several hosts
                 // may legitimately announce the instances of a third host, and the next refresh
                 // then shows which record is right.
                 if key.0 == self.hostname {
                     self.effects.name_conflict_records.push(record.clone());
-                    self.note_conflict_from_record(now);
+                    self.note_name_conflict(now);
                 }
-                self.apply_own_record_without_gossip(record, now);
+                self.apply_without_gossip(record, now);
                 return;
             }
-            let newer_than = record
-                .updated
-                .max(self.min_timestamp_after_clock_reset(now));
-            self.publish_record(Service::clone(&stored), now, newer_than);
+            let newer_than = record.updated.max(self.floor_after_clock_reset(now));
+            self.publish_record(InstanceRecord::clone(&stored), now, newer_than);
         } else {
-            self.apply_own_record_without_gossip(record, now);
+            self.apply_without_gossip(record, now);
         }
     }
 
     /// Whether `record` is a previous run's record of the same local instance, with an earlier
     /// creation time than this agent knows.
-    pub(super) fn shows_earlier_creation_time(&self, key: &InstanceKey, record: &Service) -> bool {
-        let is_former =
-            !record.is_tombstone() && record.updated <= self.latest_previous_run_timestamp();
+    pub(super) fn shows_earlier_creation_time(
+        &self,
+        key: &InstanceKey,
+        record: &InstanceRecord,
+    ) -> bool {
+        let is_former = !record.is_tombstone() && record.updated <= self.previous_run_cutoff();
         let own = self.instances.get(key).filter(|_| is_former);
         own.is_some_and(|own| {
-            let as_old = Service {
+            let as_old = InstanceRecord {
                 created: record.created,
-                ..own.service.clone()
+                ..own.record.clone()
             };
             // Ignore whether the record holds its service ports or waits for them, since discovery
             // does not report that.
             let discovered = || {
                 record
                     .clone()
-                    .with_service_port_ownership(ServicePortOwnership::Holding)
+                    .with_claim_state(ServicePortOwnership::Holding)
             };
-            record.created < own.first_created
-                && as_old.eq_ignoring_status_and_timestamp(&discovered())
+            record.created < own.first_created && as_old.has_same_content(&discovered())
         })
     }
 
@@ -278,19 +276,14 @@ impl CatalogReplica {
     /// instance. Returns `true` (accept) after [`REFUTATIONS_PER_WINDOW_MAX`] refutations, or at
     /// once if another live host is known to use this host's name. Otherwise counts one more
     /// refutation and returns `false`.
-    fn decide_to_yield_to_remote_record(
-        &mut self,
-        key: &InstanceKey,
-        record: &Service,
-        now: WallAndMonotonicTime,
-    ) -> bool {
+    fn decide_to_yield(&mut self, key: &InstanceKey, record: &InstanceRecord, now: Moment) -> bool {
         if record.is_tombstone() || record.updated <= self.echo_timestamp_max {
             return false;
         }
         let Some(own) = self.instances.get_mut(key) else {
             return false;
         };
-        let lately = |since: &Instant| now.monotonic < *since + OWN_RECORD_REFUTATION_WINDOW;
+        let lately = |since: &Instant| now.monotonic < *since + REFUTATION_WINDOW;
         let (since, count) = own
             .recent_refutations
             .filter(|(since, _)| lately(since))
@@ -307,14 +300,13 @@ impl CatalogReplica {
     ///
     /// With a lower timestamp, this host's own old records, and peers' responses to the new record,
     /// could be mistaken for the records of another host with the same name.
-    fn min_timestamp_after_clock_reset(&self, now: WallAndMonotonicTime) -> Timestamp {
-        self.echo_timestamp_max
-            .min(self.latest_timestamp_peers_accept(now))
+    fn floor_after_clock_reset(&self, now: Moment) -> Timestamp {
+        self.echo_timestamp_max.min(self.safe_future_timestamp(now))
     }
 
     /// Returns a future timestamp that peers safely accept: half of [`FUTURE_CLOCK_SKEW_MAX`] ahead
     /// of the cluster's time.
-    fn latest_timestamp_peers_accept(&self, now: WallAndMonotonicTime) -> Timestamp {
+    fn safe_future_timestamp(&self, now: Moment) -> Timestamp {
         self.to_cluster_time(now)
             .wall
             .plus(FUTURE_CLOCK_SKEW_MAX / 2)
@@ -322,11 +314,11 @@ impl CatalogReplica {
 
     /// Handles a peer's record that lists an instance on this host which local discovery has not
     /// found.
-    pub(super) fn merge_undiscovered_own_record(
+    pub(super) fn merge_undiscovered(
         &mut self,
         key: &InstanceKey,
-        record: Arc<Service>,
-        now: WallAndMonotonicTime,
+        record: Arc<InstanceRecord>,
+        now: Moment,
     ) {
         let stored = self.state.stored_record(&key.0, &key.1);
         if stored.is_some_and(|stored| !record.supersedes(stored)) {
@@ -341,13 +333,13 @@ impl CatalogReplica {
         let known_dead = stored.is_some_and(|stored| stored.is_tombstone());
         let late = match known_dead {
             true => self.is_from_previous_run(&record, now),
-            false => record.updated <= self.latest_previous_run_timestamp(),
+            false => record.updated <= self.previous_run_cutoff(),
         };
         let is_stale = late || forgotten;
         let echo = known_dead && record.updated <= self.echo_timestamp_max;
         let alive = !record.is_tombstone();
         if alive && known_dead && !is_stale && !echo {
-            self.note_conflict_from_record(now);
+            self.note_name_conflict(now);
         }
         let buried = alive
             && (is_stale || echo)
@@ -356,11 +348,11 @@ impl CatalogReplica {
         if alive && !buried && self.is_startup_complete() {
             self.effects.name_conflict_records.push(record.clone());
         }
-        self.apply_own_record_without_gossip(record.clone(), now);
+        self.apply_without_gossip(record.clone(), now);
         if buried {
-            let mut newer_than = self.min_timestamp_after_clock_reset(now);
+            let mut newer_than = self.floor_after_clock_reset(now);
             if known_dead {
-                newer_than = newer_than.max(self.min_timestamp_to_override_old_run(now));
+                newer_than = newer_than.max(self.override_timestamp_min(now));
             }
             self.write_tombstone(key, newer_than, now);
         } else {
@@ -369,7 +361,7 @@ impl CatalogReplica {
     }
 
     /// Applies a record of this host that came from a peer, without gossiping it.
-    fn apply_own_record_without_gossip(&mut self, record: Arc<Service>, now: WallAndMonotonicTime) {
+    fn apply_without_gossip(&mut self, record: Arc<InstanceRecord>, now: Moment) {
         let updated = record.updated;
         if self.apply_record(record, RecordAuthor::Own, now) {
             self.last_timestamp = self.last_timestamp.max(updated);

@@ -14,13 +14,13 @@
 
 use std::time::{Duration, Instant};
 
-use catalog::{Service, Status, Timestamp, WallAndMonotonicTime};
+use catalog::{InstanceRecord, Moment, Status, Timestamp};
 
 use super::{CatalogReplica, key_of};
 
 /// How far in the future an agent's announced start time may lie. A start time beyond that comes
 /// from a wrong clock, and is not used to decide whether records are outdated.
-const FUTURE_START_TIME_TOLERANCE: Duration = Duration::from_secs(5);
+const START_TIME_SKEW_MAX: Duration = Duration::from_secs(5);
 
 /// This agent's start time.
 #[derive(Debug, Clone, Copy)]
@@ -32,7 +32,7 @@ pub(super) struct AgentStartTime {
 }
 
 impl AgentStartTime {
-    pub(super) fn new(time: Timestamp, now: WallAndMonotonicTime) -> Self {
+    pub(super) fn new(time: Timestamp, now: Moment) -> Self {
         let due = (time > now.wall).then(|| now.monotonic + time.since(now.wall));
         Self { time, due }
     }
@@ -49,7 +49,7 @@ pub(super) struct Uptime {
 impl CatalogReplica {
     /// Sets the time since the boot of this host.
     #[must_use]
-    pub fn with_host_uptime(self, length: Duration, now: WallAndMonotonicTime) -> Self {
+    pub fn with_host_uptime(self, length: Duration, now: Moment) -> Self {
         let at = now.monotonic;
         let uptime = Some(Uptime { length, at });
         Self { uptime, ..self }
@@ -60,8 +60,8 @@ impl CatalogReplica {
     /// discovery has not found the instance yet.
     pub(super) fn mark_unknown_if_port_predates_boot(
         &mut self,
-        record: &Service,
-        now: WallAndMonotonicTime,
+        record: &InstanceRecord,
+        now: Moment,
     ) {
         let Some(Uptime { length, at }) = self.uptime else {
             return;
@@ -73,7 +73,7 @@ impl CatalogReplica {
             record.may_get_traffic() && record.has_ephemeral_port() && record.updated < booted;
         let may_write = self.joined && self.name_conflict.is_none();
         if may_have_stale_port && may_write && !self.instances.contains_key(&key_of(record)) {
-            let unknown = Service {
+            let unknown = InstanceRecord {
                 status: Status::Unknown,
                 ..record.clone()
             };
@@ -83,16 +83,11 @@ impl CatalogReplica {
 
     /// Handles the start time that an agent announces as it joins or returns. Must be called before
     /// [`CatalogReplica::member_up`].
-    pub fn set_member_start_time(
-        &mut self,
-        name: &str,
-        started: Timestamp,
-        now: WallAndMonotonicTime,
-    ) {
+    pub fn set_member_start_time(&mut self, name: &str, started: Timestamp, now: Moment) {
         if name == self.hostname {
             self.start = Some(AgentStartTime::new(started, now));
-        } else if started <= now.wall.plus(FUTURE_START_TIME_TOLERANCE) {
-            let changes = self.state.mark_down_member_up_again(name, started, now);
+        } else if started <= now.wall.plus(START_TIME_SKEW_MAX) {
+            let changes = self.state.revive_member(name, started, now);
             self.effects.changes.extend(changes);
         }
     }
@@ -101,7 +96,7 @@ impl CatalogReplica {
     /// previous agent. That is the case if it has a port that Docker assigned, and is older than
     /// this agent's announced start time. Returns `false` while that start time lies in the future,
     /// since a new timestamp would not help yet.
-    pub(super) fn predates_agent_start(&self, record: &Service, now: WallAndMonotonicTime) -> bool {
+    pub(super) fn predates_agent_start(&self, record: &InstanceRecord, now: Moment) -> bool {
         let is_later =
             |start: AgentStartTime| record.updated < start.time && start.time <= now.wall;
         self.start.is_some_and(is_later) && record.has_ephemeral_port()
@@ -109,13 +104,13 @@ impl CatalogReplica {
 
     /// Re-announces the local records once the cluster's time reaches this agent's announced start
     /// time, if that time was in the future. Peers trust the start time only from then on.
-    pub(super) fn reannounce_if_start_time_reached(&mut self, now: WallAndMonotonicTime) {
+    pub(super) fn reannounce_at_start_time(&mut self, now: Moment) {
         let Some(start) = self.start else {
             return;
         };
         if start.due.is_some_and(|due| due <= now.monotonic) {
             self.start = Some(AgentStartTime::new(start.time, now));
-            self.announce_all_local_instances(now);
+            self.announce_all(now);
         }
     }
 }
@@ -153,8 +148,8 @@ mod tests {
     }
 
     fn statuses(replica: &CatalogReplica) -> Vec<Status> {
-        let services = replica.snapshot().services();
-        services.map(|service| service.status).collect()
+        let services = replica.snapshot().instances();
+        services.map(|record| record.status).collect()
     }
 
     #[test]
@@ -166,7 +161,7 @@ mod tests {
         meet(&mut replica, 300, 301);
         assert_eq!(statuses(&replica), [Unknown, Alive, Draining]);
         let mut changes = replica.effects.changes.iter();
-        assert!(!changes.any(|change| change.service.id == "1" && change.service.is_alive()));
+        assert!(!changes.any(|change| change.record.id == "1" && change.record.is_alive()));
 
         replica.merge_remote(service("peer", "1", 110, Alive), now(302));
         assert_eq!(statuses(&replica)[0], Unknown, "the same record again");
@@ -201,7 +196,7 @@ mod tests {
     }
 
     /// An instance with a fixed port, and one without any.
-    fn without_assigned_ports(host: &str) -> [Service; 2] {
+    fn without_assigned_ports(host: &str) -> [InstanceRecord; 2] {
         let [mut fixed, mut portless] = ["8", "9"].map(|id| service(host, id, 110, Alive));
         fixed.ports.as_mut().unwrap()[0].port = 8080;
         portless.ports = None;
@@ -245,7 +240,7 @@ mod tests {
         replica.merge_remote(service("me", "1", 110, Alive), now(300));
         replica.finish_first_join(now(300));
         let update = LocalInstanceUpdate::Present {
-            service: service("me", "1", 110, Alive),
+            record: service("me", "1", 110, Alive),
             checked: true,
             can_serve: false,
             container_names: Vec::new(),
@@ -257,7 +252,7 @@ mod tests {
     #[test]
     fn new_agent_repeats_an_unchanged_record_once_and_changes_nothing_for_readers() {
         let mut replica = restarted(300);
-        replica.announce_all_local_instances(now(302));
+        replica.announce_all(now(302));
         let [repeated] = &replica.effects.broadcasts[..] else {
             panic!("{:?}", replica.effects.broadcasts);
         };

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Status, Timestamp, WallAndMonotonicTime};
+use catalog::{Moment, Status, Timestamp};
 use memberlist::node::MEMBERS_MAX;
 
 use super::CatalogReplica;
@@ -41,7 +41,7 @@ pub(crate) struct StartBurst {
 impl StartBurst {
     /// Handles a host that has joined, or whose first record has arrived. `since` is the start of
     /// its agent, or the timestamp of that record.
-    pub(crate) fn add_host(&mut self, name: &str, since: Timestamp, now: WallAndMonotonicTime) {
+    pub(crate) fn add_host(&mut self, name: &str, since: Timestamp, now: Moment) {
         if !is_recent(since, now) {
             return;
         }
@@ -82,14 +82,14 @@ impl StartBurst {
     }
 }
 
-fn is_recent(time: Timestamp, now: WallAndMonotonicTime) -> bool {
+fn is_recent(time: Timestamp, now: Moment) -> bool {
     now.wall.since(time) <= STARTING_HOST_AGE_MAX
 }
 
 impl CatalogReplica {
     /// Drops the pending broadcasts that a burst leaves to state exchanges. None are dropped beside
     /// a Go Sidecar, whose exchanges are rare.
-    pub(crate) fn drop_broadcasts_of_burst(&mut self, now: WallAndMonotonicTime) {
+    pub(crate) fn drop_broadcasts_of_burst(&mut self, now: Moment) {
         if !self.burst.is_active(now.monotonic) || !self.go_members.is_empty() {
             return;
         }

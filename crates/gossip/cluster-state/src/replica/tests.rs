@@ -32,7 +32,7 @@ impl TestReplica {
         hostname: &str,
         cluster_name: &str,
         awaited: impl IntoIterator<Item = SourceName>,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Self {
         Self(CatalogReplica::new(hostname, cluster_name, awaited, now))
     }
@@ -43,41 +43,33 @@ impl TestReplica {
         (done, std::mem::take(&mut self.0.effects))
     }
 
-    pub(super) fn joined(&mut self, now: WallAndMonotonicTime) -> ReplicaEffects {
+    pub(super) fn joined(&mut self, now: Moment) -> ReplicaEffects {
         self.input(|replica| replica.finish_first_join(now)).1
     }
 
-    pub(super) fn local(
-        &mut self,
-        update: LocalInstanceUpdate,
-        now: WallAndMonotonicTime,
-    ) -> ReplicaEffects {
+    pub(super) fn local(&mut self, update: LocalInstanceUpdate, now: Moment) -> ReplicaEffects {
         self.input(|replica| replica.handle_local_update(update, now))
             .1
     }
 
     pub(super) fn remote(
         &mut self,
-        record: impl Into<Arc<Service>>,
-        now: WallAndMonotonicTime,
+        record: impl Into<Arc<InstanceRecord>>,
+        now: Moment,
     ) -> ReplicaEffects {
         self.input(|replica| replica.merge_remote(record, now)).1
     }
 
-    pub(super) fn tick(&mut self, now: WallAndMonotonicTime) -> ReplicaEffects {
+    pub(super) fn tick(&mut self, now: Moment) -> ReplicaEffects {
         self.input(|replica| replica.tick(now)).1
     }
 
-    fn time_moved(
-        &mut self,
-        moved: Option<ClockOffset>,
-        now: WallAndMonotonicTime,
-    ) -> ReplicaEffects {
+    fn time_moved(&mut self, moved: Option<ClockOffset>, now: Moment) -> ReplicaEffects {
         self.input(|replica| replica.handle_clock_jump(moved, now))
             .1
     }
 
-    fn farewell(&mut self, now: WallAndMonotonicTime) -> ReplicaEffects {
+    fn farewell(&mut self, now: Moment) -> ReplicaEffects {
         self.input(|replica| replica.deregister_all(now)).1
     }
 
@@ -85,17 +77,13 @@ impl TestReplica {
         &mut self,
         id: &str,
         timeout: Option<Duration>,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> (Option<DrainResult>, ReplicaEffects) {
         let order = DrainOperation::Drain { timeout };
         self.input(|replica| replica.apply_drain_command(id, order, now))
     }
 
-    fn undrain(
-        &mut self,
-        id: &str,
-        now: WallAndMonotonicTime,
-    ) -> (Option<DrainResult>, ReplicaEffects) {
+    fn undrain(&mut self, id: &str, now: Moment) -> (Option<DrainResult>, ReplicaEffects) {
         self.input(|replica| replica.apply_drain_command(id, DrainOperation::Undrain, now))
     }
 
@@ -112,12 +100,12 @@ impl TestReplica {
     /// Receives a record, and decides again whether a leaving instance is the last one.
     fn remote_and_review(
         &mut self,
-        record: impl Into<Arc<Service>>,
+        record: impl Into<Arc<InstanceRecord>>,
         seconds: u64,
     ) -> ReplicaEffects {
         let input = |replica: &mut CatalogReplica| {
             replica.merge_remote(record, now(seconds));
-            replica.reevaluate_kept_last_instances(now(seconds));
+            replica.reevaluate_kept_as_last(now(seconds));
         };
         self.input(input).1
     }
@@ -125,7 +113,7 @@ impl TestReplica {
 
 fn present(id: &str, status: Status, checked: bool) -> LocalInstanceUpdate {
     LocalInstanceUpdate::Present {
-        service: service("me", id, 0, status),
+        record: service("me", id, 0, status),
         checked,
         can_serve: false,
         container_names: Vec::new(),
@@ -181,19 +169,19 @@ fn restart_keeps_the_status_until_the_first_check() {
 /// A static file does not contain the age of a service, which can decide the owner of a port.
 #[test]
 fn restart_keeps_the_creation_time() {
-    let record_of = |id: &str, created: u64, stamp: u64, status| Service {
+    let record_of = |id: &str, created: u64, stamp: u64, status| InstanceRecord {
         created: now(created).wall,
         ..service("me", id, stamp, status)
     };
     let update = |id: &str, checked| LocalInstanceUpdate::Present {
-        service: record_of(id, 100, 0, Alive),
+        record: record_of(id, 100, 0, Alive),
         checked,
         can_serve: false,
         container_names: Vec::new(),
     };
     let created = |replica: &CatalogReplica, id: &str| {
         let record = replica.snapshot().instance_by_host_and_id("me", id);
-        record.map(|service| service.created)
+        record.map(|instance| instance.created)
     };
     let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(100));
     // One instance was checked before the join, one was not, and one was removed and has returned.
@@ -224,16 +212,16 @@ fn restart_keeps_the_creation_time() {
 #[test]
 fn status_is_decided_by_a_check_or_by_the_cluster() {
     let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(100));
-    assert!(!replica.any_instance_status_unknown());
+    assert!(!replica.any_status_unknown());
     replica.discover("1", 100);
     replica.discover("2", 100);
-    assert!(replica.any_instance_status_unknown());
+    assert!(replica.any_status_unknown());
     replica.remote(service("me", "1", 90, Alive), now(101));
     replica.remote(service("me", "2", 90, Tombstone), now(101));
     replica.joined(now(101));
-    assert!(replica.has_attempted_first_join() && replica.any_instance_status_unknown());
+    assert!(replica.has_attempted_first_join() && replica.any_status_unknown());
     replica.check("2", Unhealthy, 102);
-    assert!(!replica.any_instance_status_unknown());
+    assert!(!replica.any_status_unknown());
 }
 
 #[test]
@@ -321,7 +309,7 @@ fn stale_records_with_stamps_in_the_future_get_tombstones() {
     assert!(effects.broadcasts.is_empty() && effects.name_conflict_records.is_empty());
     assert_eq!(status_of(&replica, "me", "third"), Some(Tombstone));
     // A live host repeats its record, which is then accepted.
-    let repeated = Service {
+    let repeated = InstanceRecord {
         updated: tombstone.next_nanosecond(),
         ..service("me", "third", 0, Alive)
     };
@@ -371,12 +359,12 @@ fn stamps_are_not_ahead_of_the_clock_after_a_takeover() {
 #[test]
 fn echoes_from_before_two_clock_corrections_stay_deleted() {
     let mut replica = settled();
-    let at = |wall, monotonic| WallAndMonotonicTime {
+    let at = |wall, monotonic| Moment {
         wall: now(wall).wall,
         monotonic: now(monotonic).monotonic,
     };
     let first = replica.local(present("1", Alive, true), at(100_000, 101));
-    let echo = Service::clone(&first.broadcasts[0]);
+    let echo = InstanceRecord::clone(&first.broadcasts[0]);
     for (wall, monotonic) in [(50_000, 102), (20_000, 103)] {
         let effects = replica.time_moved(None, at(wall, monotonic));
         assert_eq!(effects.broadcasts[0].status, Alive);
@@ -407,7 +395,7 @@ fn wrong_records_of_own_instances_are_refuted() {
 fn stamps_grow_when_the_wall_clock_steps_back() {
     let mut replica = settled();
     let first = replica.check("1", Alive, 200).broadcasts[0].updated;
-    let back = WallAndMonotonicTime {
+    let back = Moment {
         wall: now(50).wall,
         monotonic: now(201).monotonic,
     };
@@ -499,7 +487,7 @@ fn records_with_impossible_stamps_are_rejected() {
 /// An instance that is stopping, paused or held back.
 fn leaving(id: &str) -> LocalInstanceUpdate {
     LocalInstanceUpdate::Present {
-        service: service("me", id, 0, Draining),
+        record: service("me", id, 0, Draining),
         checked: true,
         can_serve: true,
         container_names: Vec::new(),
@@ -531,7 +519,7 @@ fn last_instance_of_a_service_serves_while_it_can() {
 
 fn crashed(id: &str, ended: u64) -> LocalInstanceUpdate {
     LocalInstanceUpdate::Crashed {
-        service: service("me", id, 0, Unhealthy),
+        record: service("me", id, 0, Unhealthy),
         ended: now(ended).wall,
     }
 }
@@ -571,10 +559,10 @@ fn crashed_replica_of_a_project_is_shown_beside_those_of_other_hosts() {
     let mut replica = settled();
     replica.check("1", Alive, 101);
     let mut own = service("me", "1", 0, Unhealthy);
-    own.tags.set_compose_service_names("web");
+    own.tags.set_compose_services("web");
     replica.local(
         LocalInstanceUpdate::Crashed {
-            service: own,
+            record: own,
             ended: now(102).wall,
         },
         now(102),
@@ -595,12 +583,12 @@ fn one_of_two_instances_that_crash_together_is_shown() {
     let mut sent: Vec<RecordBroadcast> = Vec::new();
     for update in [Alive, Unhealthy] {
         for (host, replica) in hosts.iter_mut().enumerate() {
-            let mut service = service(["me", "you"][host], "1", 0, update);
-            service.created = now(host as u64).wall;
+            let mut record = service(["me", "you"][host], "1", 0, update);
+            record.created = now(host as u64).wall;
             let update = match update {
-                Alive => health_checked_update(service),
+                Alive => health_checked_update(record),
                 _ => LocalInstanceUpdate::Crashed {
-                    service,
+                    record,
                     ended: now(101).wall,
                 },
             };
@@ -656,10 +644,10 @@ fn failing_instance_is_no_fallback_while_it_is_drained_or_has_crashed() {
     let is_fallback = |replica: &TestReplica| {
         let record = replica.record("me", "1").unwrap();
         assert_eq!(record.status, Unhealthy);
-        record.tags.is_routable_when_all_unhealthy()
+        record.tags.is_last_resort()
     };
     let running = LocalInstanceUpdate::Present {
-        service: failing.clone(),
+        record: failing.clone(),
         checked: true,
         can_serve: false,
         container_names: Vec::new(),
@@ -670,7 +658,7 @@ fn failing_instance_is_no_fallback_while_it_is_drained_or_has_crashed() {
     replica.undrain("1", now(103));
     assert!(is_fallback(&replica));
     let crashed = LocalInstanceUpdate::Crashed {
-        service: failing,
+        record: failing,
         ended: now(104).wall,
     };
     replica.local(crashed, now(104));

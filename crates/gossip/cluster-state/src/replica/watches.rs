@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use catalog::{Service, WallAndMonotonicTime};
+use catalog::{InstanceRecord, Moment};
 
 use super::CatalogReplica;
 
@@ -54,16 +54,16 @@ impl CatalogReplica {
     }
 
     /// Ends the watches that have not been extended.
-    pub(super) fn expire_watches(&mut self, now: WallAndMonotonicTime) {
+    pub(super) fn expire_watches(&mut self, now: Moment) {
         let expired = self
             .watches
             .extract_if(.., |one| one.until <= now.monotonic);
         for watch in Vec::from_iter(expired) {
-            self.announce_instances_of_service(&watch.service, now);
+            self.announce_service(&watch.service, now);
         }
     }
 
-    pub(super) fn is_watched(&self, instance: &Service) -> bool {
+    pub(super) fn is_watched(&self, instance: &InstanceRecord) -> bool {
         let mut watches = self.watches.iter();
         watches.any(|watch| watch.service == instance.name && !watch.old.contains(&instance.id))
     }

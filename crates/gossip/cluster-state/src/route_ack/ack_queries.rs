@@ -9,23 +9,23 @@ use catalog::{RecordExpiryPolicy, Snapshot};
 use sys::backoff::Backoff;
 
 use super::{
-    AppliedRoutes, HostRouteAck, RecordCatalogAndRouteState, RecordExpectedInRoutes,
-    RouteAckResult, RouteAckSubject,
+    AppliedRoutes, HostRouteAck, RecordExpectedInRoutes, RecordProgress, RouteAckResult,
+    RouteAckSubject,
 };
 use crate::drains::InstanceKey;
 
 /// Backoff between repeated confirmation requests to a host that has not responded.
 const REQUEST_RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
-/// Maximum number of confirmation requests sent per [`ACK_REQUEST_BURST_INTERVAL`]. The rate is
+/// Maximum number of confirmation requests sent per [`BURST_INTERVAL`]. The rate is
 /// limited because all responses return to this one host.
 const REQUESTS_PER_BURST_MAX: usize = 64;
-const ACK_REQUEST_BURST_INTERVAL: Duration = Duration::from_millis(50);
+const BURST_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent confirmation queries. Further ones finish immediately, unconfirmed.
-const CONCURRENT_ROUTE_ACK_QUERIES_MAX: usize = 64;
+const ACK_QUERIES_MAX: usize = 64;
 /// Maximum number of peers' confirmation requests that wait for an answer. Beyond that, the oldest
 /// request is dropped.
-const PENDING_PEER_REQUESTS_MAX: usize = 1024;
+const PENDING_REQUESTS_MAX: usize = 1024;
 /// How long this host keeps a peer's request that it cannot confirm yet. A peer that is still
 /// waiting sends the request again.
 const PENDING_PEER_REQUEST_TTL: Duration = Duration::from_secs(10);
@@ -81,7 +81,7 @@ struct RouteAckQuery {
 
 /// A peer's request, to be answered once the data plane has applied the records.
 #[derive(Debug)]
-struct UnansweredRouteAckRequest {
+struct PendingAckRequest {
     to: String,
     query_id: u64,
     expected: Vec<RecordExpectedInRoutes>,
@@ -124,7 +124,7 @@ pub(crate) enum RouteAckTrackerOutput {
 #[derive(Debug, Default)]
 pub(crate) struct RouteAckTracker {
     queries: BTreeMap<u64, RouteAckQuery>,
-    pending_acks: VecDeque<UnansweredRouteAckRequest>,
+    pending_acks: VecDeque<PendingAckRequest>,
     applied_routes: AppliedRoutes,
     next_burst: Option<Instant>,
 }
@@ -147,7 +147,7 @@ impl RouteAckTracker {
         for name in peers.to_ask {
             unanswered.insert(name, (now, REQUEST_RETRY_BACKOFF));
         }
-        let has_capacity = self.queries.len() < CONCURRENT_ROUTE_ACK_QUERIES_MAX;
+        let has_capacity = self.queries.len() < ACK_QUERIES_MAX;
         let query = RouteAckQuery {
             subject,
             began: now,
@@ -183,10 +183,10 @@ impl RouteAckTracker {
             ack.until = until;
             return;
         }
-        if self.pending_acks.len() >= PENDING_PEER_REQUESTS_MAX {
+        if self.pending_acks.len() >= PENDING_REQUESTS_MAX {
             self.pending_acks.pop_front();
         }
-        self.pending_acks.push_back(UnansweredRouteAckRequest {
+        self.pending_acks.push_back(PendingAckRequest {
             to: to.to_owned(),
             query_id,
             expected,
@@ -224,7 +224,7 @@ impl RouteAckTracker {
         &mut self,
         snapshot: &Snapshot,
         settled_record: impl Fn(&str) -> Option<RecordExpectedInRoutes>,
-        lookup: impl Fn(&InstanceKey) -> Option<RecordCatalogAndRouteState>,
+        lookup: impl Fn(&InstanceKey) -> Option<RecordProgress>,
         now: Instant,
     ) -> Vec<RouteAckTrackerOutput> {
         if self.queries.is_empty() && self.pending_acks.is_empty() {
@@ -286,7 +286,7 @@ impl RouteAckTracker {
                     continue;
                 };
                 query.has_started = true;
-                self.pending_acks.push_back(UnansweredRouteAckRequest {
+                self.pending_acks.push_back(PendingAckRequest {
                     to: us.to_owned(),
                     query_id: *query_id,
                     expected,
@@ -304,7 +304,7 @@ impl RouteAckTracker {
                 if *name != us && *at <= now {
                     *at = now + backoff.next_delay();
                     requests_left -= 1;
-                    self.next_burst = Some(now + ACK_REQUEST_BURST_INTERVAL);
+                    self.next_burst = Some(now + BURST_INTERVAL);
                     outputs.push(RouteAckTrackerOutput::Request {
                         to: name.clone(),
                         query_id: *query_id,

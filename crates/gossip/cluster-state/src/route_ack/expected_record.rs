@@ -1,7 +1,7 @@
 //! Decides whether this host's catalog and routes reflect a record well enough to confirm it to the
 //! asking host. Pure.
 
-use catalog::{Service, Timestamp};
+use catalog::{InstanceRecord, Timestamp};
 
 use crate::drains::InstanceKey;
 
@@ -18,7 +18,7 @@ pub(crate) struct RecordExpectedInRoutes {
 
 /// The state of a record in this host's catalog and routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RecordCatalogAndRouteState {
+pub(crate) struct RecordProgress {
     pub(crate) timestamp: Timestamp,
     /// Whether the catalog lists the instance as alive.
     pub(crate) is_alive: bool,
@@ -29,7 +29,7 @@ pub(crate) struct RecordCatalogAndRouteState {
 }
 
 impl RecordExpectedInRoutes {
-    pub(crate) fn from_record(record: &Service, is_routed: Option<bool>) -> Self {
+    pub(crate) fn from_record(record: &InstanceRecord, is_routed: Option<bool>) -> Self {
         Self {
             key: (record.hostname.clone(), record.id.clone()),
             timestamp: record.updated,
@@ -37,7 +37,7 @@ impl RecordExpectedInRoutes {
         }
     }
 
-    pub(super) fn is_satisfied_by(&self, record: Option<RecordCatalogAndRouteState>) -> bool {
+    pub(super) fn is_satisfied_by(&self, record: Option<RecordProgress>) -> bool {
         let Some(record) = record else {
             return self.is_routed == Some(false);
         };

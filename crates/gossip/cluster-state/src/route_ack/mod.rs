@@ -23,12 +23,12 @@ mod expected_record;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use catalog::{Service, Snapshot, Status};
+use catalog::{InstanceRecord, Snapshot, Status};
 use routes::PortKey;
 
 pub(crate) use self::{
     ack_queries::{RouteAckPeers, RouteAckTracker, RouteAckTrackerOutput},
-    expected_record::{RecordCatalogAndRouteState, RecordExpectedInRoutes},
+    expected_record::{RecordExpectedInRoutes, RecordProgress},
 };
 use crate::drains::InstanceKey;
 
@@ -72,7 +72,7 @@ pub enum RouteAckSubject {
 
 impl RouteAckSubject {
     /// Whether the query asks hosts to confirm that they route to an instance on this host.
-    pub(super) fn requires_routes_to_this_host(&self, snapshot: &Snapshot) -> bool {
+    pub(super) fn requires_routes_here(&self, snapshot: &Snapshot) -> bool {
         let host = &*snapshot.hostname;
         match self {
             Self::OwnRecord(id) => snapshot
@@ -90,7 +90,7 @@ impl RouteAckSubject {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoutingStateToConfirm {
     /// The instances' records, as their own hosts announced them.
-    pub records: Arc<[Arc<Service>]>,
+    pub records: Arc<[Arc<InstanceRecord>]>,
     /// `true` if the hosts must route to all of the instances; `false` if they must route to none
     /// of them.
     pub is_routed: bool,
@@ -119,14 +119,14 @@ pub struct AppliedRoutes {
 
 impl AppliedRoutes {
     /// Whether the instance is left out of a route.
-    pub(super) fn excludes_instance(&self, record: &Service) -> bool {
+    pub(super) fn excludes_instance(&self, record: &InstanceRecord) -> bool {
         let key = (record.hostname.clone(), record.id.clone());
         self.excluded_instances.contains(&key)
     }
 
     /// Whether this host's proxy listens on all service ports of an instance. Only then does the
     /// proxy control which instances get requests.
-    pub(super) fn serves_all_ports_of(&self, record: &Service) -> bool {
+    pub(super) fn serves_all_ports_of(&self, record: &InstanceRecord) -> bool {
         let mut ports = record.port_list().iter();
         ports.all(|port| {
             let key = port

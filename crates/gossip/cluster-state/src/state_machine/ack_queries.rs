@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use catalog::WallAndMonotonicTime;
+use catalog::Moment;
 use rand::RngExt as _;
 
 use super::{Action, ClusterStateMachine};
 use crate::{
     route_ack::{
-        AppliedRoutes, RecordCatalogAndRouteState, RecordExpectedInRoutes, RouteAckPeers,
-        RouteAckSubject, RouteAckTrackerOutput,
+        AppliedRoutes, RecordExpectedInRoutes, RecordProgress, RouteAckPeers, RouteAckSubject,
+        RouteAckTrackerOutput,
     },
     sync::{
         anti_entropy,
@@ -33,13 +33,13 @@ impl ClusterStateMachine {
         subject: RouteAckSubject,
         within: Duration,
         is_detached: bool,
-        own: WallAndMonotonicTime,
+        own: Moment,
     ) -> u64 {
         let now = self.advance_cluster_clock(own);
         let query_id = self.rng.random();
         let supports = |name: &str| self.routing_ack_peers.contains(name);
         let snapshot = self.replica.snapshot();
-        let peers = if is_detached && !subject.requires_routes_to_this_host(snapshot) {
+        let peers = if is_detached && !subject.requires_routes_here(snapshot) {
             RouteAckPeers::default()
         } else {
             RouteAckPeers::from_members(snapshot, &subject, supports)
@@ -52,7 +52,7 @@ impl ClusterStateMachine {
             peers,
             now.monotonic,
         );
-        self.send_due_route_ack_messages(now);
+        self.send_due_route_acks(now);
         query_id
     }
 
@@ -62,26 +62,26 @@ impl ClusterStateMachine {
     }
 
     /// Records the routes that the data plane has applied.
-    pub fn set_applied_routes(&mut self, routed: AppliedRoutes, own: WallAndMonotonicTime) {
+    pub fn set_applied_routes(&mut self, routed: AppliedRoutes, own: Moment) {
         let now = self.advance_cluster_clock(own);
         self.route_acks.set_applied_routes(routed);
-        self.send_due_route_ack_messages(now);
+        self.send_due_route_acks(now);
     }
 
     /// Sends the route confirmation requests that are due, and confirms the peers' requests that
     /// this host's routes now satisfy.
-    pub(super) fn send_due_route_ack_messages(&mut self, now: WallAndMonotonicTime) {
+    pub(super) fn send_due_route_acks(&mut self, now: Moment) {
         let replica = &self.replica;
         let settled = |id: &str| {
             Some(RecordExpectedInRoutes::from_record(
-                replica.local_record_if_status_final(id)?,
+                replica.settled_local_record(id)?,
                 None,
             ))
         };
         let routed = self.route_acks.applied_routes().clone();
         let lookup = |(host, id): &(String, String)| {
             let record = replica.record(host, id)?;
-            Some(RecordCatalogAndRouteState {
+            Some(RecordProgress {
                 timestamp: record.updated,
                 is_alive: replica
                     .snapshot()
@@ -107,7 +107,7 @@ impl ClusterStateMachine {
                             (Some(routing.is_routed), &*routing.records)
                         }
                         RouteAckSubject::OwnRecord(id) => {
-                            match self.replica.local_record_if_status_final(id) {
+                            match self.replica.settled_local_record(id) {
                                 Some(record) => (None, std::slice::from_ref(record)),
                                 None => continue,
                             }

@@ -3,7 +3,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use catalog::WallAndMonotonicTime;
+use catalog::Moment;
 use tracing::warn;
 
 use super::ClusterStateMachine;
@@ -15,7 +15,7 @@ use crate::{
 /// If the process or machine was paused for this long, it drops all records of other hosts, because
 /// it may have missed their deletion. Peers keep tombstones for only 3 h, and part of that time may
 /// have passed before the pause.
-pub const PAUSE_BEFORE_FULL_RESYNC_MIN: Duration = Duration::from_secs(3600);
+pub const RESYNC_PAUSE_MIN: Duration = Duration::from_secs(3600);
 
 impl ClusterStateMachine {
     /// Sets the total time that the machine has been suspended since the agent started, which the
@@ -27,10 +27,7 @@ impl ClusterStateMachine {
 
     /// Converts `own`, a reading of this host's clocks, to the cluster's time (the median of the
     /// hosts' wall clocks). Also handles any clock jump or long pause that the reading reveals.
-    pub(super) fn advance_cluster_clock(
-        &mut self,
-        own: WallAndMonotonicTime,
-    ) -> WallAndMonotonicTime {
+    pub(super) fn advance_cluster_clock(&mut self, own: Moment) -> Moment {
         self.own_clock = own.wall;
         let reading = self
             .clock
@@ -44,8 +41,7 @@ impl ClusterStateMachine {
             if reading.jump.is_some() || is_visible {
                 // Request a state exchange to recover records. The clock change may just have
                 // dropped some, and others may have been rejected while the time was wrong.
-                self.sync_scheduler
-                    .request_sync_until_answered(now.monotonic);
+                self.sync_scheduler.request_until_answered(now.monotonic);
             }
             self.apply_replica_effects(now);
         }
@@ -53,14 +49,13 @@ impl ClusterStateMachine {
             self.handle_process_pause(pause, now);
         }
         if self.clock.needs_more_peer_clocks() {
-            self.sync_scheduler
-                .request_random_member_sync(now.monotonic);
+            self.sync_scheduler.request_random(now.monotonic);
         }
         now
     }
 
     /// Handles a pause of this process or its machine. Pauses add up until a state exchange finds
-    /// no difference. Once they reach [`PAUSE_BEFORE_FULL_RESYNC_MIN`], all records of other hosts
+    /// no difference. Once they reach [`RESYNC_PAUSE_MIN`], all records of other hosts
     /// are dropped.
     ///
     /// The reason is that peers may have deleted some of these records and expired the tombstones
@@ -69,17 +64,16 @@ impl ClusterStateMachine {
     /// Until a peer resends the records, one round trip later, readers see only this host's own
     /// services. That is safer than stale routes: a client that finds no instance retries, while an
     /// address from hours ago may belong to another service now.
-    fn handle_process_pause(&mut self, pause: Duration, now: WallAndMonotonicTime) {
+    fn handle_process_pause(&mut self, pause: Duration, now: Moment) {
         self.paused_total += pause;
-        if self.paused_total < PAUSE_BEFORE_FULL_RESYNC_MIN {
+        if self.paused_total < RESYNC_PAUSE_MIN {
             return;
         }
         let duration = cluster_time::humanize_seconds(self.paused_total.as_secs());
         warn!("this agent was paused for {duration}; requesting the data of other hosts again");
         self.paused_total = Duration::ZERO;
         self.replica.drop_remote_records(now);
-        self.sync_scheduler
-            .request_sync_until_answered(now.monotonic);
+        self.sync_scheduler.request_until_answered(now.monotonic);
         self.apply_replica_effects(now);
     }
 
@@ -113,17 +107,13 @@ impl ClusterStateMachine {
 
     /// Records the sender's clock from the header of an agent's message. Returns the updated
     /// cluster time.
-    pub(super) fn record_peer_clock(
-        &mut self,
-        head: &MessageHeader,
-        now: WallAndMonotonicTime,
-    ) -> WallAndMonotonicTime {
+    pub(super) fn record_peer_clock(&mut self, head: &MessageHeader, now: Moment) -> Moment {
         if !self.is_peer_agent(&head.from) {
             return now;
         }
         self.clock
             .add_peer_clock_sample(&head.from, head.clock, now.monotonic);
-        self.advance_cluster_clock(WallAndMonotonicTime {
+        self.advance_cluster_clock(Moment {
             wall: self.own_clock,
             ..now
         })
@@ -132,7 +122,7 @@ impl ClusterStateMachine {
     /// While clocks disagree, requests the clock of each agent whose clock is unknown. Without
     /// this, two hosts that know different clocks could derive different times and reject each
     /// other's records. Does nothing if the cluster is too large for all clocks to be kept.
-    pub(super) fn request_missing_peer_clocks(&mut self, now: WallAndMonotonicTime) {
+    pub(super) fn request_missing_clocks(&mut self, now: Moment) {
         let members = &self.replica.snapshot().members;
         if members.size() > cluster_time::TRACKED_PEER_CLOCKS_MAX || !self.clock.clocks_disagree() {
             return;

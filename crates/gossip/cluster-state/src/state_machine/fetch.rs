@@ -1,13 +1,13 @@
 //! Fetches the catalog after a join, see [`crate::sync::pages`].
 
-use catalog::WallAndMonotonicTime;
+use catalog::Moment;
 use tracing::warn;
 
 use super::{Action, ClusterStateMachine};
 use crate::sync::{
     catalog_fetch::{CatalogFetch, FetchStep, STALLED_FETCH_TIMEOUT, SeedCatalog},
     message::{Message, MessageHeader, PageStart},
-    pages::FETCH_FROM_SEED_MEMBERS_MAX,
+    pages::SEED_FETCH_MEMBERS_MAX,
 };
 
 impl ClusterStateMachine {
@@ -17,21 +17,20 @@ impl ClusterStateMachine {
         seed: SeedCatalog,
         next: Option<PageStart>,
         records: &[u8],
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) {
         let records = self.decode_records(records, now);
         self.replica.merge_exchanged_records(None, records, now);
         self.new_member_sync.exchange_completed();
         // The seed has received only the records of this host. That exchange brings it the others.
-        self.sync_scheduler
-            .request_random_member_sync(now.monotonic);
+        self.sync_scheduler.request_random(now.monotonic);
         let Some(next) = next else { return };
         if self.fetch.is_some() {
             // Seeds on two sides of a partition have different records.
             self.sync_scheduler
                 .queue_sync_with(&seed.name, now.monotonic);
         } else {
-            let is_small = self.snapshot().members.size() <= FETCH_FROM_SEED_MEMBERS_MAX;
+            let is_small = self.snapshot().members.size() <= SEED_FETCH_MEMBERS_MAX;
             let source = is_small.then_some(&*seed.name);
             self.fetch = Some(CatalogFetch::new(seed.clone(), source, next, now.monotonic));
         }
@@ -43,7 +42,7 @@ impl ClusterStateMachine {
         from: &str,
         next: Option<PageStart>,
         records: &[u8],
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) {
         let Some(mut fetch) = self.fetch.take() else {
             return;
@@ -61,7 +60,7 @@ impl ClusterStateMachine {
     }
 
     /// Requests the next page, if that is due.
-    pub(super) fn continue_fetch(&mut self, now: WallAndMonotonicTime) {
+    pub(super) fn continue_fetch(&mut self, now: Moment) {
         let Some(fetch) = &mut self.fetch else { return };
         let is_mass_start = self.replica.burst.is_active(now.monotonic);
         match fetch.take_due_step(
@@ -82,8 +81,7 @@ impl ClusterStateMachine {
                     STALLED_FETCH_TIMEOUT.as_secs()
                 );
                 self.fetch = None;
-                self.sync_scheduler
-                    .request_sync_until_answered(now.monotonic);
+                self.sync_scheduler.request_until_answered(now.monotonic);
             }
             None => {}
         }

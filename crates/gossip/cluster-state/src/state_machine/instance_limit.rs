@@ -10,22 +10,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{
-    HostInstanceAndPortCounts, LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX, Service,
-};
+use catalog::{HostLoad, INSTANCES_PER_HOST_MAX, InstanceRecord, PORTS_PER_HOST_MAX};
 use health::LocalInstanceUpdate;
 use problem::Problem;
 
 /// Delay between the removal of an instance and handing its quota to waiting instances. The delay
 /// avoids announcing waiting instances that are about to be removed too.
-const WAITING_INSTANCES_RETRY_DELAY: Duration = Duration::from_secs(1);
+const QUOTA_HANDOVER_DELAY: Duration = Duration::from_secs(1);
 
 /// Enforces the per-host limits of instances and ports on the instances that this agent announces.
 #[derive(Debug, Default)]
 pub(crate) struct InstanceQuota {
     /// Host and number of ports of each announced instance, by ID.
     shares: BTreeMap<String, (String, usize)>,
-    loads: BTreeMap<String, HostInstanceAndPortCounts>,
+    loads: BTreeMap<String, HostLoad>,
     /// Latest update of each instance that a limit keeps from being announced, or from being
     /// announced with its ports. Keyed by host and ID.
     waiting: BTreeMap<String, BTreeMap<String, LocalInstanceUpdate>>,
@@ -53,11 +51,11 @@ impl InstanceQuota {
             self.release_instance_quota(id);
             self.schedule_retry(now);
         }
-        let Some(service) = service_of(&mut update) else {
+        let Some(record) = record_of(&mut update) else {
             return Some(update);
         };
-        let (host, id) = (service.hostname.clone(), service.id.clone());
-        let mut ports = service.port_list().len();
+        let (host, id) = (record.hostname.clone(), record.id.clone());
+        let mut ports = record.port_list().len();
         let previous = self.release_instance_quota(&id);
         let load = self.loads.entry(host.clone()).or_default();
         if load.is_at_instance_limit() || !load.has_capacity_for_ports(ports) {
@@ -66,7 +64,7 @@ impl InstanceQuota {
             if load.is_at_instance_limit() {
                 return None;
             }
-            service_of(&mut update)?.ports = Some(Vec::new());
+            record_of(&mut update)?.ports = Some(Vec::new());
             ports = 0;
         }
         load.add_instance(ports);
@@ -97,21 +95,17 @@ impl InstanceQuota {
 
     fn schedule_retry(&mut self, now: Instant) {
         if !self.waiting.is_empty() {
-            self.retry_at
-                .get_or_insert(now + WAITING_INSTANCES_RETRY_DELAY);
+            self.retry_at.get_or_insert(now + QUOTA_HANDOVER_DELAY);
         }
     }
 
-    /// Time at which [`Self::take_updates_now_within_limits`] has work to do.
+    /// Time at which [`Self::take_fitting_updates`] has work to do.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.retry_at
     }
 
     /// Returns the updates of waiting instances that now fit within the limits.
-    pub(crate) fn take_updates_now_within_limits(
-        &mut self,
-        now: Instant,
-    ) -> Vec<LocalInstanceUpdate> {
+    pub(crate) fn take_fitting_updates(&mut self, now: Instant) -> Vec<LocalInstanceUpdate> {
         if self.retry_at.take_if(|at| *at <= now).is_none() {
             return Vec::new();
         }
@@ -128,7 +122,7 @@ impl InstanceQuota {
     /// catalog.
     pub(crate) fn problems<'a>(
         &self,
-        overloaded: impl Iterator<Item = (&'a str, HostInstanceAndPortCounts)>,
+        overloaded: impl Iterator<Item = (&'a str, HostLoad)>,
     ) -> Vec<Problem> {
         let own = self.waiting.iter().map(|(host, waiting)| {
             let count = waiting.len();
@@ -137,7 +131,7 @@ impl InstanceQuota {
             ))
         });
         let others = overloaded.filter(|(host, _)| !self.waiting.contains_key(*host));
-        let others = others.map(|(host, HostInstanceAndPortCounts { instances, ports })| {
+        let others = others.map(|(host, HostLoad { instances, ports })| {
             instance_limit_problem(host).into_warning().with_cause(format!(
                 "it announces at least {instances} instances with {ports} ports, and the excess is not routed"
             ))
@@ -148,7 +142,7 @@ impl InstanceQuota {
 
 fn instance_limit_problem(host: &str) -> Problem {
     let what = format!(
-        "{host} has reached the per-host limit: {LIVE_INSTANCES_PER_HOST_MAX} instances, or {PORTS_PER_HOST_MAX} ports in all"
+        "{host} has reached the per-host limit: {INSTANCES_PER_HOST_MAX} instances, or {PORTS_PER_HOST_MAX} ports in all"
     );
     Problem::failed("services", what)
         .with_subject(host)
@@ -158,10 +152,14 @@ fn instance_limit_problem(host: &str) -> Problem {
         )
 }
 
-fn service_of(update: &mut LocalInstanceUpdate) -> Option<&mut Service> {
+fn record_of(update: &mut LocalInstanceUpdate) -> Option<&mut InstanceRecord> {
     match update {
-        LocalInstanceUpdate::Present { service, .. }
-        | LocalInstanceUpdate::Crashed { service, .. } => Some(service),
+        LocalInstanceUpdate::Present {
+            record: service, ..
+        }
+        | LocalInstanceUpdate::Crashed {
+            record: service, ..
+        } => Some(service),
         LocalInstanceUpdate::Gone { .. } | LocalInstanceUpdate::Listed(_) => None,
     }
 }
@@ -179,7 +177,7 @@ mod tests {
     /// Number of large instances that a host can have beside a small one.
     const FITTING: usize = PORTS_PER_HOST_MAX / LARGE - 1;
 
-    fn instance(host: &str, number: usize, ports: usize) -> Service {
+    fn instance(host: &str, number: usize, ports: usize) -> InstanceRecord {
         let mut record = service(host, &format!("{number:05}"), 0, Status::Alive);
         let mut port = record.port_list()[0].clone();
         port.service_port = 0;
@@ -206,7 +204,7 @@ mod tests {
         for number in 0..=FITTING {
             lab.apply_local_update(0, health_checked_update(instance("h0", number, LARGE)));
         }
-        lab.advance_time(WAITING_INSTANCES_RETRY_DELAY * 2);
+        lab.advance_time(QUOTA_HANDOVER_DELAY * 2);
         assert_eq!(ports_held(&lab, 1, FITTING - 1), LARGE);
         assert_eq!(ports_held(&lab, 1, FITTING), 0);
         let [problem] = &lab.hosts[0].core.per_host_limit_problems()[..] else {
@@ -219,7 +217,7 @@ mod tests {
         );
 
         lab.apply_local_update(0, gone(0));
-        lab.advance_time(WAITING_INSTANCES_RETRY_DELAY * 2);
+        lab.advance_time(QUOTA_HANDOVER_DELAY * 2);
         assert_eq!(ports_held(&lab, 1, FITTING), LARGE);
         assert_eq!(lab.hosts[0].core.per_host_limit_problems(), []);
     }
@@ -228,13 +226,13 @@ mod tests {
     fn receivers_of_an_unlimited_host_report_it_and_agree() {
         let mut lab = TestCluster::new(&[0, 0]);
         lab.join(1, 0);
-        lab.advance_time(WAITING_INSTANCES_RETRY_DELAY);
+        lab.advance_time(QUOTA_HANDOVER_DELAY);
         // Each receiver gets the first records in another order, and the others from its peer.
         for (host, first) in [(0, 0..FITTING + 2), (1, 2..FITTING + 4)] {
             for number in first {
                 let mut record = instance("old", number, LARGE);
                 record.updated = lab.with_machine(host, |_, now| now.wall);
-                lab.receive(host, json::encode_service(&record).into());
+                lab.receive(host, json::encode_record(&record).into());
             }
         }
         lab.advance_time(Duration::from_secs(2));
@@ -247,7 +245,7 @@ mod tests {
         lab.advance_time(Duration::from_secs(60));
         assert_eq!(activity(&lab), before);
         for host in &lab.hosts {
-            let services = host.core.snapshot().hosts["old"].services();
+            let services = host.core.snapshot().hosts["old"].instances();
             let ports = Vec::from_iter(services.map(|service| service.port_list().len()));
             assert_eq!(ports, [&[LARGE; FITTING + 1][..], &[0; 3]].concat());
             assert_eq!(host.core.per_host_limit_problems()[0].subject, "old");
@@ -258,14 +256,14 @@ mod tests {
     fn excess_instances_wait_and_other_hosts_have_their_own_quota() {
         let (mut quota, start) = (InstanceQuota::default(), now(0).monotonic);
         let update = |host, number| health_checked_update(instance(host, number, 1));
-        for number in 0..LIVE_INSTANCES_PER_HOST_MAX {
+        for number in 0..INSTANCES_PER_HOST_MAX {
             assert!(
                 quota
                     .apply_limits_to_update(update("a", number), start)
                     .is_some()
             );
         }
-        let [late, ended, elsewhere] = [0, 1, 2].map(|more| LIVE_INSTANCES_PER_HOST_MAX + more);
+        let [late, ended, elsewhere] = [0, 1, 2].map(|more| INSTANCES_PER_HOST_MAX + more);
         assert_eq!(quota.apply_limits_to_update(update("a", late), start), None);
         assert_eq!(
             quota.apply_limits_to_update(update("a", ended), start),
@@ -282,13 +280,9 @@ mod tests {
                 .is_some()
         );
         quota.apply_limits_to_update(gone(0), start);
-        quota.apply_limits_to_update(gone(ended), start + WAITING_INSTANCES_RETRY_DELAY / 2);
-        assert_eq!(
-            quota.take_updates_now_within_limits(start + WAITING_INSTANCES_RETRY_DELAY),
-            []
-        );
-        let admitted =
-            quota.take_updates_now_within_limits(start + WAITING_INSTANCES_RETRY_DELAY * 2);
+        quota.apply_limits_to_update(gone(ended), start + QUOTA_HANDOVER_DELAY / 2);
+        assert_eq!(quota.take_fitting_updates(start + QUOTA_HANDOVER_DELAY), []);
+        let admitted = quota.take_fitting_updates(start + QUOTA_HANDOVER_DELAY * 2);
         assert_eq!(admitted, [update("a", late)]);
         assert_eq!(quota.next_deadline(), None);
     }

@@ -2,17 +2,17 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use catalog::WallAndMonotonicTime;
+use catalog::Moment;
 use memberlist::Member;
 use problem::{Problem, ProblemReporter};
 use tracing::{debug, info};
 
-use super::{Action, ClusterStateMachine, MemberJoinOrDeparture, add_to_counter};
+use super::{Action, ClusterStateMachine, MemberChange, add_to_counter};
 use crate::member_meta::{Feature, Kind, MemberMeta};
 
 /// After this many joins or changes of metadata, this host starts extra state exchanges until one finds both member tables
 /// equal. Gossip alone can miss some joins in a burst, on either side.
-pub(super) const JOIN_BURST_SYNC_THRESHOLD: usize = 8;
+pub(super) const JOIN_BURST_THRESHOLD: usize = 8;
 /// Delay before the first extra state exchange after a burst of member joins. Most joins of a burst
 /// arrive within this time.
 const JOIN_BURST_SYNC_DELAY: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const REPORTED_NAME_CONFLICTS_MAX: usize = 64;
 const NAME_CONFLICT_REPORT_TTL: Duration = Duration::from_secs(300);
 
 impl ClusterStateMachine {
-    pub(super) fn handle_member_joined(&mut self, member: &Member, now: WallAndMonotonicTime) {
+    pub(super) fn handle_member_joined(&mut self, member: &Member, now: Moment) {
         // Log members individually only after the first join. The log line of that join counts the
         // members that were already there.
         if self.replica.has_attempted_first_join() {
@@ -44,10 +44,10 @@ impl ClusterStateMachine {
         }
         self.replica.member_up(&member.name, meta.kind, now);
         self.apply_member_metadata(member, &meta);
-        self.resync_if_ran_primary_instance(&member.name, now);
+        self.resync_if_ran_primary(&member.name, now);
     }
 
-    pub(super) fn handle_member_updated(&mut self, member: &Member, now: WallAndMonotonicTime) {
+    pub(super) fn handle_member_updated(&mut self, member: &Member, now: Moment) {
         debug!(node = member.name, "member changed its metadata");
         self.count_join(now);
         let meta = MemberMeta::parse(&member.meta);
@@ -58,7 +58,7 @@ impl ClusterStateMachine {
         self.apply_member_metadata(member, &meta);
     }
 
-    pub(super) fn handle_member_gone(&mut self, member: &Member, now: WallAndMonotonicTime) {
+    pub(super) fn handle_member_gone(&mut self, member: &Member, now: Moment) {
         info!(node = member.name, state = ?member.state, "member is gone");
         self.member_changed(member);
         self.new_member_sync.member_left(&member.name);
@@ -69,11 +69,11 @@ impl ClusterStateMachine {
         self.replica.member_departed(member, now);
     }
 
-    fn count_join(&mut self, now: WallAndMonotonicTime) {
+    fn count_join(&mut self, now: Moment) {
         self.joins_since_sync += 1;
-        if self.joins_since_sync == JOIN_BURST_SYNC_THRESHOLD {
+        if self.joins_since_sync == JOIN_BURST_THRESHOLD {
             self.sync_scheduler
-                .request_random_member_sync(now.monotonic + JOIN_BURST_SYNC_DELAY);
+                .request_random(now.monotonic + JOIN_BURST_SYNC_DELAY);
         }
     }
 
@@ -81,7 +81,7 @@ impl ClusterStateMachine {
         let name = member.name.clone();
         let state = member.state;
         self.actions
-            .push(Action::MemberChanged(MemberJoinOrDeparture { name, state }));
+            .push(Action::MemberChanged(MemberChange { name, state }));
     }
 
     /// Applies a member's gossip metadata, such as its locality, to the replica.
@@ -90,7 +90,7 @@ impl ClusterStateMachine {
         self.replica
             .set_tunnel_host(&member.name, meta.tunnel_host(member.addr));
         self.replica
-            .set_member_ignores_port_owners(&member.name, !meta.supports(Feature::WaitingClaims));
+            .set_member_never_waits(&member.name, !meta.supports(Feature::WaitingClaims));
         let is_source = meta.supports(Feature::CatalogPages) && self.is_peer_agent(&member.name);
         for (peers, is_listed) in [
             (
@@ -113,7 +113,7 @@ impl ClusterStateMachine {
         name: &str,
         existing: SocketAddr,
         claimed: SocketAddr,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) {
         let ours = name == self.replica.hostname();
         if ours {

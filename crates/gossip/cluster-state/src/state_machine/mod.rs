@@ -26,8 +26,8 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    CatalogInstanceChange, LocalHost, RecordExpiryPolicy, RecordRejection, Service,
-    ServicePortClaim, Snapshot, Timestamp, WallAndMonotonicTime, json,
+    CatalogInstanceChange, InstanceRecord, LocalHost, Moment, RecordExpiryPolicy, RecordRejection,
+    ServicePortClaim, Snapshot, Timestamp, json,
 };
 use memberlist::{BroadcastPriority, Event, NodeState};
 use problem::{Problem, ProblemReporter};
@@ -36,7 +36,7 @@ use rand_pcg::Pcg64Mcg;
 use routes::LocalPortClaimState;
 use tracing::{debug, info, warn};
 
-pub use self::cluster_time::PAUSE_BEFORE_FULL_RESYNC_MIN;
+pub use self::cluster_time::RESYNC_PAUSE_MIN;
 use self::{instance_limit::InstanceQuota, step_timings::WriterTimings};
 use crate::{
     cluster_time::ClusterClock,
@@ -58,11 +58,11 @@ use health::LocalInstanceUpdate;
 use sys::{log::log_limiter::LogLimiter, text::format_timestamp_millis};
 
 /// Minimum time between two log lines about the same error with the same peer.
-const REPEATED_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(600);
+const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A member that has joined or is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberJoinOrDeparture {
+pub struct MemberChange {
     /// Name of the member.
     pub name: String,
     /// The member's new state: alive, dead or left.
@@ -108,7 +108,7 @@ pub enum Action {
     /// Notify subscribers of a change to the catalog that is visible to its readers.
     Changed(CatalogInstanceChange),
     /// Notify subscribers of a member that has joined or is gone.
-    MemberChanged(MemberJoinOrDeparture),
+    MemberChanged(MemberChange),
     /// Store these instance drains, along with the host-wide drain, for the next agent.
     StoreDrains(Vec<Drain>),
     /// Return the result of a route confirmation query to its caller.
@@ -219,7 +219,7 @@ impl ClusterStateMachine {
             clock_problem: ProblemReporter::default(),
             paused_total: Duration::ZERO,
             counters,
-            log_limit: LogLimiter::new(REPEATED_ERROR_LOG_INTERVAL),
+            log_limit: LogLimiter::new(ERROR_LOG_INTERVAL),
             last_table_exchange: None,
             joins_since_sync: 0,
             name_conflicts: BTreeMap::new(),
@@ -240,7 +240,7 @@ impl ClusterStateMachine {
 
     /// Updates the [`LocalHost::loopback_ports`]. Call this before each input, since this host's
     /// records depend on them.
-    pub fn set_loopback_ports(&mut self, host: &LocalHost, now: WallAndMonotonicTime) {
+    pub fn set_loopback_ports(&mut self, host: &LocalHost, now: Moment) {
         self.replica.set_loopback_ports(host, now);
     }
 
@@ -296,25 +296,25 @@ impl ClusterStateMachine {
 
     /// Runs the work that is due: state exchanges, record refreshes, expiries and confirmation
     /// requests.
-    pub fn tick(&mut self, own: WallAndMonotonicTime) {
+    pub fn tick(&mut self, own: Moment) {
         self.name_conflicts
             .retain(|_, (until, _)| *until > own.monotonic);
         let now = self.advance_cluster_clock(own);
-        self.request_missing_peer_clocks(now);
+        self.request_missing_clocks(now);
         self.continue_fetch(now);
         if self.fetch.is_none() {
             self.start_due_exchanges(now);
         }
-        for update in self.quota.take_updates_now_within_limits(now.monotonic) {
+        for update in self.quota.take_fitting_updates(now.monotonic) {
             self.replica.handle_local_update(update, now);
         }
         self.replica.tick(now);
         self.apply_replica_effects(now);
-        self.finish_startup_waits_if_done(now);
-        self.send_due_route_ack_messages(now);
+        self.advance_startup_waits(now);
+        self.send_due_route_acks(now);
     }
 
-    fn start_due_exchanges(&mut self, now: WallAndMonotonicTime) {
+    fn start_due_exchanges(&mut self, now: Moment) {
         let members = self.snapshot().members.size();
         let with =
             self.new_member_sync
@@ -330,7 +330,7 @@ impl ClusterStateMachine {
     }
 
     /// Handles an update from this host's own discovery and health checks.
-    pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, own: WallAndMonotonicTime) {
+    pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, own: Moment) {
         let now = self.advance_cluster_clock(own);
         if let Some(update) = self.quota.apply_limits_to_update(update, now.monotonic) {
             self.replica.handle_local_update(update, now);
@@ -344,7 +344,7 @@ impl ClusterStateMachine {
         &mut self,
         id: &str,
         operation: DrainOperation,
-        own: WallAndMonotonicTime,
+        own: Moment,
     ) -> Option<DrainResult> {
         let now = self.advance_cluster_clock(own);
         let result = self.replica.apply_drain_command(id, operation, now)?;
@@ -360,11 +360,7 @@ impl ClusterStateMachine {
     }
 
     /// Starts or ends the drain of the whole host.
-    pub fn apply_host_drain_command(
-        &mut self,
-        operation: DrainOperation,
-        own: WallAndMonotonicTime,
-    ) {
+    pub fn apply_host_drain_command(&mut self, operation: DrainOperation, own: Moment) {
         let now = self.advance_cluster_clock(own);
         self.replica.apply_host_drain_command(operation, now);
         self.apply_replica_effects(now);
@@ -372,16 +368,14 @@ impl ClusterStateMachine {
 
     /// Starts, renews or ends a hold, which keeps traffic away from the service's new instances
     /// during a deploy.
-    pub(crate) fn apply_traffic_hold_command(
+    pub(crate) fn apply_traffic_hold(
         &mut self,
         service: &str,
         operation: TrafficHoldOperation,
-        own: WallAndMonotonicTime,
+        own: Moment,
     ) -> Result<(), TooManyTrafficHolds> {
         let now = self.advance_cluster_clock(own);
-        let outcome = self
-            .replica
-            .apply_traffic_hold_command(service, operation, now);
+        let outcome = self.replica.apply_traffic_hold(service, operation, now);
         self.apply_replica_effects(now);
         outcome
     }
@@ -394,29 +388,29 @@ impl ClusterStateMachine {
 
     /// Tells the state machine that the first join was attempted, successfully or not. Later calls
     /// have no effect.
-    pub fn mark_first_join_attempted(&mut self, own: WallAndMonotonicTime) {
+    pub fn mark_first_join_attempted(&mut self, own: Moment) {
         if self.replica.has_attempted_first_join() {
             return;
         }
         let now = self.advance_cluster_clock(own);
         self.initial_sync.start_sync_timeout(now.monotonic);
-        self.finish_startup_waits_if_done(now);
+        self.advance_startup_waits(now);
     }
 
     /// Starts the wait for agents that may be restarting together with this one.
-    pub fn start_wait_for_restarting_peers(&mut self, now: WallAndMonotonicTime) {
+    pub fn start_restart_wait(&mut self, now: Moment) {
         self.restarting_peers_wait = Some(RestartingPeersWait::new(now.monotonic));
         self.replica.set_waiting_for_peers(true, now);
     }
 
     /// Whether the wait for restarting peers is still in progress.
-    pub(crate) fn is_waiting_for_restarting_peers(&self) -> bool {
+    pub(crate) fn awaits_restarting_peers(&self) -> bool {
         self.restarting_peers_wait.is_some()
     }
 
     /// Ends the startup waits, for the first join and for restarting peers, if their records have
     /// arrived or they have timed out.
-    fn finish_startup_waits_if_done(&mut self, now: WallAndMonotonicTime) {
+    fn advance_startup_waits(&mut self, now: Moment) {
         if self.fetch.is_some() {
             return;
         }
@@ -441,7 +435,7 @@ impl ClusterStateMachine {
     }
 
     /// Completes the first join once the records of the cluster have arrived.
-    fn finish_join_if_synced(&mut self, now: WallAndMonotonicTime) {
+    fn finish_join_if_synced(&mut self, now: Moment) {
         if self.replica.has_attempted_first_join() {
             return;
         }
@@ -456,7 +450,7 @@ impl ClusterStateMachine {
     }
 
     /// Writes tombstones for all own services.
-    pub fn deregister_all(&mut self, own: WallAndMonotonicTime) {
+    pub fn deregister_all(&mut self, own: Moment) {
         let now = self.advance_cluster_clock(own);
         self.quota = InstanceQuota::default();
         self.replica.deregister_all(now);
@@ -468,15 +462,15 @@ impl ClusterStateMachine {
     }
 
     /// Handles an event from gossip.
-    pub fn handle_gossip_event(&mut self, event: Event, own: WallAndMonotonicTime) {
+    pub fn handle_gossip_event(&mut self, event: Event, own: Moment) {
         let now = self.advance_cluster_clock(own);
         self.dispatch_gossip_event(event, now);
         self.apply_replica_effects(now);
-        self.finish_startup_waits_if_done(now);
-        self.send_due_route_ack_messages(now);
+        self.advance_startup_waits(now);
+        self.send_due_route_acks(now);
     }
 
-    fn dispatch_gossip_event(&mut self, event: Event, now: WallAndMonotonicTime) {
+    fn dispatch_gossip_event(&mut self, event: Event, now: Moment) {
         match event {
             Event::Joined(member) => self.handle_member_joined(&member, now),
             Event::Contested => self.replica.name_conflict_suspected(now),
@@ -497,21 +491,20 @@ impl ClusterStateMachine {
 
     /// Returns a problem for each host that has too many instances or ports.
     pub(crate) fn per_host_limit_problems(&self) -> Vec<Problem> {
-        self.quota
-            .problems(self.replica.hosts_at_instance_or_port_limit())
+        self.quota.problems(self.replica.hosts_at_limit())
     }
 
     /// Carries out the replica's pending effects: writes log lines, updates counters, and queues
     /// the rest as actions.
-    fn apply_replica_effects(&mut self, now: WallAndMonotonicTime) {
+    fn apply_replica_effects(&mut self, now: Moment) {
         self.replica.enforce_per_host_limits(now);
         self.limit_problems
             .replace_problems(self.per_host_limit_problems());
         self.replica.reevaluate_traffic_holds(now);
-        self.replica.reevaluate_kept_last_instances(now);
+        self.replica.reevaluate_kept_as_last(now);
         self.replica.reannounce_on_loopback_change(now);
         self.replica.reevaluate_port_claims(now);
-        self.replica.remove_expired_port_claims(now);
+        self.replica.expire_port_claims(now);
         self.replica.drop_broadcasts_of_burst(now);
         if self.replica.burst.needs_exchange() {
             self.sync_scheduler.request_sync_after_reply(now.monotonic);
@@ -546,13 +539,13 @@ impl ClusterStateMachine {
             };
             self.actions.push(Action::Broadcast {
                 key: broadcast_dedup_key(&record),
-                payload: received.unwrap_or_else(|| json::encode_service(&record).into()),
+                payload: received.unwrap_or_else(|| json::encode_record(&record).into()),
                 priority,
             });
         }
         self.actions
             .extend(effects.changes.into_iter().map(Action::Changed));
-        let mut unconfirmed: BTreeMap<String, Vec<Arc<Service>>> = BTreeMap::new();
+        let mut unconfirmed: BTreeMap<String, Vec<Arc<InstanceRecord>>> = BTreeMap::new();
         for (record, why) in effects.rejected {
             if why == RecordRejection::TooManyInstances {
                 // Do not log this: the exceeded instance limit is already reported as a problem of
@@ -609,7 +602,7 @@ impl ClusterStateMachine {
 
 /// Key of a broadcast: a newer record of the same instance replaces an older one that is still
 /// queued.
-fn broadcast_dedup_key(record: &Service) -> String {
+fn broadcast_dedup_key(record: &InstanceRecord) -> String {
     format!("{}/{}", record.hostname, record.id)
 }
 

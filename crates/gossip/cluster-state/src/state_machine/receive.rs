@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use catalog::{Digest, RecordExpiryPolicy, Service, Status, WallAndMonotonicTime, json};
+use catalog::{Digest, InstanceRecord, Moment, RecordExpiryPolicy, Status, json};
 use tracing::{debug, warn};
 
-use super::{Action, ClusterStateMachine, add_to_counter, members::JOIN_BURST_SYNC_THRESHOLD};
+use super::{Action, ClusterStateMachine, add_to_counter, members::JOIN_BURST_THRESHOLD};
 use crate::{
     attachment_state::GossipAttachmentState,
     route_ack::RecordExpectedInRoutes,
@@ -14,7 +14,7 @@ use crate::{
         anti_entropy,
         catalog_fetch::SeedCatalog,
         message::{MemberTableComparison, Message, MessageHeader},
-        pages::FETCH_FROM_SEED_MEMBERS_MAX,
+        pages::SEED_FETCH_MEMBERS_MAX,
         short_status_message::StatusUpdate,
     },
 };
@@ -22,13 +22,13 @@ use crate::{
 /// Minimum time between two member table exchanges that this host starts because a reply said that
 /// the tables differ. The limit applies across all peers. It is slightly shorter than the interval
 /// between extra state exchanges, so that each of those can still trigger a table exchange.
-const MEMBER_TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
+const TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
 /// The same while many hosts start. The tables then always differ, by the joins that gossip is just
 /// spreading.
-const BURST_TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_secs(8);
+const BURST_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_secs(8);
 
 impl ClusterStateMachine {
-    pub(super) fn handle_gossip_message(&mut self, payload: &Bytes, now: WallAndMonotonicTime) {
+    pub(super) fn handle_gossip_message(&mut self, payload: &Bytes, now: Moment) {
         if payload.is_empty() {
             return;
         }
@@ -36,10 +36,10 @@ impl ClusterStateMachine {
             return self.handle_status_update(payload, now);
         }
         if Message::starts_with_magic_byte(payload) {
-            return self.handle_anti_entropy_message(payload, false, now);
+            return self.handle_anti_entropy(payload, false, now);
         }
         add_to_counter(&self.counters.records_received, 1);
-        match json::decode_service(payload) {
+        match json::decode_record(payload) {
             Ok(record) => {
                 let record = Arc::new(record);
                 self.replica.merge_remote(record.clone(), now);
@@ -57,7 +57,7 @@ impl ClusterStateMachine {
 
     /// Handles a short status update. If this host lacks the record that the update refers to, it
     /// has missed a message, and requests the record from the announcing host.
-    fn handle_status_update(&mut self, payload: &Bytes, now: WallAndMonotonicTime) {
+    fn handle_status_update(&mut self, payload: &Bytes, now: Moment) {
         add_to_counter(&self.counters.records_received, 1);
         let Some(update) = StatusUpdate::decode(payload) else {
             add_to_counter(&self.counters.records_undecodable, 1);
@@ -86,17 +86,12 @@ impl ClusterStateMachine {
         }
     }
 
-    pub(super) fn handle_remote_state(
-        &mut self,
-        state: &Bytes,
-        join: bool,
-        now: WallAndMonotonicTime,
-    ) {
+    pub(super) fn handle_remote_state(&mut self, state: &Bytes, join: bool, now: Moment) {
         if Message::starts_with_magic_byte(state) {
-            return self.handle_anti_entropy_message(state, join, now);
+            return self.handle_anti_entropy(state, join, now);
         }
         let records = match json::decode_state_records(state) {
-            Ok(records) => self.discard_undecodable_records(records, now),
+            Ok(records) => self.discard_undecodable(records, now),
             Err(error) => {
                 self.count_undecodable("state", &error, now);
                 return;
@@ -107,8 +102,7 @@ impl ClusterStateMachine {
         self.new_member_sync.exchange_completed();
         if join {
             // A JSON state carries no clock, so request another exchange to compare clocks.
-            self.sync_scheduler
-                .request_random_member_sync(now.monotonic);
+            self.sync_scheduler.request_random(now.monotonic);
         }
         debug!(records = records.len(), join, "merging a peer's state");
         self.replica.merge_exchanged_records(None, records, now);
@@ -121,7 +115,7 @@ impl ClusterStateMachine {
         &mut self,
         state: &Bytes,
         attachment: GossipAttachmentState,
-        own: WallAndMonotonicTime,
+        own: Moment,
     ) -> bool {
         let mut now = self.advance_cluster_clock(own);
         let mut root = None;
@@ -149,7 +143,7 @@ impl ClusterStateMachine {
         // Compare the sender's digest both with and without this host's records. The sender
         // includes them only while it lists this host as alive.
         let own_roots = [
-            self.snapshot().digest_root_of_other_hosts(),
+            self.snapshot().root_hash_of_others(),
             self.snapshot().digest.root_hash(),
         ];
         let is_same = root.is_none_or(|root| own_roots.contains(&root));
@@ -160,12 +154,7 @@ impl ClusterStateMachine {
     }
 
     /// Handles one message of the anti-entropy protocol from another agent.
-    fn handle_anti_entropy_message(
-        &mut self,
-        bytes: &Bytes,
-        join: bool,
-        now: WallAndMonotonicTime,
-    ) {
+    fn handle_anti_entropy(&mut self, bytes: &Bytes, join: bool, now: Moment) {
         let (head, message) = match Message::decode(bytes) {
             Ok(read) => read,
             Err(error) => {
@@ -198,14 +187,13 @@ impl ClusterStateMachine {
             Message::Same { members } => {
                 add_to_counter(&self.counters.exchanges_same, 1);
                 self.initial_sync.mark_in_sync();
-                self.exchange_member_tables_if_different(from, members, now);
+                self.sync_tables_if_different(from, members, now);
             }
             Message::Digest { members, digest } => {
-                let has_follow_up = self.exchange_member_tables_if_different(from, members, now);
+                let has_follow_up = self.sync_tables_if_different(from, members, now);
                 // All starting agents contact the same few seeds, so in a large cluster a random
                 // member sends the records instead.
-                let spares_seed =
-                    join && self.snapshot().members.size() > FETCH_FROM_SEED_MEMBERS_MAX;
+                let spares_seed = join && self.snapshot().members.size() > SEED_FETCH_MEMBERS_MAX;
                 let is_deferred = has_follow_up || spares_seed || self.fetch.is_some();
                 self.handle_digest(&head, digest, is_deferred, now);
             }
@@ -229,11 +217,8 @@ impl ClusterStateMachine {
                 self.send(from, messages);
             }
             Message::WantHosts(hosts) => {
-                let messages = anti_entropy::respond_to_host_records_request(
-                    self.snapshot(),
-                    hosts,
-                    self.own_clock,
-                );
+                let messages =
+                    anti_entropy::reply_with_host_records(self.snapshot(), hosts, self.own_clock);
                 self.send(from, messages);
             }
             // Ignore records from a non-member, which may belong to a cluster that this host has
@@ -248,9 +233,7 @@ impl ClusterStateMachine {
             // older version.
             Message::Offer { buckets, records } => {
                 let records = self.decode_records(&records, now);
-                let better = self
-                    .replica
-                    .merge_peer_bucket_records(from, &buckets, records, now);
+                let better = self.replica.merge_offer(from, &buckets, records, now);
                 self.send_records(from, &better);
             }
             Message::Records { records } => {
@@ -280,7 +263,7 @@ impl ClusterStateMachine {
 
     /// Cancels scheduled exchanges if `message` is the result of a catalog comparison, which makes
     /// them unnecessary.
-    fn cancel_redundant_syncs(&mut self, message: &Message, now: WallAndMonotonicTime) {
+    fn cancel_redundant_syncs(&mut self, message: &Message, now: Moment) {
         if let Message::Same { members } | Message::Digest { members, .. } = message {
             self.new_member_sync.exchange_completed();
             // `NotCompared` marks the follow-up exchange that transfers the member tables after a
@@ -304,23 +287,22 @@ impl ClusterStateMachine {
         head: &MessageHeader,
         digest: Box<Digest>,
         is_deferred: bool,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) {
         add_to_counter(&self.counters.exchanges_different, 1);
         let ours = self.replica.snapshot();
         let differing = ours.digest.differing_buckets(&digest);
-        let many_differ = differing.len() > anti_entropy::TOLERATED_DIFFERING_BUCKETS_MAX;
+        let many_differ = differing.len() > anti_entropy::DIFFERING_BUCKETS_MAX;
         // Do not retry while some host is at its instance limit. The peer may keep more of that
         // host's records than this host does, and no exchange can remove that difference.
         let is_difference_permanent = self
             .replica
-            .hosts_at_instance_or_port_limit()
+            .hosts_at_limit()
             .any(|(_, load)| load.is_at_instance_limit());
         if many_differ && !is_difference_permanent {
             // Request another exchange with a random member, since this peer may have missed many
             // records too.
-            self.sync_scheduler
-                .request_random_member_sync(now.monotonic);
+            self.sync_scheduler.request_random(now.monotonic);
         }
         debug!(
             peer = head.from,
@@ -346,8 +328,8 @@ impl ClusterStateMachine {
         from: &str,
         number: u64,
         is_routed: Option<bool>,
-        mut records: Vec<Service>,
-        now: WallAndMonotonicTime,
+        mut records: Vec<InstanceRecord>,
+        now: Moment,
     ) {
         // Without `is_routed`, the request is about exactly one record. Drop the request if that
         // record could not be decoded, since an empty list would be confirmed immediately.
@@ -369,15 +351,15 @@ impl ClusterStateMachine {
     /// Starts a full exchange of member tables if a digest-only exchange found that they differ.
     /// The new exchange does not compare the tables again, so that two hosts whose tables cannot
     /// converge do not exchange them forever. Returns whether it has started one.
-    fn exchange_member_tables_if_different(
+    fn sync_tables_if_different(
         &mut self,
         with: &str,
         members: MemberTableComparison,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> bool {
         let interval = match self.replica.burst.is_active(now.monotonic) {
-            true => BURST_TABLE_EXCHANGE_INTERVAL_MIN,
-            false => MEMBER_TABLE_EXCHANGE_INTERVAL_MIN,
+            true => BURST_EXCHANGE_INTERVAL_MIN,
+            false => TABLE_EXCHANGE_INTERVAL_MIN,
         };
         let soon = self
             .last_table_exchange
@@ -385,9 +367,8 @@ impl ClusterStateMachine {
         let differ = members == MemberTableComparison::Differ;
         if members == MemberTableComparison::Same {
             self.joins_since_sync = 0;
-        } else if differ && self.joins_since_sync >= JOIN_BURST_SYNC_THRESHOLD {
-            self.sync_scheduler
-                .request_random_member_sync(now.monotonic);
+        } else if differ && self.joins_since_sync >= JOIN_BURST_THRESHOLD {
+            self.sync_scheduler.request_random(now.monotonic);
         }
         if differ && !soon {
             self.last_table_exchange = Some(now.monotonic);
@@ -399,20 +380,16 @@ impl ClusterStateMachine {
         differ && !soon
     }
 
-    pub(super) fn send_records(&mut self, to: &str, records: &[Arc<Service>]) {
+    pub(super) fn send_records(&mut self, to: &str, records: &[Arc<InstanceRecord>]) {
         let head = MessageHeader::from_snapshot(self.replica.snapshot(), self.own_clock);
         let batches = anti_entropy::encode_record_batches(&head, records);
         self.send(to, batches);
     }
 
     /// Decodes a JSON list of records, skipping malformed ones.
-    pub(super) fn decode_records(
-        &mut self,
-        list: &[u8],
-        now: WallAndMonotonicTime,
-    ) -> Vec<Service> {
+    pub(super) fn decode_records(&mut self, list: &[u8], now: Moment) -> Vec<InstanceRecord> {
         match json::decode_records(list) {
-            Ok(records) => self.discard_undecodable_records(records, now),
+            Ok(records) => self.discard_undecodable(records, now),
             Err(error) => {
                 self.count_undecodable("list of records", &error, now);
                 Vec::new()
@@ -420,11 +397,11 @@ impl ClusterStateMachine {
         }
     }
 
-    fn discard_undecodable_records(
+    fn discard_undecodable(
         &mut self,
-        records: Vec<Result<Service, json::DecodeError>>,
-        now: WallAndMonotonicTime,
-    ) -> Vec<Service> {
+        records: Vec<Result<InstanceRecord, json::DecodeError>>,
+        now: Moment,
+    ) -> Vec<InstanceRecord> {
         add_to_counter(&self.counters.records_received, records.len());
         let mut readable = Vec::with_capacity(records.len());
         for record in records {
@@ -443,12 +420,7 @@ impl ClusterStateMachine {
         }
     }
 
-    fn count_undecodable(
-        &mut self,
-        subject: &str,
-        error: &json::DecodeError,
-        now: WallAndMonotonicTime,
-    ) {
+    fn count_undecodable(&mut self, subject: &str, error: &json::DecodeError, now: Moment) {
         add_to_counter(&self.counters.records_undecodable, 1);
         // Rate-limit by kind of error: malformed data differs each time, and would flood the log.
         let kind = match error {

@@ -3,7 +3,7 @@ use std::sync::atomic::Ordering;
 use catalog::{CatalogState, RecordAuthor, Status};
 use proptest::prelude::*;
 
-use super::{members::JOIN_BURST_SYNC_THRESHOLD, *};
+use super::{members::JOIN_BURST_THRESHOLD, *};
 use crate::{
     route_ack::{RouteAckSubject, RoutingStateToConfirm},
     sync::message::{MemberTableComparison, Message, MessageHeader},
@@ -109,13 +109,13 @@ fn status_update_that_overtakes_its_record_is_applied() {
         1,
     );
     let unchecked = service("other", "s", 99, Status::Unknown);
-    let healthy = Service {
+    let healthy = InstanceRecord {
         status: Status::Alive,
         updated: now(100).wall,
         ..unchecked.clone()
     };
     core.handle_gossip_message(&StatusUpdate::encode(&healthy).unwrap(), now(100));
-    core.handle_gossip_message(&json::encode_service(&unchecked).into(), now(100));
+    core.handle_gossip_message(&json::encode_record(&unchecked).into(), now(100));
     assert_eq!(
         core.replica.record("other", "s").map(|record| &**record),
         Some(&healthy)
@@ -350,7 +350,7 @@ fn impossible_stamps_cause_few_exchanges() {
     let before = same(&lab);
     for _ in 0..600 {
         let record = service("h1", "x", 3_000_000_000, Status::Alive);
-        let message = Bytes::from(json::encode_service(&record));
+        let message = Bytes::from(json::encode_record(&record));
         lab.receive(0, message);
         lab.advance_time(SECOND / 10);
     }
@@ -431,7 +431,7 @@ fn accepted_record_is_relayed_unchanged() {
         1,
     );
     // A later version may add a key.
-    let record = json::encode_service(&service("them", "1", 99, Status::Alive));
+    let record = json::encode_record(&service("them", "1", 99, Status::Alive));
     let record = Bytes::from(record.replacen('{', "{ \"Later\":[1],", 1));
     core.handle_gossip_event(Event::Message(record.clone()), now(100));
     let relayed = core
@@ -468,11 +468,11 @@ fn many_joins_cause_exchanges_until_the_member_tables_agree() {
         let state = Message::Same { members }.encode(&head);
         core.handle_gossip_event(Event::RemoteState { state, join: false }, now(at));
     };
-    for few in 1..JOIN_BURST_SYNC_THRESHOLD {
+    for few in 1..JOIN_BURST_THRESHOLD {
         core.handle_gossip_event(newcomer(few), now(100));
     }
     assert_eq!(caught_up(&mut core, 110), 0);
-    core.handle_gossip_event(newcomer(JOIN_BURST_SYNC_THRESHOLD), now(110));
+    core.handle_gossip_event(newcomer(JOIN_BURST_THRESHOLD), now(110));
     assert_eq!(caught_up(&mut core, 110), 0, "more joins may follow");
     assert_eq!(caught_up(&mut core, 111), 1);
     for at in 112..115 {

@@ -36,8 +36,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use catalog::{
-    BucketSet, Digest, HOST_DIGEST_BYTES, HostDigestComparison, HostDigests, Service, Snapshot,
-    Timestamp, bucket_of, json,
+    BucketSet, Digest, HOST_DIGEST_BYTES, HostDigestComparison, HostDigests, InstanceRecord,
+    Snapshot, Timestamp, bucket_of, json,
 };
 use memberlist::{Member, STREAM_USER_MESSAGE_BYTES_MAX};
 
@@ -49,15 +49,15 @@ use crate::member_meta::{Feature, Kind, MemberMeta};
 
 /// If more digest buckets than this differ between two catalogs, one of the hosts has probably
 /// missed records. A few buckets always differ, because records change all the time.
-pub const TOLERATED_DIFFERING_BUCKETS_MAX: usize = 8;
+pub const DIFFERING_BUCKETS_MAX: usize = 8;
 
 /// Maximum number of hosts in a per-host digest message, so that it takes half the maximum size of
 /// a stream message.
-const HOSTS_PER_DIGEST_MESSAGE_MAX: usize = STREAM_USER_MESSAGE_BYTES_MAX / 2 / HOST_DIGEST_BYTES;
+const HOSTS_PER_DIGEST_MAX: usize = STREAM_USER_MESSAGE_BYTES_MAX / 2 / HOST_DIGEST_BYTES;
 
 /// Size of the encoded records at which a new message is started: half the size limit of a stream
 /// message.
-const RECORD_BATCH_TARGET_BYTES: usize = 512 * 1024;
+const BATCH_TARGET_BYTES: usize = 512 * 1024;
 /// Maximum size of a message without its records.
 const MESSAGE_OVERHEAD_BYTES: usize = 1024;
 /// Maximum number of messages sent in response to one message. Records that do not fit are sent in
@@ -107,7 +107,7 @@ pub fn reply_to_opening_message(ours: &Snapshot, theirs: &Bytes, clock: Timestam
 /// Builds the reply to an opening message that carries only a hash of the sender's member table.
 /// Returns `None` if `theirs` is any other message. `members` is the hash of this host's member
 /// table.
-pub fn reply_to_member_hash_opening(
+pub fn reply_to_member_hash(
     ours: &Snapshot,
     theirs: &Bytes,
     clock: Timestamp,
@@ -149,10 +149,8 @@ fn respond_to_root_hash(
 
 /// Returns the messages for a peer whose digest differs from this host's in `buckets`.
 pub fn respond_to_digest(ours: &Snapshot, buckets: &BucketSet, clock: Timestamp) -> Vec<Bytes> {
-    if buckets.len() <= TOLERATED_DIFFERING_BUCKETS_MAX
-        || ours.hosts.size() > HOSTS_PER_DIGEST_MESSAGE_MAX
-    {
-        return encode_records_of_differing_buckets(ours, buckets, clock);
+    if buckets.len() <= DIFFERING_BUCKETS_MAX || ours.hosts.size() > HOSTS_PER_DIGEST_MAX {
+        return encode_offers(ours, buckets, clock);
     }
     vec![
         Message::HostDigests(ours.host_digests())
@@ -179,11 +177,7 @@ pub fn respond_to_host_digests(
 }
 
 /// Returns the messages for a peer that has requested the records of these hosts.
-pub fn respond_to_host_records_request(
-    ours: &Snapshot,
-    hosts: Vec<u64>,
-    clock: Timestamp,
-) -> Vec<Bytes> {
+pub fn reply_with_host_records(ours: &Snapshot, hosts: Vec<u64>, clock: Timestamp) -> Vec<Bytes> {
     encode_record_batches(
         &MessageHeader::from_snapshot(ours, clock),
         ours.records_of_hosts(hosts),
@@ -191,12 +185,8 @@ pub fn respond_to_host_records_request(
 }
 
 /// Encodes this host's records in the `differing` buckets as [`Message::Offer`] messages.
-fn encode_records_of_differing_buckets(
-    ours: &Snapshot,
-    differing: &BucketSet,
-    clock: Timestamp,
-) -> Vec<Bytes> {
-    let mut by_bucket: BTreeMap<usize, Vec<&Arc<Service>>> = differing
+fn encode_offers(ours: &Snapshot, differing: &BucketSet, clock: Timestamp) -> Vec<Bytes> {
+    let mut by_bucket: BTreeMap<usize, Vec<&Arc<InstanceRecord>>> = differing
         .iter()
         .map(|bucket| (*bucket, Vec::new()))
         .collect();
@@ -236,7 +226,7 @@ fn encode_records_of_differing_buckets(
 /// Splits records into [`Message::Records`] messages of bounded size.
 pub fn encode_record_batches<'a>(
     head: &MessageHeader,
-    records: impl IntoIterator<Item = &'a Arc<Service>>,
+    records: impl IntoIterator<Item = &'a Arc<InstanceRecord>>,
 ) -> Vec<Bytes> {
     let mut messages = Vec::new();
     let mut batch = RecordBatch::default();
@@ -264,7 +254,7 @@ pub fn encode_record_batches<'a>(
 pub fn build_route_ack_request(
     number: u64,
     is_routed: Option<bool>,
-    records: &[Arc<Service>],
+    records: &[Arc<InstanceRecord>],
 ) -> Message {
     let mut batch = RecordBatch::default();
     for record in records {
@@ -286,8 +276,8 @@ struct RecordBatch {
 
 impl RecordBatch {
     /// Appends a record. Returns `false` if it does not fit into the message.
-    fn push(&mut self, record: &Service) -> bool {
-        let record = json::encode_service(record);
+    fn push(&mut self, record: &InstanceRecord) -> bool {
+        let record = json::encode_record(record);
         let fits = self.text.len() + record.len() + MESSAGE_OVERHEAD_BYTES
             <= STREAM_USER_MESSAGE_BYTES_MAX;
         if fits {
@@ -303,7 +293,7 @@ impl RecordBatch {
 
     /// Whether the next record should go into a new message.
     fn is_full(&self) -> bool {
-        self.text.len() >= RECORD_BATCH_TARGET_BYTES
+        self.text.len() >= BATCH_TARGET_BYTES
     }
 
     fn take_json_array(&mut self) -> Bytes {

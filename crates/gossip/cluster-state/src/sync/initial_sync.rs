@@ -7,17 +7,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{BucketSet, Digest, Service, Snapshot, Timestamp, bucket_of};
+use catalog::{BucketSet, Digest, InstanceRecord, Snapshot, Timestamp, bucket_of};
 
 /// How long to wait for the cluster's records after the first join.
 const INITIAL_RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial sync counts as complete once the number of differing digest buckets has fallen to
 /// its initial value divided by this number. An exact match is not required, because the records of
 /// a large cluster change all the time.
-const TOLERATED_BUCKET_DIFFERENCE_DIVISOR: usize = 64;
+const TOLERANCE_DIVISOR: usize = 64;
 /// Maximum number of differing buckets that are searched for records newer than the expected
 /// digest. If more differ, the sync counts as incomplete without a search.
-const DIFFERING_BUCKETS_SEARCHED_MAX: usize = 64;
+const SEARCHED_BUCKETS_MAX: usize = 64;
 
 /// Tracks whether the cluster's records have arrived after the first join.
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ impl InitialSync {
         taken_at: Timestamp,
         missing: &BucketSet,
     ) {
-        let tolerated = missing.len() / TOLERATED_BUCKET_DIFFERENCE_DIVISOR;
+        let tolerated = missing.len() / TOLERANCE_DIVISOR;
         self.expected = Some(InitialSyncTargetDigest {
             digest,
             taken_at,
@@ -74,7 +74,7 @@ impl InitialSync {
     pub fn is_complete<'a>(
         &self,
         ours: &Snapshot,
-        changed: impl IntoIterator<Item = &'a Arc<Service>>,
+        changed: impl IntoIterator<Item = &'a Arc<InstanceRecord>>,
         now: Instant,
     ) -> bool {
         let Some(deadline) = self.deadline else {
@@ -87,7 +87,7 @@ impl InitialSync {
         for record in changed {
             missing.remove(&bucket_of(record));
         }
-        if missing.len() <= expected.tolerated || missing.len() > DIFFERING_BUCKETS_SEARCHED_MAX {
+        if missing.len() <= expected.tolerated || missing.len() > SEARCHED_BUCKETS_MAX {
             return missing.len() <= expected.tolerated;
         }
         // Ignore buckets with a record that is newer than the expected digest: they will never

@@ -12,24 +12,24 @@ use catalog::{
 /// First byte of the messages between agents. Neither JSON nor a Serf message begins with it: Serf
 /// numbers its message types from 0.
 pub(crate) const MAGIC_BYTE: u8 = 0xd1;
-const MESSAGE_KIND_ROOT_HASH: u8 = b'R';
-const MESSAGE_KIND_SAME_RECORDS: u8 = b'S';
-const MESSAGE_KIND_CATALOG_DIGEST: u8 = b'D';
-const MESSAGE_KIND_BUCKET_RECORDS: u8 = b'O';
-const MESSAGE_KIND_RECORDS: u8 = b'A';
-const MESSAGE_KIND_HOST_DIGESTS: u8 = b'H';
-const MESSAGE_KIND_WANT_HOST_RECORDS: u8 = b'W';
-const MESSAGE_KIND_CONFIRM_RECORDS_APPLIED: u8 = b'C';
-const MESSAGE_KIND_ROUTES_CONFIRMED: u8 = b'K';
-const MESSAGE_KIND_CONFIRM_ROUTING: u8 = b'V';
-const MESSAGE_KIND_REACHABILITY_REQUEST: u8 = b'Q';
-const MESSAGE_KIND_REACHABILITY_REPORT: u8 = b'E';
-const MESSAGE_KIND_POLL_CHANGE_FEED: u8 = b'F';
-const MESSAGE_KIND_CHANGE_FEED_UPDATE: u8 = b'N';
-const MESSAGE_KIND_PEER_QUERY: u8 = b'?';
-const MESSAGE_KIND_PEER_QUERY_RESPONSE: u8 = b'!';
-const MESSAGE_KIND_WANT_PAGE: u8 = b'G';
-const MESSAGE_KIND_PAGE: u8 = b'P';
+const KIND_ROOT_HASH: u8 = b'R';
+const KIND_SAME_RECORDS: u8 = b'S';
+const KIND_CATALOG_DIGEST: u8 = b'D';
+const KIND_BUCKET_RECORDS: u8 = b'O';
+const KIND_RECORDS: u8 = b'A';
+const KIND_HOST_DIGESTS: u8 = b'H';
+const KIND_WANT_HOST_RECORDS: u8 = b'W';
+const KIND_CONFIRM_RECORDS_APPLIED: u8 = b'C';
+const KIND_ROUTES_CONFIRMED: u8 = b'K';
+const KIND_CONFIRM_ROUTING: u8 = b'V';
+const KIND_REACHABILITY_REQUEST: u8 = b'Q';
+const KIND_REACHABILITY_REPORT: u8 = b'E';
+const KIND_POLL_CHANGE_FEED: u8 = b'F';
+const KIND_CHANGE_FEED_UPDATE: u8 = b'N';
+const KIND_PEER_QUERY: u8 = b'?';
+const KIND_PEER_QUERY_RESPONSE: u8 = b'!';
+const KIND_WANT_PAGE: u8 = b'G';
+const KIND_PAGE: u8 = b'P';
 
 /// Header of every message: the sender and its clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -221,29 +221,29 @@ impl Message {
                 let members = members.map(u64::to_le_bytes);
                 let members = members.as_slice().as_flattened();
                 (
-                    MESSAGE_KIND_ROOT_HASH,
+                    KIND_ROOT_HASH,
                     [&records.to_le_bytes()[..], members].concat(),
                 )
             }
-            Self::Same { members } => (MESSAGE_KIND_SAME_RECORDS, vec![*members as u8]),
+            Self::Same { members } => (KIND_SAME_RECORDS, vec![*members as u8]),
             Self::Digest { members, digest } => (
-                MESSAGE_KIND_CATALOG_DIGEST,
+                KIND_CATALOG_DIGEST,
                 [&[*members as u8][..], &digest.to_bytes()].concat(),
             ),
             Self::Offer { buckets, records } => (
-                MESSAGE_KIND_BUCKET_RECORDS,
+                KIND_BUCKET_RECORDS,
                 [&encode_buckets(buckets)[..], records].concat(),
             ),
-            Self::Records { records } => (MESSAGE_KIND_RECORDS, records.to_vec()),
-            Self::HostDigests(host_digests) => (MESSAGE_KIND_HOST_DIGESTS, host_digests.to_bytes()),
+            Self::Records { records } => (KIND_RECORDS, records.to_vec()),
+            Self::HostDigests(host_digests) => (KIND_HOST_DIGESTS, host_digests.to_bytes()),
             Self::WantHosts(hosts) => (
-                MESSAGE_KIND_WANT_HOST_RECORDS,
+                KIND_WANT_HOST_RECORDS,
                 hosts.iter().flat_map(|hash| hash.to_le_bytes()).collect(),
             ),
             Self::WantPage(request) => {
                 let numbers = [request.bytes, request.instances_min].map(u64::to_le_bytes);
                 let body = [numbers.as_flattened(), &request.start.to_bytes()].concat();
-                (MESSAGE_KIND_WANT_PAGE, body)
+                (KIND_WANT_PAGE, body)
             }
             Self::Page {
                 is_first,
@@ -254,7 +254,7 @@ impl Message {
                 let flags = [*is_first, next.is_some()].map(u8::from);
                 let next = next.as_ref().map(PageStart::to_bytes).unwrap_or_default();
                 (
-                    MESSAGE_KIND_PAGE,
+                    KIND_PAGE,
                     [&flags[..], &instances.to_le_bytes(), &next, records].concat(),
                 )
             }
@@ -263,21 +263,17 @@ impl Message {
                 is_routed,
                 records,
             } => {
-                let kind = is_routed.map_or(MESSAGE_KIND_CONFIRM_RECORDS_APPLIED, |_| {
-                    MESSAGE_KIND_CONFIRM_ROUTING
-                });
+                let kind = is_routed.map_or(KIND_CONFIRM_RECORDS_APPLIED, |_| KIND_CONFIRM_ROUTING);
                 let flag = is_routed.map(u8::from);
                 (
                     kind,
                     [&number.to_le_bytes(), flag.as_slice(), records].concat(),
                 )
             }
-            Self::Confirmed { number } => {
-                (MESSAGE_KIND_ROUTES_CONFIRMED, number.to_le_bytes().to_vec())
-            }
-            Self::Reach { address } => (MESSAGE_KIND_REACHABILITY_REQUEST, address.to_vec()),
+            Self::Confirmed { number } => (KIND_ROUTES_CONFIRMED, number.to_le_bytes().to_vec()),
+            Self::Reach { address } => (KIND_REACHABILITY_REQUEST, address.to_vec()),
             Self::Follow { position, host_key } => (
-                MESSAGE_KIND_POLL_CHANGE_FEED,
+                KIND_POLL_CHANGE_FEED,
                 [&position.to_bytes()[..], host_key].concat(),
             ),
             Self::FeedUpdate {
@@ -287,15 +283,13 @@ impl Message {
             } => {
                 let flag = [u8::from(*is_whole)];
                 (
-                    MESSAGE_KIND_CHANGE_FEED_UPDATE,
+                    KIND_CHANGE_FEED_UPDATE,
                     [&position.to_bytes()[..], &flag, records].concat(),
                 )
             }
-            Self::ReachReport { report } => (MESSAGE_KIND_REACHABILITY_REPORT, report.to_vec()),
-            Self::Query { query: question } => (MESSAGE_KIND_PEER_QUERY, question.to_vec()),
-            Self::QueryResponse { response: answer } => {
-                (MESSAGE_KIND_PEER_QUERY_RESPONSE, answer.to_vec())
-            }
+            Self::ReachReport { report } => (KIND_REACHABILITY_REPORT, report.to_vec()),
+            Self::Query { query: question } => (KIND_PEER_QUERY, question.to_vec()),
+            Self::QueryResponse { response: answer } => (KIND_PEER_QUERY_RESPONSE, answer.to_vec()),
         };
         let mut out = vec![MAGIC_BYTE, kind];
         head.write(&mut out);
@@ -320,7 +314,7 @@ impl Message {
 
     fn decode_body(kind: u8, body: Bytes) -> Option<Self> {
         Some(match kind {
-            MESSAGE_KIND_ROOT_HASH => {
+            KIND_ROOT_HASH => {
                 let (records, rest) = read_u64(&body)?;
                 let members = match rest {
                     [] => None,
@@ -328,30 +322,30 @@ impl Message {
                 };
                 Self::Root { records, members }
             }
-            MESSAGE_KIND_SAME_RECORDS => match read_table_comparison(&body)? {
+            KIND_SAME_RECORDS => match read_table_comparison(&body)? {
                 (members, []) => Self::Same { members },
                 _ => return None,
             },
-            MESSAGE_KIND_CATALOG_DIGEST => {
+            KIND_CATALOG_DIGEST => {
                 let (members, rest) = read_table_comparison(&body)?;
                 let digest = Box::new(Digest::from_bytes(rest)?);
                 Self::Digest { members, digest }
             }
-            MESSAGE_KIND_BUCKET_RECORDS => Self::Offer {
+            KIND_BUCKET_RECORDS => Self::Offer {
                 buckets: decode_buckets(body.get(..BUCKET_BITMAP_BYTES)?)?,
                 records: body.slice(BUCKET_BITMAP_BYTES..),
             },
-            MESSAGE_KIND_RECORDS => Self::Records { records: body },
-            MESSAGE_KIND_HOST_DIGESTS => Self::HostDigests(HostDigests::from_bytes(&body)?),
-            MESSAGE_KIND_WANT_HOST_RECORDS => {
+            KIND_RECORDS => Self::Records { records: body },
+            KIND_HOST_DIGESTS => Self::HostDigests(HostDigests::from_bytes(&body)?),
+            KIND_WANT_HOST_RECORDS => {
                 Self::WantHosts(body.chunks(8).map(read_exact_u64).collect::<Option<_>>()?)
             }
-            MESSAGE_KIND_WANT_PAGE => Self::WantPage(PageRequest::read(&body)?),
-            MESSAGE_KIND_PAGE => Self::decode_page(&body)?,
-            MESSAGE_KIND_CONFIRM_RECORDS_APPLIED | MESSAGE_KIND_CONFIRM_ROUTING => {
+            KIND_WANT_PAGE => Self::WantPage(PageRequest::read(&body)?),
+            KIND_PAGE => Self::decode_page(&body)?,
+            KIND_CONFIRM_RECORDS_APPLIED | KIND_CONFIRM_ROUTING => {
                 let (number, rest) = read_u64(&body)?;
                 let (is_routed, records) = match rest {
-                    records if kind == MESSAGE_KIND_CONFIRM_RECORDS_APPLIED => (None, records),
+                    records if kind == KIND_CONFIRM_RECORDS_APPLIED => (None, records),
                     [flag @ (0 | 1), records @ ..] => (Some(*flag == 1), records),
                     _ => return None,
                 };
@@ -361,16 +355,16 @@ impl Message {
                     records: body.slice_ref(records),
                 }
             }
-            MESSAGE_KIND_ROUTES_CONFIRMED => Self::Confirmed {
+            KIND_ROUTES_CONFIRMED => Self::Confirmed {
                 number: read_exact_u64(&body)?,
             },
-            MESSAGE_KIND_REACHABILITY_REQUEST => Self::Reach { address: body },
-            MESSAGE_KIND_POLL_CHANGE_FEED => {
+            KIND_REACHABILITY_REQUEST => Self::Reach { address: body },
+            KIND_POLL_CHANGE_FEED => {
                 let (position, host_key) = ChangeFeedPosition::read(&body)?;
                 let host_key = body.slice_ref(host_key);
                 Self::Follow { position, host_key }
             }
-            MESSAGE_KIND_CHANGE_FEED_UPDATE => match ChangeFeedPosition::read(&body)? {
+            KIND_CHANGE_FEED_UPDATE => match ChangeFeedPosition::read(&body)? {
                 (position, [flag @ (0 | 1), records @ ..]) => Self::FeedUpdate {
                     position,
                     is_full_catalog: *flag == 1,
@@ -378,9 +372,9 @@ impl Message {
                 },
                 _ => return None,
             },
-            MESSAGE_KIND_REACHABILITY_REPORT => Self::ReachReport { report: body },
-            MESSAGE_KIND_PEER_QUERY => Self::Query { query: body },
-            MESSAGE_KIND_PEER_QUERY_RESPONSE => Self::QueryResponse { response: body },
+            KIND_REACHABILITY_REPORT => Self::ReachReport { report: body },
+            KIND_PEER_QUERY => Self::Query { query: body },
+            KIND_PEER_QUERY_RESPONSE => Self::QueryResponse { response: body },
             _ => return None,
         })
     }
@@ -440,7 +434,7 @@ impl PageStart {
 impl ChangeFeedPosition {
     /// Returns the position in `request`, if it is a [`Message::Follow`].
     pub(crate) fn from_request(request: &Bytes) -> Option<Self> {
-        if request.get(1) != Some(&MESSAGE_KIND_POLL_CHANGE_FEED) {
+        if request.get(1) != Some(&KIND_POLL_CHANGE_FEED) {
             return None;
         }
         match Message::decode(request).ok()? {
@@ -479,7 +473,7 @@ impl MessageHeader {
     }
 
     fn write(&self, out: &mut Vec<u8>) {
-        write_length_prefixed_name(out, &self.from);
+        write_name(out, &self.from);
         let micros = self.clock.as_unix_nanos().div_euclid(1000);
         // Ten thousand years in microseconds take less than half of the `i64` range.
         let micros = i64::try_from(micros).unwrap_or(i64::MAX);
@@ -487,7 +481,7 @@ impl MessageHeader {
     }
 
     fn read(bytes: &Bytes) -> Option<(Self, Bytes)> {
-        let (from, rest) = read_length_prefixed_name(bytes)?;
+        let (from, rest) = read_name(bytes)?;
         let (micros, _) = rest.split_first_chunk::<8>()?;
         let clock = Timestamp::from_unix_nanos(i128::from(i64::from_le_bytes(*micros)) * 1000);
         // Round down to whole microseconds again. An out-of-range clock was clamped to the maximum
@@ -498,14 +492,14 @@ impl MessageHeader {
     }
 }
 
-fn write_length_prefixed_name(out: &mut Vec<u8>, name: &str) {
+fn write_name(out: &mut Vec<u8>, name: &str) {
     // Names in gossip have at most 255 bytes.
     let name = &name.as_bytes()[..name.len().min(255)];
     out.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
     out.extend_from_slice(name);
 }
 
-fn read_length_prefixed_name(bytes: &Bytes) -> Option<(String, Bytes)> {
+fn read_name(bytes: &Bytes) -> Option<(String, Bytes)> {
     let length = usize::from(*bytes.first()?);
     let name = bytes.get(1..1 + length)?;
     let name = std::str::from_utf8(name).ok()?.to_owned();

@@ -33,7 +33,7 @@ const SYNC_DELAY_JITTER_MAX: Duration = Duration::from_millis(600);
 /// Minimum time between exchanges, regardless of the number of joins.
 const SYNC_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Approximate number of members that contact a single new member.
-const SYNCING_PEERS_PER_NEW_MEMBER: usize = 3;
+const PEERS_PER_NEW_MEMBER: usize = 3;
 
 /// Schedules a state exchange with one of the newly joined members.
 #[derive(Debug)]
@@ -85,7 +85,7 @@ impl NewMemberSyncScheduler {
     }
 
     /// Returns the address of a new member to exchange states with, if an exchange is due. This
-    /// host skips it at random, so that only about [`SYNCING_PEERS_PER_NEW_MEMBER`] of the
+    /// host skips it at random, so that only about [`PEERS_PER_NEW_MEMBER`] of the
     /// cluster's `members` contact each new one.
     pub fn take_due_sync_address(
         &mut self,
@@ -97,7 +97,7 @@ impl NewMemberSyncScheduler {
         let new_members: Vec<SocketAddr> = std::mem::take(&mut self.new_members)
             .into_values()
             .collect();
-        if rng.random_range(0..members.max(1)) >= SYNCING_PEERS_PER_NEW_MEMBER * new_members.len() {
+        if rng.random_range(0..members.max(1)) >= PEERS_PER_NEW_MEMBER * new_members.len() {
             return None;
         }
         self.last = Some(now);
@@ -190,7 +190,7 @@ mod tests {
             let (_, with) = fixture.next().expect("an exchange is due");
             exchanges += usize::from(with.is_some());
         }
-        let expected = 1..=3 * SYNCING_PEERS_PER_NEW_MEMBER;
+        let expected = 1..=3 * PEERS_PER_NEW_MEMBER;
         assert!(expected.contains(&exchanges), "{exchanges} of 200");
     }
 

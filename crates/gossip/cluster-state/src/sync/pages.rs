@@ -21,7 +21,7 @@ use super::message::{Message, MessageHeader, PageStart};
 
 /// In a cluster with more members than this, a joining agent gets the catalog from a member other
 /// than its seed: all starting agents contact the same few seeds.
-pub const FETCH_FROM_SEED_MEMBERS_MAX: usize = 64;
+pub const SEED_FETCH_MEMBERS_MAX: usize = 64;
 /// Size of the first pages, which arrive soon even on a slow link.
 pub const PAGE_BYTES_MIN: u64 = 512 * 1024;
 /// Size of the pages on a fast link. Each needs a connection, and a firewall may limit their rate.
@@ -49,7 +49,7 @@ pub fn hello_message(ours: &Snapshot) -> Bytes {
 /// Returns the first page, if `theirs` is a hello that asks for pages.
 pub fn reply_to_hello(ours: &Snapshot, theirs: &[u8], clock: Timestamp) -> Option<Bytes> {
     theirs.ends_with(HELLO_END.as_bytes()).then(|| {
-        let bytes = match ours.members.size() > FETCH_FROM_SEED_MEMBERS_MAX {
+        let bytes = match ours.members.size() > SEED_FETCH_MEMBERS_MAX {
             true => SHORT_PAGE_BYTES,
             false => PAGE_BYTES_MIN,
         };
@@ -70,7 +70,7 @@ pub fn reply_to_page_request(
         return None;
     };
     // Count tombstones too, since instances may have gone after the seed counted them.
-    let known: usize = ours.hosts.values().map(|host| host.services().len()).sum();
+    let known: usize = ours.hosts.values().map(|host| host.instances().len()).sum();
     let (records, next) = match has_joined && known as u64 >= request.instances_min {
         true => fill_page(ours, &request.start, request.bytes.min(PAGE_BYTES_MAX)),
         false => (Vec::new(), Some(request.start)),
@@ -88,7 +88,7 @@ fn fill_page(ours: &Snapshot, start: &PageStart, bytes: u64) -> (Vec<String>, Op
     while filled < bytes
         && let Some(record) = records.next()
     {
-        let encoded = json::encode_service(record);
+        let encoded = json::encode_record(record);
         filled += encoded.len() as u64;
         page.push(encoded);
     }

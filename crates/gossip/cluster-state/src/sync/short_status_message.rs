@@ -18,15 +18,15 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use catalog::{Service, Status, Timestamp, content_hash};
+use catalog::{InstanceRecord, Status, Timestamp, content_hash};
 
 use super::message::MAGIC_BYTE;
 
-const MESSAGE_KIND_STATUS_UPDATE: u8 = b'U';
+const KIND_STATUS_UPDATE: u8 = b'U';
 const FIXED_HEADER_BYTES: usize = 16;
 /// Maximum number of updates buffered until their records arrive. Beyond that, the oldest is
 /// dropped.
-const BUFFERED_STATUS_UPDATES_MAX: usize = 64;
+const BUFFERED_UPDATES_MAX: usize = 64;
 
 /// Compact message that changes only the status and timestamp of a record that the receiver already
 /// has.
@@ -50,14 +50,14 @@ pub struct BufferedStatusUpdates(VecDeque<StatusUpdate>);
 impl BufferedStatusUpdates {
     /// Keeps an update until its record arrives.
     pub fn buffer_update(&mut self, update: StatusUpdate) {
-        if self.0.len() == BUFFERED_STATUS_UPDATES_MAX {
+        if self.0.len() == BUFFERED_UPDATES_MAX {
             self.0.pop_front();
         }
         self.0.push_back(update);
     }
 
     /// Applies the newest buffered update for this record, if there is one, and returns the result.
-    pub fn apply_newest_to(&self, record: &Service) -> Option<Service> {
+    pub fn apply_newest_to(&self, record: &InstanceRecord) -> Option<InstanceRecord> {
         let is_newer = |update: &&StatusUpdate| {
             update.hostname == record.hostname
                 && update.id == record.id
@@ -75,16 +75,16 @@ impl BufferedStatusUpdates {
 impl StatusUpdate {
     /// Whether `bytes` begin like a status update.
     pub fn is_status_update(bytes: &[u8]) -> bool {
-        bytes.starts_with(&[MAGIC_BYTE, MESSAGE_KIND_STATUS_UPDATE])
+        bytes.starts_with(&[MAGIC_BYTE, KIND_STATUS_UPDATE])
     }
 
     /// Encodes the status and the timestamp of this record. Returns `None` if the timestamp or the
     /// name of the host does not fit.
-    pub fn encode(record: &Service) -> Option<Bytes> {
+    pub fn encode(record: &InstanceRecord) -> Option<Bytes> {
         let updated = i64::try_from(record.updated.as_unix_nanos()).ok()?;
         let host = record.hostname.as_bytes();
         let mut out = Vec::with_capacity(FIXED_HEADER_BYTES + host.len() + record.id.len());
-        out.extend([MAGIC_BYTE, MESSAGE_KIND_STATUS_UPDATE]);
+        out.extend([MAGIC_BYTE, KIND_STATUS_UPDATE]);
         out.extend(updated.to_le_bytes());
         out.push(record.status.to_wire_number());
         out.extend(short_content_hash(record).to_le_bytes());
@@ -96,7 +96,7 @@ impl StatusUpdate {
 
     /// Decodes an update. Returns `None` if it is truncated, or if a name is empty or not UTF-8.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let rest = bytes.strip_prefix(&[MAGIC_BYTE, MESSAGE_KIND_STATUS_UPDATE])?;
+        let rest = bytes.strip_prefix(&[MAGIC_BYTE, KIND_STATUS_UPDATE])?;
         let (updated, rest) = rest.split_first_chunk()?;
         let (&status, rest) = rest.split_first()?;
         let (content, rest) = rest.split_first_chunk()?;
@@ -117,8 +117,8 @@ impl StatusUpdate {
 
     /// Returns `stored` with this update's status and timestamp. Returns `None` if the other fields
     /// of `stored` do not match the hash in the update.
-    pub fn applied_to(&self, stored: &Service) -> Option<Service> {
-        (short_content_hash(stored) == self.content).then(|| Service {
+    pub fn applied_to(&self, stored: &InstanceRecord) -> Option<InstanceRecord> {
+        (short_content_hash(stored) == self.content).then(|| InstanceRecord {
             status: self.status,
             updated: self.updated,
             ..stored.clone()
@@ -126,7 +126,7 @@ impl StatusUpdate {
     }
 }
 
-fn short_content_hash(record: &Service) -> u32 {
+fn short_content_hash(record: &InstanceRecord) -> u32 {
     // Keep the low 32 bits.
     content_hash(record) as u32
 }
@@ -145,7 +145,7 @@ mod tests {
         assert!(StatusUpdate::is_status_update(&bytes));
         let update = StatusUpdate::decode(&bytes).expect("valid update");
         assert_eq!(update.applied_to(&stored), Some(news));
-        let other = Service {
+        let other = InstanceRecord {
             image: "web:2".into(),
             ..stored
         };

@@ -26,12 +26,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(6);
 const REPLY_TIME_MAX: Duration = Duration::from_secs(10);
 /// Minimum time between two exchanges with one specific member. Exchanges with a randomly chosen
 /// member are exempt.
-const SAME_MEMBER_SYNC_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const SAME_MEMBER_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// Maximum number of random members to try until one responds. After that, this host relies on the
 /// periodic state exchange.
-const RANDOM_MEMBER_SYNC_ATTEMPTS_MAX: u8 = 5;
+const RANDOM_ATTEMPTS_MAX: u8 = 5;
 /// Maximum number of members that are queued for an extra state exchange.
-const MEMBERS_QUEUED_FOR_SYNC_MAX: usize = 64;
+const QUEUED_MEMBERS_MAX: usize = 64;
 
 /// Schedules and rate-limits extra state exchanges, with specific or random members.
 #[derive(Debug, Default)]
@@ -57,11 +57,11 @@ impl SyncScheduler {
     /// Queues a state exchange with the member `name`, which has records that this host lacks.
     /// Returns `false` if the member is already queued, or the queue is full.
     pub fn queue_sync_with(&mut self, name: &str, now: Instant) -> bool {
-        if self.queue.contains_key(name) || self.queue.len() >= MEMBERS_QUEUED_FOR_SYNC_MAX {
+        if self.queue.contains_key(name) || self.queue.len() >= QUEUED_MEMBERS_MAX {
             return false;
         }
         let recently_asked = self.recently_asked.get(name);
-        let soonest = recently_asked.map_or(now, |at| now.max(*at + SAME_MEMBER_SYNC_INTERVAL_MIN));
+        let soonest = recently_asked.map_or(now, |at| now.max(*at + SAME_MEMBER_INTERVAL_MIN));
         self.queue.insert(name.to_owned(), soonest);
         true
     }
@@ -69,7 +69,7 @@ impl SyncScheduler {
     /// Remembers a host that has records this host lacks, and queues an exchange with it once it
     /// becomes a member.
     pub fn queue_sync_once_joined(&mut self, name: &str) {
-        if self.awaiting_join.len() < MEMBERS_QUEUED_FOR_SYNC_MAX {
+        if self.awaiting_join.len() < QUEUED_MEMBERS_MAX {
             self.awaiting_join.insert(name.to_owned());
         }
     }
@@ -82,7 +82,7 @@ impl SyncScheduler {
     }
 
     /// Requests one exchange with a random member.
-    pub fn request_random_member_sync(&mut self, now: Instant) {
+    pub fn request_random(&mut self, now: Instant) {
         if self.attempts_left == 0 {
             self.attempts_left = 1;
             self.next_attempt = Some(now);
@@ -92,12 +92,12 @@ impl SyncScheduler {
     /// Requests one exchange with a random member, after the reply to the previous exchange.
     pub fn request_sync_after_reply(&mut self, now: Instant) {
         let at = self.unanswered_since.map_or(now, |since| since + PAUSE_MAX);
-        self.request_random_member_sync(at.max(now));
+        self.request_random(at.max(now));
     }
 
     /// Requests exchanges with random members until one responds.
-    pub fn request_sync_until_answered(&mut self, now: Instant) {
-        self.attempts_left = RANDOM_MEMBER_SYNC_ATTEMPTS_MAX;
+    pub fn request_until_answered(&mut self, now: Instant) {
+        self.attempts_left = RANDOM_ATTEMPTS_MAX;
         self.next_attempt.get_or_insert(now);
     }
 
@@ -140,7 +140,7 @@ impl SyncScheduler {
             let name = name.clone();
             self.queue.remove(&name);
             self.recently_asked
-                .retain(|_, at| now < *at + SAME_MEMBER_SYNC_INTERVAL_MIN);
+                .retain(|_, at| now < *at + SAME_MEMBER_INTERVAL_MIN);
             self.recently_asked.insert(name.clone(), now);
             Some(name)
         };
@@ -185,7 +185,7 @@ mod tests {
         assert!(sync_scheduler.take_due_sync_target(start).is_some());
         // The member may have received the missing records since.
         sync_scheduler.queue_sync_with("a", start + SECOND);
-        let again = start + SAME_MEMBER_SYNC_INTERVAL_MIN;
+        let again = start + SAME_MEMBER_INTERVAL_MIN;
         assert_eq!(sync_scheduler.next_deadline(), Some(again));
         assert_eq!(
             sync_scheduler.take_due_sync_target(again),
@@ -215,7 +215,7 @@ mod tests {
         for answered in [false, true] {
             let mut now = Instant::now();
             let mut sync_scheduler = SyncScheduler::default();
-            sync_scheduler.request_sync_until_answered(now);
+            sync_scheduler.request_until_answered(now);
             assert_eq!(
                 sync_scheduler.take_due_sync_target(now),
                 Some(None),
@@ -266,7 +266,7 @@ mod tests {
         sync_scheduler.member_left("a");
         assert_eq!(sync_scheduler.next_deadline(), None);
         assert_eq!(sync_scheduler.take_due_sync_target(now), None);
-        sync_scheduler.request_random_member_sync(now);
+        sync_scheduler.request_random(now);
         assert_eq!(sync_scheduler.take_due_sync_target(now), Some(None));
         assert_eq!(sync_scheduler.next_deadline(), None);
     }

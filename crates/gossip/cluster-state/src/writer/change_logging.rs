@@ -16,7 +16,7 @@ const LOG_LINES_PER_WINDOW_MAX: usize = 20;
 /// ended.
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of instances that are remembered as not ready.
-const TRACKED_UNREADY_INSTANCES_MAX: usize = 4096;
+const UNREADY_INSTANCES_MAX: usize = 4096;
 
 /// Rate-limits the log lines for catalog changes.
 #[derive(Debug, Default)]
@@ -39,32 +39,32 @@ impl ChangeLogger {
                 // alarming. The instance's own host warns if the failure persists.
                 LogLine::Change(change)
                     if change.previous == Status::Unknown
-                        && change.service.status == Status::Unhealthy =>
+                        && change.record.status == Status::Unhealthy =>
                 {
-                    let service = &change.service;
-                    if self.unready.len() == TRACKED_UNREADY_INSTANCES_MAX {
+                    let record = &change.record;
+                    if self.unready.len() == UNREADY_INSTANCES_MAX {
                         self.unready.clear();
                     }
-                    self.unready.insert(service.id.clone());
+                    self.unready.insert(record.id.clone());
                     info!(
-                        service = service.name,
-                        instance = service.id,
-                        host = service.hostname,
+                        service = record.name,
+                        instance = record.id,
+                        host = record.hostname,
                         "service is not ready yet"
                     );
                 }
                 LogLine::Change(change) => {
-                    let service = &change.service;
-                    let was_unready = self.unready.remove(&service.id);
+                    let record = &change.record;
+                    let was_unready = self.unready.remove(&record.id);
                     let is_known = !was_unready
-                        && ![Status::Unknown, service.status].contains(&change.previous);
+                        && ![Status::Unknown, record.status].contains(&change.previous);
                     let moved = change.address_changes.first();
                     info!(
-                        service = service.name,
-                        instance = service.id,
-                        host = service.hostname,
+                        service = record.name,
+                        instance = record.id,
+                        host = record.hostname,
                         from = is_known.then(|| display(change.previous)),
-                        to = %service.status,
+                        to = %record.status,
                         old_address = moved.map(|moved| display(&moved.from)),
                         new_address = moved.map(|moved| display(&moved.to)),
                         "service changed"
@@ -113,14 +113,14 @@ impl ChangeLogger {
         // result.
         for change in changes
             .iter()
-            .filter(|change| change.service.status != Status::Unknown)
+            .filter(|change| change.record.status != Status::Unknown)
         {
             self.began.get_or_insert(now);
             if self.logged < LOG_LINES_PER_WINDOW_MAX {
                 self.logged += 1;
                 lines.push(LogLine::Change(change));
             } else {
-                *self.suppressed.entry(change.service.status).or_default() += 1;
+                *self.suppressed.entry(change.record.status).or_default() += 1;
             }
         }
         lines
@@ -139,9 +139,9 @@ mod tests {
     use crate::test_cluster;
 
     fn changes(count: usize, status: Status) -> Vec<CatalogInstanceChange> {
-        let service = test_cluster::service("node-a", "a", 1, status);
+        let record = test_cluster::service("node-a", "a", 1, status);
         let change = CatalogInstanceChange {
-            service: service.into(),
+            record: record.into(),
             previous: Status::Unknown,
             address_changes: Vec::new(),
             time: catalog::Timestamp::EPOCH,

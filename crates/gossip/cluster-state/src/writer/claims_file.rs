@@ -10,7 +10,7 @@ use catalog::ServicePortClaim;
 use routes::LocalPortClaimState;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
+    files::state_file::{RecoveryPolicy, StateDirectory, StateFile},
     task::changed_or_shutdown,
 };
 use tokio::{sync::watch, time::sleep};
@@ -23,14 +23,14 @@ const PORT_CLAIMS_FILE: StateFile = StateFile {
     bytes_max: 16 << 20,
     // A stale file is worse than none: it could make a service wait for a service port that is
     // already routed to it.
-    kind: StaleOrCorruptFilePolicy::MustBeFresh,
+    recovery: RecoveryPolicy::MustBeFresh,
     consequence_if_lost: "only the cluster remembers which services own their ports",
 };
 
 /// After writing the file, wait this long per entry before writing it again. There is one entry for
 /// each service port that a local service uses. This keeps CPU use low during a burst of changes,
 /// however large the file is. With a hundred entries, the wait is 10 ms.
-const WRITE_DELAY_PER_PORT_CLAIM: Duration = Duration::from_micros(100);
+const WRITE_DELAY_PER_CLAIM: Duration = Duration::from_micros(100);
 
 /// For each service port of each local service, whether the service holds the port or waits for it,
 /// as stored for the next agent.
@@ -68,7 +68,7 @@ pub async fn persist_changes(
 ) {
     while changed_or_shutdown(&mut claims_rx, &shutdown).await {
         let local_claims = claims_rx.borrow_and_update().clone();
-        let delay = WRITE_DELAY_PER_PORT_CLAIM.mul_f64(local_claims.len() as f64);
+        let delay = WRITE_DELAY_PER_CLAIM.mul_f64(local_claims.len() as f64);
         directory
             .save_json(PORT_CLAIMS_FILE, &to_file_format(local_claims))
             .await;
@@ -126,7 +126,7 @@ mod tests {
             shutdown.clone(),
         ));
         // The paused clock stands still during a write.
-        let step = WRITE_DELAY_PER_PORT_CLAIM * 600;
+        let step = WRITE_DELAY_PER_CLAIM * 600;
         for (count, stored) in [(1000, 1000), (1001, 1001), (1002, 1001)] {
             claims_tx.send_replace(claims(count));
             sleep(step).await;

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use catalog::{CatalogInstanceChange, DepartedHost, LocalHost, WallAndMonotonicTime};
+use catalog::{CatalogInstanceChange, DepartedHost, LocalHost, Moment};
 use routes::{RouteDeriver, RoutingView};
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -26,7 +26,7 @@ use crate::{
     replica::{DrainResult, TooManyTrafficHolds, TrafficHoldOperation},
     route_ack::{AppliedRoutes, RouteAckResult, RouteAckSubject, RoutingStateToConfirm},
     state_machine::{
-        Action, ClusterStateMachine, MemberJoinOrDeparture,
+        Action, ClusterStateMachine, MemberChange,
         step_timings::{StepTiming, WriterTimings},
     },
 };
@@ -161,14 +161,14 @@ pub struct WriterReceivers {
 
 /// The channels on which the catalog writer publishes views, changes and state to store.
 #[derive(Debug)]
-pub struct CatalogWriterOutputChannels {
+pub struct WriterOutputs {
     /// The catalog with its routes, for all readers.
     pub view_tx: watch::Sender<Arc<RoutingView>>,
     /// Journal of instance changes. Each is added after the view that contains it has been
     /// published.
     pub changes: SharedJournal<CatalogInstanceChange>,
     /// Members that have joined or are gone.
-    pub members: SharedJournal<MemberJoinOrDeparture>,
+    pub members: SharedJournal<MemberChange>,
     /// The drains to store for the next agent.
     pub stored_drains_tx: watch::Sender<StoredDrains>,
     /// The port claim states to store for the next agent.
@@ -179,10 +179,10 @@ pub struct CatalogWriterOutputChannels {
 /// views.
 #[derive(Debug)]
 pub struct CatalogWriter {
-    core: ClusterStateMachine,
+    machine: ClusterStateMachine,
     gossip: memberlist::Handle,
     suspend_detector: Arc<SuspendDetector>,
-    outputs: CatalogWriterOutputChannels,
+    outputs: WriterOutputs,
     deriver: RouteDeriver,
     gate: ReadinessGate,
     /// Callers waiting for the result of a route confirmation query, by query ID.
@@ -195,21 +195,21 @@ pub struct CatalogWriter {
     hold_txs: Vec<oneshot::Sender<Result<(), TooManyTrafficHolds>>>,
     /// Changes that are not in a published snapshot yet.
     unpublished: Vec<CatalogInstanceChange>,
-    log: ChangeLogger,
+    logger: ChangeLogger,
 }
 
 impl CatalogWriter {
     /// Creates a writer that drives the state machine `core` and sends its messages through
     /// `gossip`. The writer records each input in `suspend_detector`.
     pub fn new(
-        core: ClusterStateMachine,
+        machine: ClusterStateMachine,
         gossip: memberlist::Handle,
         suspend_detector: Arc<SuspendDetector>,
         deriver: RouteDeriver,
-        outputs: CatalogWriterOutputChannels,
+        outputs: WriterOutputs,
     ) -> Self {
         Self {
-            core,
+            machine,
             gossip,
             suspend_detector,
             outputs,
@@ -219,7 +219,7 @@ impl CatalogWriter {
             host_drain_txs: Vec::new(),
             hold_txs: Vec::new(),
             unpublished: Vec::new(),
-            log: ChangeLogger::default(),
+            logger: ChangeLogger::default(),
         }
     }
 
@@ -244,8 +244,8 @@ impl CatalogWriter {
 
     fn next_deadline(&self) -> Option<Instant> {
         let deadlines = [
-            self.core.next_deadline(),
-            self.log.deadline(),
+            self.machine.next_deadline(),
+            self.logger.deadline(),
             self.gate.deadline(),
             self.deriver.next_ramp_up_step_at(),
         ];
@@ -258,7 +258,7 @@ impl CatalogWriter {
     ///   agent restarted.
     /// - `Fetched`, because the events announce the members whose records were fetched.
     fn handle_input_in_order(&mut self, input: WriterInput, inputs: &mut WriterReceivers) {
-        self.core
+        self.machine
             .set_loopback_ports(&inputs.host_rx.borrow(), now());
         if let WriterInput::WriterCommand(WriterCommand::Joined | WriterCommand::Fetched(..)) =
             input
@@ -274,23 +274,22 @@ impl CatalogWriter {
 
     fn dispatch_input(&mut self, input: WriterInput) {
         let now = now();
-        let suspension = self
-            .suspend_detector
-            .mark_active_and_get_suspended_time(now.monotonic);
-        self.core.set_total_suspended_time(suspension);
+        let suspension = self.suspend_detector.update_suspended_time(now.monotonic);
+        self.machine.set_total_suspended_time(suspension);
         let timing = timing_counter_for(&input);
         match input {
-            WriterInput::Local(update) => self.core.handle_local_update(update, now),
-            WriterInput::Gossip(event) => self.core.handle_gossip_event(event, now),
+            WriterInput::Local(update) => self.machine.handle_local_update(update, now),
+            WriterInput::Gossip(event) => self.machine.handle_gossip_event(event, now),
             WriterInput::Drain(request) => self.handle_drain_request(request, now),
             WriterInput::HostDrain(request) => {
-                self.core.apply_host_drain_command(request.operation, now);
+                self.machine
+                    .apply_host_drain_command(request.operation, now);
                 self.host_drain_txs.push(request.reply_tx);
             }
-            WriterInput::Hold(request) => self.handle_traffic_hold_request(request, now),
+            WriterInput::Hold(request) => self.handle_traffic_hold(request, now),
             WriterInput::Routing(request) => {
                 let records = request.instances.iter();
-                let replica = self.core.replica();
+                let replica = self.machine.replica();
                 let records = records.filter_map(|(host, id)| replica.record(host, id).cloned());
                 let subject = RouteAckSubject::Routing(RoutingStateToConfirm {
                     records: records.collect(),
@@ -298,12 +297,12 @@ impl CatalogWriter {
                 });
                 self.start_route_ack_query(subject, request.timeout, request.applied_tx, now);
             }
-            WriterInput::Routed(routed) => self.core.set_applied_routes(routed, now),
+            WriterInput::Routed(routed) => self.machine.set_applied_routes(routed, now),
             WriterInput::WriterCommand(WriterCommand::Joined) => {
-                self.core.mark_first_join_attempted(now);
+                self.machine.mark_first_join_attempted(now);
             }
             WriterInput::WriterCommand(WriterCommand::DeregisterAll(done_tx)) => {
-                self.core.deregister_all(now);
+                self.machine.deregister_all(now);
                 // Pass the tombstones to gossip before replying, because the agent leaves the
                 // cluster as soon as it has the reply.
                 self.execute_actions();
@@ -317,26 +316,27 @@ impl CatalogWriter {
                 let _ = reply_tx.send(());
             }
             WriterInput::WriterCommand(WriterCommand::MergeDeparted(hosts)) => {
-                self.core.merge_departed_hosts(hosts, now);
+                self.machine.merge_departed_hosts(hosts, now);
             }
             WriterInput::WriterCommand(WriterCommand::EndGracePeriod(name)) => {
-                self.core.end_dead_host_grace_period(&name);
+                self.machine.end_grace_period(&name);
             }
             WriterInput::WriterCommand(WriterCommand::ClusterChanged) => {
-                self.core.handle_move_to_other_cluster();
+                self.machine.handle_cluster_change();
             }
             WriterInput::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {
                 // The task that fetched the state may be gone, if the host has rejoined gossip
                 // meanwhile.
-                let _ = is_same_tx.send(self.core.merge_fetched_state(&state, attachment, now));
+                let _ = is_same_tx.send(self.machine.merge_fetched_state(&state, attachment, now));
             }
             WriterInput::Tick => {
-                self.core.extend_watches(net::is_deploying, now.monotonic);
-                self.core.tick(now);
+                self.machine
+                    .extend_watches(net::is_deploying, now.monotonic);
+                self.machine.tick(now);
             }
         }
         if let Some(timing) = timing {
-            timing(&self.core.counters().timings).add(now.monotonic.elapsed());
+            timing(&self.machine.counters().timings).add(now.monotonic.elapsed());
         }
         self.execute_actions();
     }
@@ -347,27 +347,27 @@ impl CatalogWriter {
         subject: RouteAckSubject,
         within: Duration,
         applied_tx: oneshot::Sender<RouteAckResult>,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) {
         let abandoned = self.ack_result_txs.extract_if(.., |_, tx| tx.is_closed());
         for (number, _) in abandoned {
-            self.core.cancel_route_ack_query(number);
+            self.machine.cancel_route_ack_query(number);
         }
         let is_detached = self.gossip.is_detached();
         let number = self
-            .core
+            .machine
             .start_route_ack_query(subject, within, is_detached, now);
         self.ack_result_txs.insert(number, applied_tx);
     }
 
-    fn handle_drain_request(&mut self, request: DrainRequest, now: WallAndMonotonicTime) {
+    fn handle_drain_request(&mut self, request: DrainRequest, now: Moment) {
         let DrainRequest {
             id,
             operation: order,
             wait,
             reply_tx,
         } = request;
-        let Some(done) = self.core.apply_drain_command(&id, order, now) else {
+        let Some(done) = self.machine.apply_drain_command(&id, order, now) else {
             // The receiver is gone if the client has disconnected.
             let _ = reply_tx.send(DrainOutcome::UnknownInstance);
             return;
@@ -392,14 +392,10 @@ impl CatalogWriter {
         let _ = reply_tx.send(outcome);
     }
 
-    fn handle_traffic_hold_request(
-        &mut self,
-        request: TrafficHoldRequest,
-        now: WallAndMonotonicTime,
-    ) {
-        let outcome =
-            self.core
-                .apply_traffic_hold_command(&request.service, request.operation, now);
+    fn handle_traffic_hold(&mut self, request: TrafficHoldRequest, now: Moment) {
+        let outcome = self
+            .machine
+            .apply_traffic_hold(&request.service, request.operation, now);
         if outcome.is_ok() {
             self.hold_txs.push(request.reply_tx);
         } else {
@@ -411,7 +407,7 @@ impl CatalogWriter {
     fn execute_actions(&mut self) {
         let started = Instant::now();
         let mut sends = false;
-        for action in self.core.take_actions() {
+        for action in self.machine.take_actions() {
             sends |= matches!(action, Action::Broadcast { .. } | Action::Send { .. });
             match action {
                 Action::Broadcast {
@@ -450,7 +446,7 @@ impl CatalogWriter {
                 Action::StoreDrains(drains) => self.outputs.stored_drains_tx.send_modify(|kept| {
                     kept.revision += 1;
                     kept.drains = drains;
-                    kept.host = self.core.replica().host_drain();
+                    kept.host = self.machine.replica().host_drain();
                 }),
                 Action::AckQueryDone {
                     query_id: number,
@@ -464,13 +460,13 @@ impl CatalogWriter {
             }
         }
         if sends {
-            let timings = &self.core.counters().timings;
+            let timings = &self.machine.counters().timings;
             timings.send.add(started.elapsed());
         }
     }
 
-    fn queue_port_claims_for_storage(&mut self) {
-        let changed = self.core.take_changed_port_claims();
+    fn persist_port_claims(&mut self) {
+        let changed = self.machine.take_changed_port_claims();
         self.outputs.claims_tx.send_if_modified(|stored| {
             let is_modified = !changed.is_empty();
             for (claim, local_state) in changed {
@@ -485,38 +481,34 @@ impl CatalogWriter {
 
     /// Derives the routes, and publishes them with the catalog if readers would see a difference.
     fn publish_routing_view(&mut self, inputs: &WriterReceivers) {
-        self.queue_port_claims_for_storage();
+        self.persist_port_claims();
         let host = inputs.host_rx.borrow().clone();
-        self.core.set_local_host_state(&host);
-        let catalog = self.core.snapshot();
-        let replica = self.core.replica();
+        self.machine.set_local_host_state(&host);
+        let catalog = self.machine.snapshot();
+        let replica = self.machine.replica();
         let mut pending = replica.pending_startup_steps();
         if replica.has_attempted_first_join() && !self.gate.is_open {
-            pending.extend(readiness::pending_homes_sync_condition(&host, catalog));
+            pending.extend(readiness::homes_sync_condition(&host, catalog));
             // Report the wait for Docker's list of published ports only if nothing else is pending.
             // If a discovery source is pending too, its name is more informative.
             if host.awaits_published_ports && pending.is_empty() {
-                pending.push(readiness::AWAITING_PUBLISHED_PORTS_CONDITION);
+                pending.push(readiness::AWAITING_PUBLISHED_PORTS);
             }
         }
         let progress = StartupProgress {
             pending,
-            joined: replica.has_attempted_first_join()
-                && !self.core.is_waiting_for_restarting_peers(),
-            has_unknown_status: !self.gate.is_open && replica.any_instance_status_unknown(),
+            joined: replica.has_attempted_first_join() && !self.machine.awaits_restarting_peers(),
+            has_unknown_status: !self.gate.is_open && replica.any_status_unknown(),
         };
         // Read whether startup is over before the call below can end it, so that the instances
         // found at startup are not logged as changes.
         let is_started = self.gate.is_open;
-        let pending = self
-            .gate
-            .open_if_ready_and_list_pending(&progress, Instant::now());
+        let pending = self.gate.open_or_list_pending(&progress, Instant::now());
         let is_routing = self.gate.is_open;
         // Routes from an incomplete catalog would lack instances, so no routes are derived until
         // the agent's startup has completed or timed out.
         let routes = if is_routing {
-            self.deriver
-                .derive_routes_and_report_problems(catalog, &host)
+            self.deriver.derive(catalog, &host)
         } else {
             Arc::default()
         };
@@ -537,7 +529,7 @@ impl CatalogWriter {
             is_newer
         });
         if is_started {
-            self.log.log_changes(&self.unpublished, Instant::now());
+            self.logger.log_changes(&self.unpublished, Instant::now());
         }
         // Publish the changes after the view, so that a subscriber who receives a change finds it
         // in the current view.
@@ -618,8 +610,8 @@ fn timing_counter_for(input: &WriterInput) -> Option<fn(&WriterTimings) -> &Step
 }
 
 /// Reads the wall clock and the monotonic clock.
-pub fn now() -> WallAndMonotonicTime {
-    WallAndMonotonicTime {
+pub fn now() -> Moment {
+    Moment {
         wall: SystemTime::now().into(),
         monotonic: Instant::now(),
     }

@@ -14,7 +14,7 @@ use std::{
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::state_machine::PAUSE_BEFORE_FULL_RESYNC_MIN;
+use crate::state_machine::RESYNC_PAUSE_MIN;
 
 /// The clock that includes time spent suspended.
 #[cfg(target_os = "linux")]
@@ -46,7 +46,7 @@ impl SuspendDetector {
 
     /// Records that the writer handles an input, which it does at least once a minute. Returns the
     /// total time that the machine has been suspended since the start.
-    pub fn mark_active_and_get_suspended_time(&self, now: Instant) -> Duration {
+    pub fn update_suspended_time(&self, now: Instant) -> Duration {
         let boot = time_since_boot();
         self.last_activity_secs
             .store(boot.as_secs(), Ordering::Relaxed);
@@ -70,7 +70,7 @@ impl Default for SuspendDetector {
 }
 
 fn exceeds_suspend_limit(seen: Duration, now: Duration) -> bool {
-    now.saturating_sub(seen) >= PAUSE_BEFORE_FULL_RESYNC_MIN
+    now.saturating_sub(seen) >= RESYNC_PAUSE_MIN
 }
 
 /// Time since the boot of this host.
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn running_machine_has_no_suspended_time() {
         let awake = SuspendDetector::new();
-        assert!(awake.mark_active_and_get_suspended_time(Instant::now()) < Duration::from_secs(1));
+        assert!(awake.update_suspended_time(Instant::now()) < Duration::from_secs(1));
         assert!(!awake.was_suspended_too_long());
     }
 
@@ -100,13 +100,9 @@ mod tests {
             monotonic: now,
             last_activity_secs: AtomicU64::new(0),
         };
-        let missed = awake.mark_active_and_get_suspended_time(now);
+        let missed = awake.update_suspended_time(now);
         assert!(missed >= before && missed <= time_since_boot());
-        assert!(
-            awake
-                .mark_active_and_get_suspended_time(now + missed * 2)
-                .is_zero()
-        );
+        assert!(awake.update_suspended_time(now + missed * 2).is_zero());
     }
 
     #[test]
@@ -115,11 +111,8 @@ mod tests {
         let second = Duration::from_secs(1);
         assert!(!exceeds_suspend_limit(
             seen,
-            seen + PAUSE_BEFORE_FULL_RESYNC_MIN - second
+            seen + RESYNC_PAUSE_MIN - second
         ));
-        assert!(exceeds_suspend_limit(
-            seen,
-            seen + PAUSE_BEFORE_FULL_RESYNC_MIN
-        ));
+        assert!(exceeds_suspend_limit(seen, seen + RESYNC_PAUSE_MIN));
     }
 }

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Maximum number of members that are contacted at a time.
-const CONCURRENT_KEY_EXCHANGES_MAX: usize = 32;
+const CONCURRENT_EXCHANGES_MAX: usize = 32;
 
 impl KeyStore {
     /// Exchanges gossip keys and rosters (the known hosts, invitations, expulsions and guests) with
@@ -42,7 +42,7 @@ impl KeyStore {
             (member, outcome)
         });
         exchanges
-            .buffer_unordered(CONCURRENT_KEY_EXCHANGES_MAX)
+            .buffer_unordered(CONCURRENT_EXCHANGES_MAX)
             .collect()
             .await
     }

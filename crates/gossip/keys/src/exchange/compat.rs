@@ -63,7 +63,7 @@ pub(crate) fn lacks_host_key(member: &Member) -> bool {
 
 /// Returns the serialised key document, or `None` while an expelled host still has a valid gossip
 /// key and could decrypt the message that carries it.
-fn key_document_if_safe_to_send(trust: &TrustState) -> Option<String> {
+fn sendable_key_document(trust: &TrustState) -> Option<String> {
     (!trust.has_compromised_key()).then(|| trust.document.encode().to_string())
 }
 
@@ -90,10 +90,9 @@ pub(crate) async fn exchange_key_documents_at(
     store: &Arc<KeyStore>,
     address: SocketAddr,
 ) -> Result<KeyExchangeOutcome, ExchangeError> {
-    let (Some(gossip), Some(gossip_keys)) = (
-        store.gossip(),
-        key_document_if_safe_to_send(&store.trust_state()),
-    ) else {
+    let (Some(gossip), Some(gossip_keys)) =
+        (store.gossip(), sendable_key_document(&store.trust_state()))
+    else {
         return Err(key_query_unsupported_error());
     };
     let query = KeyDocumentQuery { gossip_keys };
@@ -108,7 +107,7 @@ pub(crate) async fn exchange_key_documents_at(
         .and_then(KeyDocument::decode)
     {
         store
-            .update_on_blocking_thread(move |trust| adopt_newer_keys(trust, theirs))
+            .modify_and_save_async(move |trust| adopt_newer_keys(trust, theirs))
             .await;
     }
     Ok(KeyExchangeOutcome::Synced(PeerKeyStatus {
@@ -140,11 +139,11 @@ fn respond_to_key_query(store: &KeyStore, query: &KeyDocumentQuery) -> Option<Ke
     }
     // Adopt the sender's keys before responding: the agent that coordinates a key change takes the
     // response as confirmation that this host has them.
-    store.modify_and_save_trust_state(|trust| adopt_newer_keys(trust, theirs));
+    store.modify_and_save(|trust| adopt_newer_keys(trust, theirs));
     Some(KeyDocumentResponse {
         survives_restart: store.keys_survive_restart(),
         absent: tokio::runtime::Handle::current().block_on(store.lost_member_names()),
-        gossip_keys: Some(key_document_if_safe_to_send(&store.trust_state())?),
+        gossip_keys: Some(sendable_key_document(&store.trust_state())?),
         own_keys: None,
     })
 }

@@ -53,7 +53,7 @@ const CONNECT_BACK_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Wire form of the key document and the roster.
 #[derive(Serialize, Deserialize)]
-struct KeysAndRosterMessage {
+struct TrustMessage {
     document: String,
     roster: Roster,
 }
@@ -62,9 +62,9 @@ struct KeysAndRosterMessage {
 #[derive(Serialize, Deserialize)]
 struct KeyExchangeResponse {
     #[serde(rename = "share")]
-    share: KeysAndRosterMessage,
+    trust: TrustMessage,
     #[serde(rename = "holding")]
-    holding: PeerKeyStatus,
+    status: PeerKeyStatus,
 }
 
 /// The status of an agent, which it reports along with its gossip keys in a key exchange.
@@ -75,7 +75,7 @@ pub(crate) struct PeerKeyStatus {
     /// Names of the members that the agent considers offline; see [`KeyStore::lost_member_names`].
     pub(crate) absent: BTreeSet<String>,
     /// Names of the hosts that members cannot connect to, but that have fetched the current key
-    /// from this agent themselves; see [`KeyStore::hosts_that_fetched_current_key`].
+    /// from this agent themselves; see [`KeyStore::current_key_fetchers`].
     #[serde(default)]
     pub(crate) supplied: BTreeSet<String>,
     /// For a client that asks to join: why the server could not connect back to its address.
@@ -167,7 +167,7 @@ pub(crate) enum RosterSyncScope {
     WithHostList,
 }
 
-impl KeysAndRosterMessage {
+impl TrustMessage {
     /// Builds the message with this agent's keys and roster for a peer. Fails if the peer is not
     /// trusted. `expulsions` is the hash of the expulsions that the peer knows, from its hello
     /// message. If both sides know the same expulsions, the roster's host list is omitted.
@@ -204,12 +204,12 @@ async fn with_timeout<T, E: From<io::Error>>(
 /// The client's last step: sends its keys and roster, if any, and returns the server's.
 async fn exchange_keys_and_roster(
     connection: &mut PeerConnection,
-    share: Option<KeysAndRosterMessage>,
+    trust_message: Option<TrustMessage>,
 ) -> Result<(TrustState, PeerKeyStatus), ExchangeError> {
-    connection.send(&share).await?;
+    connection.send(&trust_message).await?;
     let response: Result<KeyExchangeResponse, TrustRejection> = connection.receive().await?;
     let response = response.map_err(ExchangeError::Refused)?;
-    Ok((response.share.decode()?, response.holding))
+    Ok((response.trust.decode()?, response.status))
 }
 
 impl KeyStore {
@@ -252,21 +252,19 @@ impl KeyStore {
             .map_err(untrusted)?;
         // Record this host's expulsion as soon as one peer reports it. Peers that still accept this
         // host have just not heard of the expulsion yet.
-        if let Some(TrustRejection::Expelled(command)) = theirs.refusal.clone() {
+        if let Some(TrustRejection::Expelled(command)) = theirs.rejection.clone() {
             let own = self.identity().clone();
-            self.update_on_blocking_thread(move |trust| {
+            self.modify_and_save_async(move |trust| {
                 trust.record_own_expulsion(own.fingerprint, &own.name, command);
             })
             .await;
         }
-        if let Some(rejection) = theirs.refusal {
+        if let Some(rejection) = theirs.rejection {
             return Err(ExchangeError::Refused(rejection));
         }
         let greeted = peer.clone();
         let greet = move |trust: &mut TrustState| trust.enrol_if_trusted(&greeted, now());
-        self.update_on_blocking_thread(greet)
-            .await
-            .map_err(untrusted)?;
+        self.modify_and_save_async(greet).await.map_err(untrusted)?;
         if let Some(encryption) = theirs.own_keys {
             return Ok(KeyExchangeOutcome::ManualKeys(compare_manual_keys(
                 &self.key_document(),
@@ -274,13 +272,12 @@ impl KeyStore {
                 encryption,
             )));
         }
-        let share = KeysAndRosterMessage::for_peer(&self.trust_state(), &peer, theirs.expulsions)
+        let trust_message = TrustMessage::for_peer(&self.trust_state(), &peer, theirs.expulsions)
             .map_err(untrusted)?;
-        let (their_trust, status) = exchange_keys_and_roster(&mut connection, Some(share)).await?;
+        let (their_trust, status) =
+            exchange_keys_and_roster(&mut connection, Some(trust_message)).await?;
         let learn = move |trust: &mut TrustState| trust.merge_from_peer(&peer, their_trust, now());
-        self.update_on_blocking_thread(learn)
-            .await
-            .map_err(untrusted)?;
+        self.modify_and_save_async(learn).await.map_err(untrusted)?;
         Ok(KeyExchangeOutcome::Synced(status))
     }
 
@@ -289,27 +286,27 @@ impl KeyStore {
     pub(crate) async fn redeem_invitation(
         self: &Arc<Self>,
         address: SocketAddr,
-        invited: &InvitationCredentials,
+        credentials: &InvitationCredentials,
     ) -> Result<PeerKeyStatus, ExchangeError> {
         with_timeout(KEY_EXCHANGE_TIMEOUT, async {
             let mut connection = self.dial(address).await?;
-            if connection.peer != invited.inviter {
+            if connection.peer != credentials.inviter {
                 return Err(ExchangeError::OtherHost);
             }
             let hello = Hello {
                 passes: Vec::new(),
                 expulsions: None,
-                invitation: Some(invited.secret.clone()),
+                invitation: Some(credentials.secret.clone()),
                 ..self.hello()
             };
             connection.send(&hello).await?;
             let (theirs, peer) = connection.receive_hello().await?;
-            if let Some(rejection) = theirs.refusal {
+            if let Some(rejection) = theirs.rejection {
                 return Err(ExchangeError::Refused(rejection));
             }
             let (granted, status) = exchange_keys_and_roster(&mut connection, None).await?;
             let is_new = self
-                .update_on_blocking_thread(move |trust| trust.adopt_from_inviter(granted))
+                .modify_and_save_async(move |trust| trust.adopt_from_inviter(granted))
                 .await;
             if is_new && self.trial_join.is_none() {
                 info!(inviter = peer.name, "the invitation has admitted this host");
@@ -338,7 +335,7 @@ impl KeyStore {
         let (trust, own) = (self.trust_state(), self.identity());
         Hello {
             expulsions: Some(trust.roster.expulsions_digest()),
-            is_detached: self.is_unreachable_for_some_peers(),
+            is_detached: self.is_unreachable_for_some(),
             candidate: self.trial_join.as_ref().map(|candidacy| candidacy.address),
             ..own.hello(trust.key_proofs(own.fingerprint))
         }
@@ -353,15 +350,15 @@ impl KeyStore {
     ) -> io::Result<()> {
         let received = self.enrol_client(&theirs, peer).await;
         let mut hello = self.hello();
-        hello.refusal = received.clone().err();
+        hello.rejection = received.clone().err();
         connection.send(&hello).await?;
         let peer = received.map_err(io::Error::other)?;
-        if let Some(share) = connection.receive::<Option<KeysAndRosterMessage>>().await? {
-            let (their_trust, peer) = (share.decode()?, peer.clone());
+        if let Some(trust_message) = connection.receive::<Option<TrustMessage>>().await? {
+            let (their_trust, peer) = (trust_message.decode()?, peer.clone());
             // Ignore a rejection here. The client is authorised again below, and that result is
             // sent to it.
             let _ = self
-                .update_on_blocking_thread(move |trust| {
+                .modify_and_save_async(move |trust| {
                     trust.merge_from_peer(&peer, their_trust, now())
                 })
                 .await;
@@ -372,20 +369,20 @@ impl KeyStore {
         let status = PeerKeyStatus {
             survives_restart: run_blocking_work(move || store.keys_survive_restart()).await,
             absent: self.lost_member_names().await,
-            supplied: self.hosts_that_fetched_current_key(),
+            supplied: self.current_key_fetchers(),
             cannot_connect: self
-                .connect_back_to_joining_host(theirs.candidate)
+                .connect_back(theirs.candidate)
                 .await
                 .err()
                 .map(|error| error.to_string()),
         };
         let trust = self.trust_state();
-        let share = KeysAndRosterMessage::for_peer(&trust, &peer, theirs.expulsions);
-        let is_supplied = theirs.is_detached && share.is_ok();
+        let trust_message = TrustMessage::for_peer(&trust, &peer, theirs.expulsions);
+        let is_supplied = theirs.is_detached && trust_message.is_ok();
         connection
-            .send(&share.map(|share| KeyExchangeResponse {
-                share,
-                holding: status,
+            .send(&trust_message.map(|trust_message| KeyExchangeResponse {
+                trust: trust_message,
+                status: status,
             }))
             .await?;
         if is_supplied {
@@ -396,7 +393,7 @@ impl KeyStore {
 
     /// Tests whether a host that asks to join is reachable, by connecting back to its address
     /// `candidate`. The joining host cannot test this by itself.
-    async fn connect_back_to_joining_host(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
+    async fn connect_back(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
         if let Some((gossip, address)) = self.gossip().zip(candidate) {
             with_timeout(
                 CONNECT_BACK_TIMEOUT,
@@ -427,7 +424,7 @@ impl KeyStore {
         let conflicting_member =
             same_name_member.filter(|member| hello.candidate.is_some_and(|own| own != member.addr));
         let (own, invitation) = (self.identity().fingerprint, hello.invitation.clone());
-        self.update_on_blocking_thread(move |trust| {
+        self.modify_and_save_async(move |trust| {
             if let Some(conflicting_member) = conflicting_member {
                 // Another member already has the client's name. Authorise the client before saying
                 // so, so that an untrusted host learns no member's address. Use a copy of the

@@ -43,10 +43,10 @@ impl GossipKeyFetcher for SeedKeyFetcher {
                     renewal => return renewal,
                 }
             }
-            let Some(invited) = self.0.unredeemed_invitation() else {
+            let Some(credentials) = self.0.unredeemed_invitation() else {
                 return KeyRenewalOutcome::Unchanged(reasons);
             };
-            match self.redeem_invitation(invited, &seeds).await {
+            match self.redeem_invitation(credentials, &seeds).await {
                 Ok(()) => KeyRenewalOutcome::Renewed,
                 // This host already has keys, so an unreachable inviter is not the reason why the
                 // join fails. Report the seeds' own errors instead.
@@ -79,7 +79,7 @@ pub(crate) fn seed_error(kind: SeedErrorKind, reason: impl ToString) -> SeedErro
 impl SeedKeyFetcher {
     async fn redeem_invitation(
         &self,
-        invited: InvitationCredentials,
+        credentials: InvitationCredentials,
         seeds: &[SocketAddr],
     ) -> Result<(), RedeemError> {
         let store = self.0.clone();
@@ -90,7 +90,9 @@ impl SeedKeyFetcher {
                 reason,
             )));
         }
-        redeem_at_any_seed(&self.0, &invited, seeds).await.map(drop)
+        redeem_at_any_seed(&self.0, &credentials, seeds)
+            .await
+            .map(drop)
     }
 
     async fn fetch_current_keys(&self, seeds: &[SocketAddr]) -> KeyRenewalOutcome {
@@ -138,16 +140,16 @@ impl SeedKeyFetcher {
 /// Presents an invitation to its inviter, which may be at any of the `seeds`.
 pub(crate) async fn redeem_at_any_seed(
     store: &Arc<KeyStore>,
-    invited: &InvitationCredentials,
+    credentials: &InvitationCredentials,
     seeds: &[SocketAddr],
 ) -> Result<PeerKeyStatus, RedeemError> {
-    let attempt = async |seed| (seed, store.redeem_invitation(seed, invited).await);
+    let attempt = async |seed| (seed, store.redeem_invitation(seed, credentials).await);
     // Only the inviter's response matters, so do not wait for unresponsive seeds.
     let mut attempts = FuturesUnordered::from_iter(seeds.iter().copied().map(attempt));
     let mut unanswered = None;
     while let Some((seed, outcome)) = attempts.next().await {
         match outcome {
-            Ok(holding) => return Ok(holding),
+            Ok(key_status) => return Ok(key_status),
             Err(ExchangeError::Refused(rejection)) => {
                 return Err(RedeemError::Refused(seed_error_from_rejection(rejection)));
             }
@@ -155,7 +157,7 @@ pub(crate) async fn redeem_at_any_seed(
             Err(error) => unanswered = Some((seed, error)),
         }
     }
-    let inviter = invited.inviter.to_short_hex();
+    let inviter = credentials.inviter.to_short_hex();
     Err(RedeemError::Unanswered(match unanswered {
         Some((seed, error)) => seed_error(
             if error.is_timeout() {

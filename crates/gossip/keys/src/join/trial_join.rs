@@ -73,7 +73,7 @@ impl JoinLineTester {
     ///
     /// # Errors
     /// The most informative error and the seed that it concerns; `None` if there are no seeds.
-    pub async fn request_admission_from_seeds(
+    pub async fn ask_seeds_to_admit(
         &self,
         seeds: &[SocketAddr],
     ) -> Result<TrialJoinSuccess, Option<(SocketAddr, SeedError)>> {
@@ -84,12 +84,12 @@ impl JoinLineTester {
                 Err(found) => error = found,
             }
         }
-        let Some(invited) = self.store.unredeemed_invitation() else {
+        let Some(credentials) = self.store.unredeemed_invitation() else {
             return Err(error);
         };
-        match redeem_at_any_seed(&self.store, &invited, seeds).await {
-            Ok(holding) => Ok(TrialJoinSuccess {
-                cannot_connect: holding.cannot_connect,
+        match redeem_at_any_seed(&self.store, &credentials, seeds).await {
+            Ok(key_status) => Ok(TrialJoinSuccess {
+                cannot_connect: key_status.cannot_connect,
             }),
             // Attribute the error to the inviter, which an invitation lists as its first seed.
             Err(RedeemError::Refused(error) | RedeemError::Unanswered(error)) => {
@@ -129,8 +129,8 @@ impl JoinLineTester {
             .exchange_keys_with(seed, ExpectedPeerName::Any, RosterSyncScope::Updates)
             .await
         {
-            Ok(KeyExchangeOutcome::Synced(holding)) => Ok(TrialJoinSuccess {
-                cannot_connect: holding.cannot_connect,
+            Ok(KeyExchangeOutcome::Synced(key_status)) => Ok(TrialJoinSuccess {
+                cannot_connect: key_status.cannot_connect,
             }),
             Err(ExchangeError::Untrusted(TrustRejection::Expelled(_))) => Err(seed_error(
                 SeedErrorKind::SeedExpelled,

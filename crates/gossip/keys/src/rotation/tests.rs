@@ -91,7 +91,7 @@ impl Agent {
         if let Some(other) = others.first() {
             agent
                 .store
-                .modify_and_save_trust_state(|trust| trust.document = other.store.key_document());
+                .modify_and_save(|trust| trust.document = other.store.key_document());
         }
         join(&agent.gossip, others).await;
         agent
@@ -275,7 +275,7 @@ async fn host_with_own_keys_blocks_each_step(has_host_key: bool) {
     a.expect(Finish, true, &[]).await;
 
     a.expect(Open, false, &problem(IsPrivate)).await;
-    own.replace_keys_and_verify_flags(keys([new, old]), false, false)
+    own.replace_encryption(keys([new, old]), false, false)
         .unwrap();
     a.expect(Finish, false, &problem(SendsPlainText)).await;
     a.expect(Open, true, &[]).await;
@@ -310,7 +310,7 @@ async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
         (names(&["a", "b"]), names(&[]))
     );
     let document = a.store.key_document();
-    assert!(!document.has_unfinished_key_change() && *document.primary() != token(1).key);
+    assert!(!document.has_unfinished_change() && *document.primary() != token(1).key);
     assert_eq!(b.store.key_document(), document);
     a.until_members_are(2).await;
     b.until_members_are(2).await;
@@ -440,6 +440,9 @@ async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
     );
 
     let second = Agent::with("second", &line, true).await;
-    let refusal = redeem(&second, &a).await;
-    assert_eq!(refusal, "the invitation is used up: it has admitted first");
+    let rejection = redeem(&second, &a).await;
+    assert_eq!(
+        rejection,
+        "the invitation is used up: it has admitted first"
+    );
 }

@@ -17,9 +17,9 @@ use crate::{random_bytes, store::state_files};
 /// Name of the state directory's subdirectory in which CLI commands create their proof files.
 const COMMAND_PROOF_DIR_NAME: &str = "key-changes";
 /// Number of random bytes in the name of a proof file.
-const COMMAND_PROOF_NAME_RANDOM_BYTES: usize = 16;
+const NAME_RANDOM_BYTES: usize = 16;
 /// Maximum length of a proof file's content.
-const COMMAND_PROOF_FILE_BYTES_MAX: u64 = 64 << 10;
+const PROOF_BYTES_MAX: u64 = 64 << 10;
 
 /// Proof that a process may change an agent's keys. It is a randomly named file in the agent's
 /// state directory. It can be used once, and only until this value is dropped.
@@ -37,12 +37,12 @@ impl KeyCommandProof {
     /// If the caller cannot write to the state directory, or the system has no random numbers.
     /// `NotFound` if the agent does not accept proofs.
     pub fn create(directory: &Path, content: &[u8]) -> io::Result<Self> {
-        let text = HEXLOWER.encode(&random_bytes::<COMMAND_PROOF_NAME_RANDOM_BYTES>()?);
+        let text = HEXLOWER.encode(&random_bytes::<NAME_RANDOM_BYTES>()?);
         let proofs = directory.join(COMMAND_PROOF_DIR_NAME);
         // If the state directory was repaired after the agent started, the proof directory is
         // missing. Create it with the agent as its owner, so that the agent can remove the proof.
         if let Ok(keys) = fs::metadata(directory.join(state_files::GOSSIP_KEYS_FILE_NAME))
-            && create_command_proof_directory(directory)
+            && create_proof_dir(directory)
         {
             lchown(&proofs, Some(keys.uid()), None)?;
         }
@@ -74,7 +74,7 @@ impl Drop for KeyCommandProof {
 }
 
 /// Creates the directory for proof files. Returns `false` if it exists or cannot be created.
-pub(crate) fn create_command_proof_directory(state: &Path) -> bool {
+pub(crate) fn create_proof_dir(state: &Path) -> bool {
     DirBuilder::new()
         .mode(0o700)
         .create(state.join(COMMAND_PROOF_DIR_NAME))
@@ -83,8 +83,8 @@ pub(crate) fn create_command_proof_directory(state: &Path) -> bool {
 
 /// Prepares the directory for [`KeyCommandProof`] files at agent startup, and removes the files
 /// that killed commands have left there. Blocks.
-pub fn create_or_clear_command_proof_dir(state: &Path) {
-    create_command_proof_directory(state);
+pub fn prepare_proof_dir(state: &Path) {
+    create_proof_dir(state);
     let proofs = fs::read_dir(state.join(COMMAND_PROOF_DIR_NAME));
     for proof in proofs.into_iter().flatten().flatten() {
         // Ignore the error: the command that created the proof may have just removed it.
@@ -105,18 +105,16 @@ pub fn lock_key_commands(state: &Path) -> io::Result<File> {
 
 /// Deletes the proof file whose name is the token `text`, and returns its content; `None` if there
 /// is no such file. Blocks.
-pub fn read_and_delete_command_proof(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
+pub fn take_command_proof(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
     // The text becomes part of a path, so accept only hexadecimal digits of the expected length.
     let bytes = HEXLOWER.decode(text.as_bytes()).ok()?;
-    (bytes.len() == COMMAND_PROOF_NAME_RANDOM_BYTES).then_some(())?;
+    (bytes.len() == NAME_RANDOM_BYTES).then_some(())?;
     let path = state.join(COMMAND_PROOF_DIR_NAME).join(text);
     let file = File::open(&path).ok()?;
     // Removing the file makes the proof single-use: of two concurrent requests, only one succeeds.
     fs::remove_file(path).ok()?;
     let mut content = Zeroizing::new(Vec::new());
-    file.take(COMMAND_PROOF_FILE_BYTES_MAX)
-        .read_to_end(&mut content)
-        .ok()?;
+    file.take(PROOF_BYTES_MAX).read_to_end(&mut content).ok()?;
     Some(content)
 }
 
@@ -132,7 +130,7 @@ mod tests {
         let state = directory.path();
         let missing = KeyCommandProof::create(state, b"order").unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
-        create_or_clear_command_proof_dir(state);
+        prepare_proof_dir(state);
         let mode = fs::metadata(state.join(COMMAND_PROOF_DIR_NAME))
             .unwrap()
             .permissions()
@@ -140,29 +138,23 @@ mod tests {
         assert_eq!(mode & 0o777, 0o700);
 
         let proof = KeyCommandProof::create(state, b"order").unwrap();
-        assert_eq!(
-            *read_and_delete_command_proof(state, &proof.text).unwrap(),
-            b"order"
-        );
-        assert!(read_and_delete_command_proof(state, &proof.text).is_none());
+        assert_eq!(*take_command_proof(state, &proof.text).unwrap(), b"order");
+        assert!(take_command_proof(state, &proof.text).is_none());
         let unused = KeyCommandProof::create(state, b"order")
             .unwrap()
             .text
             .clone();
         assert!(
-            read_and_delete_command_proof(state, &unused).is_none(),
+            take_command_proof(state, &unused).is_none(),
             "expires with its command"
         );
         for wrong in ["", "..", "../gossip-keys.json"] {
-            assert!(
-                read_and_delete_command_proof(state, wrong).is_none(),
-                "{wrong}"
-            );
+            assert!(take_command_proof(state, wrong).is_none(), "{wrong}");
         }
         let killed = KeyCommandProof::create(state, b"order").unwrap();
-        create_or_clear_command_proof_dir(state);
+        prepare_proof_dir(state);
         assert!(
-            read_and_delete_command_proof(state, &killed.text).is_none(),
+            take_command_proof(state, &killed.text).is_none(),
             "expires with its agent"
         );
     }

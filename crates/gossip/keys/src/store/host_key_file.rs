@@ -13,7 +13,7 @@ use catalog::TunnelKey;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use sys::files::state_file::{
-    StaleOrCorruptFilePolicy, StateDirectory, StateFile, was_written_by_other_host,
+    RecoveryPolicy, StateDirectory, StateFile, was_written_by_other_host,
 };
 use tracing::info;
 use zeroize::Zeroizing;
@@ -26,7 +26,7 @@ const HOST_KEY_STATE_FILE: StateFile = StateFile {
     name: HOST_KEY_FILE_NAME,
     version: 1,
     bytes_max: 4 << 10,
-    kind: StaleOrCorruptFilePolicy::Secret,
+    recovery: RecoveryPolicy::Secret,
     consequence_if_lost: "the host has a new key pair",
 };
 
@@ -69,7 +69,7 @@ impl StoredKeyPair {
 
 /// The previous and the new join line of a host, each identified by the fingerprint of its key.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct OldAndNewJoinLineFingerprints {
+pub(crate) struct JoinLineTransition {
     /// Fingerprint of the join line that was in use when the gossip keys were saved.
     pub(crate) stored: Option<Id>,
     /// Fingerprint of the currently configured join line; `None` if the saved gossip keys already
@@ -96,22 +96,22 @@ fn parse(content: &[u8]) -> io::Result<HostKeyFile> {
 ///
 /// # Errors
 /// If a pair has to be made, and the system has no random numbers.
-pub(crate) fn load_or_generate_private_key(
+pub(crate) fn load_or_generate_key(
     directory: &StateDirectory,
     name: &str,
     ip: IpAddr,
-    lines: OldAndNewJoinLineFingerprints,
+    lines: JoinLineTransition,
 ) -> io::Result<TunnelKey> {
     let stored = directory.load(HOST_KEY_STATE_FILE, parse).filter(|file| {
-        let is_copy = was_written_by_other_host(&file.host, name, ip);
-        if is_copy {
+        let is_clone = was_written_by_other_host(&file.host, name, ip);
+        if is_clone {
             let original = &file.host.0;
             info!(
                 "the state directory was copied from the host {original:?}; generating a new key \
              pair for this host"
             );
         }
-        !is_copy
+        !is_clone
     });
     let (pair, pending) = match stored.clone() {
         Some(file) => match file.pending {
@@ -152,8 +152,8 @@ mod tests {
         let directory = StateDirectory::open(path.path(), true);
         let start = |name, last: u8, stored: Option<u8>, new: Option<u8>| {
             let [stored, new] = [stored, new].map(|line| line.map(|fill| Fingerprint([fill; 16])));
-            let lines = OldAndNewJoinLineFingerprints { stored, new };
-            load_or_generate_private_key(&directory, name, [10, 0, 0, last].into(), lines).unwrap()
+            let lines = JoinLineTransition { stored, new };
+            load_or_generate_key(&directory, name, [10, 0, 0, last].into(), lines).unwrap()
         };
         let first = start("a", 1, None, Some(1));
         // The pair stays the same before and after the invitation is used, after a rename, and

@@ -6,7 +6,7 @@
 use std::{io, path::Path};
 
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{StaleOrCorruptFilePolicy, StateFile};
+use sys::files::state_file::{RecoveryPolicy, StateFile};
 
 use crate::token::JoinToken;
 
@@ -16,7 +16,7 @@ const JOIN_LINE_STATE_FILE: StateFile = StateFile {
     name: JOIN_LINE_FILE_NAME,
     version: 1,
     bytes_max: 64 << 10,
-    kind: StaleOrCorruptFilePolicy::Secret,
+    recovery: RecoveryPolicy::Secret,
     consequence_if_lost: "the host is outside its cluster",
 };
 

@@ -27,14 +27,14 @@ use tracing::{info, warn};
 
 use self::{
     startup::{HostIdentitySettings, StartupKeyState, StoredKeysClusterMatch},
-    state_files::{GOSSIP_KEYS_FILE_NAME, KEYS_STATE_FILE, OLD_CLUSTER_KEYS_BACKUP_SUFFIX},
+    state_files::{BACKUP_SUFFIX, GOSSIP_KEYS_FILE_NAME, KEYS_STATE_FILE},
 };
 use crate::{
     key_document::{EncryptionMode, KeyDocument, StoredKeys},
     now,
     peer_connection::HostIdentity,
     random_key,
-    roster::{ActorAndTime, Roster},
+    roster::{AuditStamp, Roster},
     token::{InvitationCredentials, JoinToken},
     trust::TrustState,
 };
@@ -55,7 +55,7 @@ pub struct KeyStore {
     changing: Mutex<()>,
     /// The keys and the roster (known hosts, invitations, expulsions and guests) as last written to
     /// disk. Locked while the files are written.
-    saved: Mutex<SavedKeysAndRoster>,
+    saved: Mutex<SavedTrust>,
     /// Names of the members with which the last exchange of gossip keys failed.
     failed_exchange_peers: Mutex<BTreeSet<String>>,
     /// Notified when a member is added to `failed_exchange_peers`.
@@ -82,7 +82,7 @@ pub struct KeyStore {
 
 /// The state last written to disk.
 #[derive(Debug)]
-struct SavedKeysAndRoster {
+struct SavedTrust {
     document: Option<KeyDocument>,
     roster: Option<Roster>,
     /// Whether the files still belong to the previous cluster. They are kept until the new join
@@ -132,9 +132,9 @@ impl KeyStore {
         if start.cluster == StoredKeysClusterMatch::Other {
             info!(
                 "the join line is new to this host: once its cluster has admitted the host, the previous gossip keys are in \
-                 {GOSSIP_KEYS_FILE_NAME}.{OLD_CLUSTER_KEYS_BACKUP_SUFFIX}"
+                 {GOSSIP_KEYS_FILE_NAME}.{BACKUP_SUFFIX}"
             );
-            directory.keep_backup_on_next_write(KEYS_STATE_FILE, OLD_CLUSTER_KEYS_BACKUP_SUFFIX);
+            directory.keep_backup_on_next_write(KEYS_STATE_FILE, BACKUP_SUFFIX);
         }
         let seed = start.seed.clone();
         let store = Self::new(directory, token, start)?;
@@ -145,18 +145,18 @@ impl KeyStore {
     pub(crate) fn new(
         directory: StateDirectory,
         token: &JoinToken,
-        start: StartupKeyState,
+        startup: StartupKeyState,
     ) -> io::Result<Self> {
         Ok(Self {
             directory,
             token: token.clone(),
-            own: start.own,
-            trust_tx: watch::Sender::new(Arc::new(start.trust)),
+            own: startup.own,
+            trust_tx: watch::Sender::new(Arc::new(startup.trust)),
             changing: Mutex::default(),
-            saved: Mutex::new(SavedKeysAndRoster {
+            saved: Mutex::new(SavedTrust {
                 document: None,
-                roster: start.stored_roster,
-                is_of_other_cluster: start.cluster == StoredKeysClusterMatch::Other,
+                roster: startup.stored_roster,
+                is_of_other_cluster: startup.cluster == StoredKeysClusterMatch::Other,
             }),
             failed_exchange_peers: Mutex::default(),
             missed_exchange: Notify::new(),
@@ -214,8 +214,8 @@ impl KeyStore {
     }
 
     /// Returns an audit record with this host's name and fingerprint and the current time.
-    pub(crate) fn this_host_and_current_time(&self) -> ActorAndTime {
-        ActorAndTime {
+    pub(crate) fn audit_stamp(&self) -> AuditStamp {
+        AuditStamp {
             at: now(),
             host: self.own.name.clone(),
             fingerprint: self.own.fingerprint,
@@ -229,16 +229,18 @@ impl KeyStore {
     /// Returns the invitation in the join token. Returns `None` if the token is not an invitation,
     /// if this host has already redeemed it, or if the inviter was expelled.
     pub(crate) fn unredeemed_invitation(&self) -> Option<InvitationCredentials> {
-        let (roster, invited) = (
+        let (roster, credentials) = (
             &self.trust_state().roster,
             self.token.invitation_credentials()?,
         );
-        let known = roster.invitations.get(&fingerprint_of(&invited.secret.0));
+        let known = roster
+            .invitations
+            .get(&fingerprint_of(&credentials.secret.0));
         let mut admitted = known
             .into_iter()
             .flat_map(|invitation| &invitation.admitted);
         let is_spent = admitted.any(|act| act.fingerprint == self.own.fingerprint);
-        (!is_spent && roster.expulsion_of(invited.inviter).is_none()).then_some(invited)
+        (!is_spent && roster.expulsion_of(credentials.inviter).is_none()).then_some(credentials)
     }
 
     /// Whether this host has yet to redeem its invitation. Until then, gossip uses the invitation
@@ -263,7 +265,7 @@ impl KeyStore {
     }
 
     /// Returns who expelled this host and when, if this host knows that it was expelled.
-    pub(crate) fn own_expulsion(&self) -> Option<ActorAndTime> {
+    pub(crate) fn own_expulsion(&self) -> Option<AuditStamp> {
         let trust = self.trust_state();
         let expulsion = trust.roster.expulsion_of(self.own.fingerprint)?;
         Some(expulsion.made.clone())
@@ -320,7 +322,7 @@ impl KeyStore {
 
     /// Whether some or all members cannot connect to this host. Such a host fetches the keys itself
     /// after each change.
-    pub(crate) fn is_unreachable_for_some_peers(&self) -> bool {
+    pub(crate) fn is_unreachable_for_some(&self) -> bool {
         let attachment_rx = self.attachment_rx.get();
         attachment_rx
             .is_some_and(|attachment_rx| *attachment_rx.borrow() != GossipAttachmentState::Member)
@@ -346,7 +348,7 @@ impl KeyStore {
     /// Returns the names of the hosts that have fetched the current key from this host. They fetch
     /// it themselves because members cannot connect to them. Such hosts may seem offline, but no
     /// longer need an old key.
-    pub(crate) fn hosts_that_fetched_current_key(&self) -> BTreeSet<String> {
+    pub(crate) fn current_key_fetchers(&self) -> BTreeSet<String> {
         let (names, key) = &*lock(&self.synced_followers);
         match key.as_ref() == Some(self.key_document().primary()) {
             true => names.clone(),
@@ -403,7 +405,7 @@ impl KeyStore {
     }
 
     /// Saves the keys and the roster (known hosts, invitations, expulsions and guests) if they have
-    /// changed. Unlike [`Self::modify_and_save_trust_state`], this also saves a change that affects
+    /// changed. Unlike [`Self::modify_and_save`], this also saves a change that affects
     /// only the list of hosts. Blocks.
     pub(crate) fn save_including_host_list(&self) {
         self.save_keys_and_roster(Roster::eq);
@@ -418,7 +420,7 @@ impl KeyStore {
             // Try to create the directory for command proofs (files by which CLI commands prove
             // their permission) on every save, as the state directory may have been repaired since
             // startup. A failure is ignored here: CLI commands report it.
-            command_proof::create_command_proof_directory(path);
+            command_proof::create_proof_dir(path);
         }
         if self.has_unredeemed_invitation() {
             return false;
@@ -458,16 +460,13 @@ impl KeyStore {
     /// Modifies the keys and the roster (known hosts, invitations, expulsions and guests), applies
     /// the result to gossip, and saves it. A change that only affects the list of hosts is not
     /// saved. Blocks.
-    pub(crate) fn modify_and_save_trust_state<T>(
-        &self,
-        change: impl FnOnce(&mut TrustState) -> T,
-    ) -> T {
+    pub(crate) fn modify_and_save<T>(&self, change: impl FnOnce(&mut TrustState) -> T) -> T {
         let changing = lock(&self.changing);
         let before = self.trust_state();
         let mut after = TrustState::clone(&before);
         let result = change(&mut after);
         if after != *before {
-            self.apply_keys_and_bans_to_gossip(&before, &after);
+            self.apply_to_gossip(&before, &after);
             self.trust_tx.send_replace(Arc::new(after));
             drop(changing);
             self.save_keys_and_roster(Roster::eq_ignoring_hosts);
@@ -475,17 +474,17 @@ impl KeyStore {
         result
     }
 
-    /// Like [`Self::modify_and_save_trust_state`], but runs on a blocking thread.
-    pub(crate) async fn update_on_blocking_thread<T: Send + 'static>(
+    /// Like [`Self::modify_and_save`], but runs on a blocking thread.
+    pub(crate) async fn modify_and_save_async<T: Send + 'static>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut TrustState) -> T + Send + 'static,
     ) -> T {
         let store = self.clone();
-        run_blocking_work(move || store.modify_and_save_trust_state(change)).await
+        run_blocking_work(move || store.modify_and_save(change)).await
     }
 
     /// Applies changed keys and new expulsions to gossip, and logs them.
-    fn apply_keys_and_bans_to_gossip(&self, before: &TrustState, after: &TrustState) {
+    fn apply_to_gossip(&self, before: &TrustState, after: &TrustState) {
         let Some(gossip) = self.gossip() else { return };
         let expulsions = after.roster.expulsions.iter();
         let mut new = expulsions
@@ -508,18 +507,16 @@ impl KeyStore {
             return;
         }
         let (incoming, outgoing) = (document.rejects_plaintext(), document.encrypts_outgoing());
-        if let Err(error) =
-            gossip.replace_keys_and_verify_flags(document.keyring(), incoming, outgoing)
-        {
+        if let Err(error) = gossip.replace_encryption(document.keyring(), incoming, outgoing) {
             return warn!(%error, "gossip keys cannot be changed");
         }
-        let protection = match document.encryption_mode {
+        let mode = match document.encryption_mode {
             EncryptionMode::Open => "gossip is in plain text",
             EncryptionMode::Mixed => "gossip is encrypted, and plain text is accepted",
             EncryptionMode::Private => "gossip is encrypted",
         };
         let (revision, keys) = (document.revision, document.keys().count());
-        info!(revision, keys, "gossip keys changed: {protection}");
+        info!(revision, keys, "gossip keys changed: {mode}");
     }
 
     fn ban_expelled(&self, gossip: &Handle, roster: &Roster) {
@@ -583,7 +580,7 @@ pub(crate) mod tests {
         let store = open(2);
         assert_eq!(*store.key_document().primary(), token(2).key);
         assert_eq!(text(FILE), before, "until that cluster takes the host in");
-        store.modify_and_save_trust_state(|trust| {
+        store.modify_and_save(|trust| {
             trust.document = trust.document.with_encryption_mode(EncryptionMode::Private);
         });
         assert_eq!(text("gossip-keys.json.replaced"), before);
@@ -595,11 +592,8 @@ pub(crate) mod tests {
     fn expelled_host_gives_up_its_keys_for_good() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path(), 1);
-        let (own, command) = (
-            store.identity().fingerprint,
-            store.this_host_and_current_time(),
-        );
-        store.modify_and_save_trust_state(|trust| trust.record_own_expulsion(own, "h1", command));
+        let (own, command) = (store.identity().fingerprint, store.audit_stamp());
+        store.modify_and_save(|trust| trust.record_own_expulsion(own, "h1", command));
         for store in [store, open(directory.path(), 1)] {
             assert_eq!(store.require_membership(), Err(NotMemberError::Expelled));
             assert_ne!(*store.gossip_keys_unless_expelled().primary(), token(1).key);

@@ -17,7 +17,7 @@ use crate::{
     peer_connection::HostIdentity,
     roster::Roster,
     store::{
-        host_key_file::{self, OldAndNewJoinLineFingerprints},
+        host_key_file::{self, JoinLineTransition},
         state_files,
     },
     token::JoinToken,
@@ -46,15 +46,15 @@ pub fn load_identity(
     directory: &StateDirectory,
     host: HostIdentitySettings<'_>,
 ) -> io::Result<(HostIdentity, TunnelKey)> {
-    load_identity_for_join_lines(directory, host, OldAndNewJoinLineFingerprints::default())
+    load_identity_for_join_lines(directory, host, JoinLineTransition::default())
 }
 
 fn load_identity_for_join_lines(
     directory: &StateDirectory,
     host: HostIdentitySettings<'_>,
-    lines: OldAndNewJoinLineFingerprints,
+    lines: JoinLineTransition,
 ) -> io::Result<(HostIdentity, TunnelKey)> {
-    let seed = host_key_file::load_or_generate_private_key(directory, host.name, host.ip, lines)?;
+    let seed = host_key_file::load_or_generate_key(directory, host.name, host.ip, lines)?;
     Ok((
         HostIdentity::new(host.name, &seed, host.cluster, host.label)?,
         seed,
@@ -105,7 +105,7 @@ impl StartupKeyState {
             .and_then(|keys| keys.document_for_token(token))
             .is_some();
         let id = |key: &Key| fingerprint_of(key.secret_bytes());
-        let lines = OldAndNewJoinLineFingerprints {
+        let lines = JoinLineTransition {
             stored: stored.as_ref().and_then(|keys| keys.token.as_ref()).map(id),
             new: (!is_known).then(|| id(&token.key)),
         };

@@ -7,7 +7,7 @@ use std::{fs, io, path::Path};
 use memberlist::Key;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
+    files::state_file::{RecoveryPolicy, StateDirectory, StateFile},
     text::format_list_up_to,
 };
 
@@ -23,7 +23,7 @@ pub(crate) const KEYS_STATE_FILE: StateFile = StateFile {
     version: key_document::KEY_FORMAT_VERSION,
     // Enough for sixteen valid keys and sixteen retired ones.
     bytes_max: 64 << 10,
-    kind: StaleOrCorruptFilePolicy::Secret,
+    recovery: RecoveryPolicy::Secret,
     consequence_if_lost: "the agent uses the key in its join line",
 };
 /// The file with the roster: the known hosts, invitations, expulsions and guests. It is separate
@@ -32,11 +32,11 @@ const ROSTER_STATE_FILE: StateFile = StateFile {
     name: "roster.json",
     version: 1,
     bytes_max: 32 << 20,
-    kind: StaleOrCorruptFilePolicy::Secret,
+    recovery: RecoveryPolicy::Secret,
     consequence_if_lost: "the agent learns of invitations and expulsions only from other hosts",
 };
 /// Suffix of the backup that is made when another cluster's keys replace the key file.
-pub(crate) const OLD_CLUSTER_KEYS_BACKUP_SUFFIX: &str = "replaced";
+pub(crate) const BACKUP_SUFFIX: &str = "replaced";
 
 #[derive(Serialize, Deserialize)]
 struct RosterFile {
@@ -60,11 +60,7 @@ pub fn store_new_cluster_keys(directory: &Path, document: KeyDocument) -> io::Re
     fs::create_dir_all(directory)?;
     let token = None;
     let content = StoredKeys { document, token }.encode();
-    KEYS_STATE_FILE.write(
-        directory,
-        content.as_bytes(),
-        Some(OLD_CLUSTER_KEYS_BACKUP_SUFFIX),
-    )?;
+    KEYS_STATE_FILE.write(directory, content.as_bytes(), Some(BACKUP_SUFFIX))?;
     match fs::remove_file(directory.join(ROSTER_STATE_FILE.name)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

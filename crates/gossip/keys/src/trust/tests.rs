@@ -51,8 +51,8 @@ impl Host {
         }
     }
 
-    fn act(&self) -> ActorAndTime {
-        ActorAndTime {
+    fn act(&self) -> AuditStamp {
+        AuditStamp {
             at: NOW,
             host: self.fingerprint.to_short_hex(),
             fingerprint: self.fingerprint,
@@ -185,7 +185,7 @@ fn host_that_was_away_catches_up_until_a_rotation_is_finished_without_it() {
     let rotated = a.trust.document.with_next_key(key(3)).unwrap();
     finished.trust.document = rotated
         .with_next_key_as_primary()
-        .without_former_primary_keys();
+        .without_former_primaries();
     assert_eq!(away.clone().meet(&mut finished), Err(TrustRejection::NoKey));
 
     assert_eq!(away.meet(&mut a), Ok(()));
@@ -235,7 +235,7 @@ fn invitation_admits_its_number_of_hosts_in_its_time_at_its_inviter() {
     for number in [7, 8, 8] {
         a.admit(b"two", number, NOW).unwrap();
     }
-    let later = NOW.plus(INVITATION_REDEEM_RETRY_WINDOW);
+    let later = NOW.plus(REDEEM_RETRY_WINDOW);
     assert!(matches!(
         a.admit(b"two", 8, later),
         Err(TrustRejection::UsedUp(_))

@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use super::decode_errors;
 use super::event_backlog::EventBacklog;
-use super::security::{self, SharedLabelAndKeys};
+use super::security::{self, TransportSecurity};
 use super::sockets;
 use super::stats::{SharedStats, micros};
 use super::streams::{StreamError, TcpConnectionContext};
@@ -98,7 +98,7 @@ impl CoreJobSender {
 
 pub(super) struct CoreTask {
     pub(super) node: Node,
-    security: Arc<SharedLabelAndKeys>,
+    security: Arc<TransportSecurity>,
     udp: UdpSocket,
     bound: SocketAddr,
     events_tx: mpsc::Sender<Event>,
@@ -150,7 +150,7 @@ impl CoreTask {
         let events_tx = self.events_tx.clone();
         let mut gossip_started: Option<Instant> = None;
         loop {
-            self.dispatch_node_messages_and_events(&cancel).await;
+            self.dispatch_node_output(&cancel).await;
             if let Some(since) = gossip_started.take() {
                 let took = micros(since.elapsed());
                 self.stats.update(|stats| stats.gossip_micros += took);
@@ -175,7 +175,7 @@ impl CoreTask {
             }
             // Handle commands and events on every iteration, so that datagrams cannot starve them.
             self.handle_queued_commands(&mut commands_rx);
-            self.deliver_backlogged_events();
+            self.deliver_backlog();
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 // Drain the socket first, so that timers do not suspect members whose replies have
                 // already arrived.
@@ -240,7 +240,7 @@ impl CoreTask {
     }
 
     /// Carries out all pending actions of the node and publishes its state.
-    async fn dispatch_node_messages_and_events(&mut self, cancel: &CancellationToken) {
+    async fn dispatch_node_output(&mut self, cancel: &CancellationToken) {
         loop {
             if let Some(transmit) = self.node.poll_transmit() {
                 self.send_datagram(transmit).await;
@@ -320,7 +320,7 @@ impl CoreTask {
             .spawn(cancel.clone().run_until_cancelled_owned(execute));
     }
 
-    fn deliver_backlogged_events(&mut self) {
+    fn deliver_backlog(&mut self) {
         while !self.backlog.is_empty()
             && let Ok(permit) = self.events_tx.try_reserve()
             && let Some(event) = self.backlog.pop()

@@ -14,7 +14,7 @@ use crate::wire::error::EncryptionProblem;
 const LOG_SUPPRESSION_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum number of remembered (error kind, address) pairs. Beyond it, errors for new pairs are
 /// not logged until old pairs expire.
-const ERROR_HISTORY_ENTRIES_MAX: usize = 1024;
+const HISTORY_ENTRIES_MAX: usize = 1024;
 
 /// Error kind for input that none of the local keys decrypts.
 const ERROR_KIND_ENCRYPTION: &str = "encryption";
@@ -46,9 +46,9 @@ impl LastErrorTimesByPeer {
             *latest = now;
             return !lasted;
         }
-        if self.latest.len() >= ERROR_HISTORY_ENTRIES_MAX {
+        if self.latest.len() >= HISTORY_ENTRIES_MAX {
             self.latest.retain(|_, at| lasts(at));
-            if self.latest.len() >= ERROR_HISTORY_ENTRIES_MAX {
+            if self.latest.len() >= HISTORY_ENTRIES_MAX {
                 return false;
             }
         }
@@ -152,7 +152,7 @@ mod tests {
         for peer in 0..5000_u32 {
             history.record_and_should_log("msgpack", IpAddr::from(peer.to_be_bytes()), begin);
         }
-        assert_eq!(history.latest.len(), ERROR_HISTORY_ENTRIES_MAX);
+        assert_eq!(history.latest.len(), HISTORY_ENTRIES_MAX);
         let later = begin + LOG_SUPPRESSION_PERIOD;
         assert!(history.record_and_should_log("msgpack", IpAddr::from([1, 1, 1, 1]), later));
     }

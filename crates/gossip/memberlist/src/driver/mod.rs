@@ -36,7 +36,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use self::core::{CoreJobSender, CoreTask};
-use self::security::SharedLabelAndKeys;
+use self::security::TransportSecurity;
 use self::stats::SharedStats;
 use self::streams::{StreamError, TcpConnectionContext};
 use crate::node::{BroadcastPriority, ConfigError, Node, StreamRequest};
@@ -51,7 +51,7 @@ pub use self::streams::{
 pub use crate::node::{Config, Event, LostMember, Member, TcpOnlyMember};
 
 /// The application's side of state exchanges (push/pull). All methods except
-/// `is_query_allowed_while_detached` and `long_poll_wait` are called on blocking threads, possibly
+/// `answers_while_detached` and `long_poll_wait` are called on blocking threads, possibly
 /// several at once.
 pub trait Delegate: Send + Sync + 'static {
     /// Returns the complete application state for a state exchange; empty for none. `join` is true
@@ -68,7 +68,7 @@ pub trait Delegate: Send + Sync + 'static {
 
     /// Returns the application state to send in reply to `peer_state`, the state received from a
     /// member. `peer_state` is merged only after this call. The default returns the complete state.
-    fn app_state_for_push_pull_reply(&self, peer_state: &Bytes, join: bool) -> Bytes {
+    fn push_pull_reply(&self, peer_state: &Bytes, join: bool) -> Bytes {
         let _ = peer_state;
         self.local_state(join)
     }
@@ -79,7 +79,7 @@ pub trait Delegate: Send + Sync + 'static {
     /// The message must include `table_digest`, the digest of the local member table. The
     /// application compares the digests and calls [`Handle::start_exchange_with_tables`] if they
     /// differ.
-    fn digest_only_push_pull_request(&self, peer: &Member, table_digest: u64) -> Option<Bytes> {
+    fn digest_only_request(&self, peer: &Member, table_digest: u64) -> Option<Bytes> {
         let _ = (peer, table_digest);
         None
     }
@@ -95,7 +95,7 @@ pub trait Delegate: Send + Sync + 'static {
     /// Returns the reply to `peer_state`, a state that arrived without the sender's member table.
     /// `table_digest` is the digest of the local member table. If this returns `None`, as the
     /// default does, the reply includes the local member table anyway.
-    fn digest_only_push_pull_reply(&self, peer_state: &Bytes, table_digest: u64) -> Option<Bytes> {
+    fn digest_only_reply(&self, peer_state: &Bytes, table_digest: u64) -> Option<Bytes> {
         let _ = (peer_state, table_digest);
         None
     }
@@ -103,7 +103,7 @@ pub trait Delegate: Send + Sync + 'static {
     /// Whether `peer_state` is a query that this node responds to even while it is detached (has
     /// left gossip because others cannot reach it). Called on the async runtime, so it must not
     /// block.
-    fn is_query_allowed_while_detached(&self, peer_state: &Bytes) -> bool {
+    fn answers_while_detached(&self, peer_state: &Bytes) -> bool {
         let _ = peer_state;
         false
     }
@@ -167,7 +167,7 @@ struct HandleInner {
     members_rx: watch::Receiver<Arc<Vec<Member>>>,
     stats: Arc<SharedStats>,
     streams: Arc<TcpConnectionContext>,
-    security: Arc<SharedLabelAndKeys>,
+    security: Arc<TransportSecurity>,
     local_addr: SocketAddr,
     cancel: CancellationToken,
     tasks: TaskTracker,
@@ -206,17 +206,17 @@ pub struct PortSharingOptions {
 pub async fn start_on_shared_port(
     mut config: Config,
     delegate: Arc<dyn Delegate>,
-    shared: PortSharingOptions,
+    sharing: PortSharingOptions,
 ) -> Result<(Handle, mpsc::Receiver<Event>, std::net::TcpListener), StartError> {
-    let (udp, tcp) = sockets::bind(config.bind, shared.inherited)?;
+    let (udp, tcp) = sockets::bind(config.bind, sharing.inherited)?;
     let addr = config.bind;
     let failed = |source| StartError::Tcp { addr, source };
     let local_addr = tcp.local_addr().map_err(failed)?;
     let listener = socket2::SockRef::from(&tcp).try_clone().map_err(failed)?;
     config.bind = local_addr;
     let node = Node::new(config.clone(), Instant::now())?;
-    let security = Arc::new(SharedLabelAndKeys::new(config.envelope()));
-    // From here on only `SharedLabelAndKeys` holds the keys, so that no copy of a key stays in
+    let security = Arc::new(TransportSecurity::new(config.envelope()));
+    // From here on only `TransportSecurity` holds the keys, so that no copy of a key stays in
     // memory after it is removed from the keyring.
     config.keyring = None;
 
@@ -248,7 +248,7 @@ pub async fn start_on_shared_port(
     tasks.spawn(streams::run_accept_loop(
         streams.clone(),
         tcp,
-        shared.app_channels,
+        sharing.app_channels,
         tasks.clone(),
         cancel.clone(),
     ));
@@ -340,11 +340,7 @@ impl Handle {
             .iter()
             .map(|&seed| {
                 let (streams, cancel) = (self.inner.streams.clone(), self.inner.cancel.clone());
-                let exchange = async move {
-                    streams
-                        .exchange_states_and_record_stats(seed, true, true)
-                        .await
-                };
+                let exchange = async move { streams.exchange_and_record(seed, true, true).await };
                 let task = self
                     .inner
                     .tasks
@@ -388,7 +384,7 @@ impl Handle {
     /// Starts a state exchange with a member in the background, in addition to the periodic
     /// exchanges with members that the node selects.
     pub fn start_state_exchange(&self, with: SocketAddr) {
-        self.spawn_stream_requests(vec![StreamRequest::push_pull_with_optional_table(with)]);
+        self.spawn_stream_requests(vec![StreamRequest::push_pull_table_optional(with)]);
     }
 
     /// Like [`Handle::start_state_exchange`], but both sides always send their member tables,
@@ -416,7 +412,7 @@ impl Handle {
     }
 
     /// Sends a query to a member's application, and returns what its
-    /// [`Delegate::digest_only_push_pull_reply`] returns for `query`. Only use this with members
+    /// [`Delegate::digest_only_reply`] returns for `query`. Only use this with members
     /// that support the query.
     ///
     /// # Errors
@@ -542,12 +538,12 @@ impl Handle {
     }
 
     /// Returns and clears the names of members that missed a direct ping although they are up; see
-    /// [`Node::take_members_with_missed_pings`].
-    pub async fn take_members_with_missed_pings(&self) -> BTreeSet<String> {
+    /// [`Node::take_missed_pings`].
+    pub async fn take_missed_pings(&self) -> BTreeSet<String> {
         let unanswered = self
             .inner
             .core
-            .run_on_core_task(|core, _| core.node.take_members_with_missed_pings())
+            .run_on_core_task(|core, _| core.node.take_missed_pings())
             .await;
         // Ignore the error: the core task stops only at shutdown.
         unanswered.unwrap_or_default()
@@ -572,7 +568,7 @@ impl Handle {
     ///
     /// # Errors
     /// The member was started without a keyring.
-    pub fn replace_keys_and_verify_flags(
+    pub fn replace_encryption(
         &self,
         new: Keyring,
         verify_incoming: bool,

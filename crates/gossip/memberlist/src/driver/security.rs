@@ -16,7 +16,7 @@ use crate::wire::{Envelope, Key, Keyring, KeyringError, NONCE_BYTES, Nonce};
 
 /// The gossip label and encryption keys that apply to all traffic.
 #[derive(Debug)]
-pub(super) struct SharedLabelAndKeys {
+pub(super) struct TransportSecurity {
     envelope: Mutex<Envelope>,
     /// Counts how often the keys have been replaced.
     pub(super) changed_tx: watch::Sender<u64>,
@@ -40,7 +40,7 @@ impl Deref for KeysInUse {
     }
 }
 
-impl SharedLabelAndKeys {
+impl TransportSecurity {
     pub(super) fn new(envelope: Envelope) -> Self {
         Self {
             envelope: Mutex::new(envelope),

@@ -120,8 +120,8 @@ impl SharedStats {
             stats.is_detached = node.is_detached();
             stats.health_score = node.health_score();
             stats.members = members;
-            stats.membership_queue = node.queued_membership_message_count();
-            stats.user_queue = node.queued_user_broadcast_count();
+            stats.membership_queue = node.membership_queue_len();
+            stats.user_queue = node.user_queue_len();
         });
     }
 }

@@ -30,7 +30,7 @@ use self::budget::{MemoryReservation, RECEIVE_BUDGET_KIB, attach_reservation};
 use self::limits::INBOUND_CONNECTIONS_MAX;
 use self::reading::DecodeLimiter;
 use super::core::{CoreJobSender, CoreTask};
-use super::security::{self, SharedLabelAndKeys};
+use super::security::{self, TransportSecurity};
 use super::stats::SharedStats;
 use super::{Config, Delegate};
 use crate::wire::message::{PushPull, StreamMessage};
@@ -57,7 +57,7 @@ pub(super) struct TcpConnectionContext {
     delegate: Arc<dyn Delegate>,
     core: CoreJobSender,
     stats: Arc<SharedStats>,
-    pub(super) security: Arc<SharedLabelAndKeys>,
+    pub(super) security: Arc<TransportSecurity>,
     inbound: Arc<Semaphore>,
     inbound_exchanges: Semaphore,
     waiting_exchanges: Semaphore,
@@ -92,7 +92,7 @@ enum ExchangeRole {
         /// The peer's application state.
         theirs: Bytes,
         /// How the peer's request was encrypted.
-        protection: StreamEncryption,
+        encryption: StreamEncryption,
     },
 }
 
@@ -111,7 +111,7 @@ impl ExchangeRole {
     fn request_encryption(&self) -> &StreamEncryption {
         match self {
             Self::Initiator(_) => &StreamEncryption::None,
-            Self::Responder { protection, .. } => protection,
+            Self::Responder { encryption, .. } => encryption,
         }
     }
 }
@@ -122,7 +122,7 @@ impl TcpConnectionContext {
         delegate: Arc<dyn Delegate>,
         core: CoreJobSender,
         stats: Arc<SharedStats>,
-        security: Arc<SharedLabelAndKeys>,
+        security: Arc<TransportSecurity>,
     ) -> Self {
         Self {
             config,
@@ -200,7 +200,7 @@ impl TcpConnectionContext {
             ..
         } = exchange;
         if exchange.may_omit_table
-            && let Some(brief) = self.encode_push_pull_without_members(&role).await?
+            && let Some(brief) = self.encode_digest_only(&role).await?
         {
             return Ok(brief);
         }
@@ -208,7 +208,7 @@ impl TcpConnectionContext {
         let own_state = move |core: &mut CoreTask, _| {
             let peer = peer.and_then(|addr| core.node.live_or_former_member_at(addr));
             let table = match is_fetch {
-                true => core.node.push_pull_for_detached_peer(),
+                true => core.node.push_pull_for_detached(),
                 false => core.node.local_push_pull_state(join),
             };
             (table, peer, core.node.is_detached())
@@ -224,9 +224,7 @@ impl TcpConnectionContext {
                 // Otherwise peers would act on the state of a node that they cannot reach.
                 _ if is_detached => Bytes::new(),
                 ExchangeRole::Initiator(_) => delegate.initial_state(peer.as_ref(), join),
-                ExchangeRole::Responder { theirs, .. } => {
-                    delegate.app_state_for_push_pull_reply(&theirs, join)
-                }
+                ExchangeRole::Responder { theirs, .. } => delegate.push_pull_reply(&theirs, join),
             };
             encode(&StreamMessage::PushPull(ours), side)
         });
@@ -235,7 +233,7 @@ impl TcpConnectionContext {
 
     /// Encodes only the application's state, if the application knows that the peer does not need
     /// the table.
-    async fn encode_push_pull_without_members(
+    async fn encode_digest_only(
         &self,
         role: &ExchangeRole,
     ) -> Result<Option<Vec<u8>>, StreamError> {
@@ -270,8 +268,8 @@ impl TcpConnectionContext {
                 return Some(encode(&StreamMessage::PushPull(ours), side)).transpose();
             }
             let state = match (theirs, peer) {
-                (Some(theirs), _) => delegate.digest_only_push_pull_reply(&theirs, members),
-                (None, Some(peer)) => delegate.digest_only_push_pull_request(&peer, members),
+                (Some(theirs), _) => delegate.digest_only_reply(&theirs, members),
+                (None, Some(peer)) => delegate.digest_only_request(&peer, members),
                 (None, None) => None,
             };
             state

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::cluster_id::{ClusterId, ClusterIdAndSeedHash};
+use super::cluster_id::{ClusterAffiliation, ClusterId};
 use super::membership::FailureReportSource;
 use super::{Node, StreamRequest};
 use crate::wire::message::{
@@ -30,10 +30,10 @@ use crate::wire::message::{
 
 /// How long messages from a node of another cluster are dropped. This is long enough for that node
 /// to declare the local node dead, and then to stop gossiping to it.
-const OTHER_CLUSTER_ADDRESS_TTL: Duration = Duration::from_secs(60);
+const FOREIGN_ADDRESS_TTL: Duration = Duration::from_secs(60);
 /// Minimum interval between state exchanges with members that do not know this node. The limit
 /// matters behind NAT, where no member recognises this node's source address.
-const INTRODUCTION_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const INTRODUCTION_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// The peer of a state exchange belongs to another cluster. Its state must not be merged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +59,7 @@ impl Node {
     ///
     /// # Errors
     /// The peer belongs to another cluster.
-    pub fn require_request_from_own_cluster(
+    pub fn check_request_cluster(
         &mut self,
         now: Instant,
         table: &PushPull,
@@ -72,15 +72,15 @@ impl Node {
         let has_one_side_none = own.cluster.is_none() || clusters.is_empty();
         if has_one_side_none && !table.join && !self.looks_like_own_cluster(now, own, sender, table)
         {
-            self.mark_other_cluster_addresses(now, live_rows(table).map(address_of));
+            self.mark_foreign_addresses(now, live_rows(table).map(address_of));
             return Err(OtherClusterError { reply: None });
         }
         if table.join
-            && let Some(theirs) = self.decode_cluster_membership(&sender.meta)
+            && let Some(theirs) = self.decode_affiliation(&sender.meta)
         {
-            self.move_to_joiners_larger_cluster(now, theirs, live_rows(table).count());
+            self.move_to_larger_cluster(now, theirs, live_rows(table).count());
         }
-        self.require_table_from_own_cluster(now, sender, table, &clusters)
+        self.check_table_cluster(now, sender, table, &clusters)
     }
 
     /// Checks that the reply from `from` to a state exchange comes from this cluster. Call it
@@ -88,7 +88,7 @@ impl Node {
     ///
     /// # Errors
     /// The peer belongs to another cluster. If it is a seed, this node may move there.
-    pub fn require_reply_from_own_cluster(
+    pub fn check_reply_cluster(
         &mut self,
         now: Instant,
         from: SocketAddr,
@@ -98,12 +98,12 @@ impl Node {
             return Ok(());
         };
         let clusters = self.cluster_ids_by_frequency(table);
-        let admitted = self.require_table_from_own_cluster(now, sender, table, &clusters);
+        let admitted = self.check_table_cluster(now, sender, table, &clusters);
         self.record_seed_reply(now, from, sender, clusters.first().copied());
         admitted
     }
 
-    fn require_table_from_own_cluster(
+    fn check_table_cluster(
         &mut self,
         now: Instant,
         sender: &PushPullEntry,
@@ -113,10 +113,10 @@ impl Node {
         match (self.cluster_id(), clusters.first()) {
             (None, Some(theirs)) => self.adopt_cluster_id(*theirs),
             (Some(ours), Some(_)) if !clusters.contains(&ours) => {
-                self.mark_other_cluster_addresses(now, live_rows(table).map(address_of));
+                self.mark_foreign_addresses(now, live_rows(table).map(address_of));
                 // Do not reply to a peer that does not support cluster identities. It would not see
                 // that the reply is from another cluster, and would merge it into its table.
-                if self.decode_cluster_membership(&sender.meta).is_none() {
+                if self.decode_affiliation(&sender.meta).is_none() {
                     return Err(OtherClusterError { reply: None });
                 }
                 self.evict_member(now, &sender.name, address_of(sender));
@@ -141,7 +141,7 @@ impl Node {
     fn cluster_ids_by_frequency(&self, table: &PushPull) -> Vec<ClusterId> {
         let mut counts = BTreeMap::<ClusterId, usize>::new();
         for cluster in
-            live_rows(table).filter_map(|row| self.decode_cluster_membership(&row.meta)?.cluster)
+            live_rows(table).filter_map(|row| self.decode_affiliation(&row.meta)?.cluster)
         {
             *counts.entry(cluster).or_default() += 1;
         }
@@ -155,14 +155,11 @@ impl Node {
     fn looks_like_own_cluster(
         &self,
         now: Instant,
-        own: ClusterIdAndSeedHash,
+        own: ClusterAffiliation,
         sender: &PushPullEntry,
         table: &PushPull,
     ) -> bool {
-        let seeds_of = |meta: &[u8]| {
-            self.decode_cluster_membership(meta)
-                .map(|theirs| theirs.seeds)
-        };
+        let seeds_of = |meta: &[u8]| self.decode_affiliation(meta).map(|theirs| theirs.seeds);
         let is_common_member = |row: &PushPullEntry| match self.table.find(&row.name) {
             _ if row.name == self.config.name => false,
             Some(entry) => match (seeds_of(&entry.meta), seeds_of(&row.meta)) {
@@ -191,7 +188,7 @@ impl Node {
     /// Returns whether another node's alive message may be applied to the member table. This has
     /// side effects: the local node may adopt the sender's cluster identity, or evict the sender if
     /// it has moved to another cluster.
-    pub(super) fn admit_alive_or_evict_sender(&mut self, now: Instant, alive: &Alive) -> bool {
+    pub(super) fn admit_or_evict(&mut self, now: Instant, alive: &Alive) -> bool {
         if self.metadata_has_ban_marker(&alive.meta) {
             return false;
         }
@@ -199,8 +196,8 @@ impl Node {
         let theirs = self
             .identity
             .own
-            .and_then(|_| self.decode_cluster_membership(&alive.meta));
-        let Some(ClusterIdAndSeedHash {
+            .and_then(|_| self.decode_affiliation(&alive.meta));
+        let Some(ClusterAffiliation {
             cluster: Some(cluster),
             seeds,
         }) = theirs
@@ -223,12 +220,12 @@ impl Node {
         // This node has no cluster identity yet. Adopt the identity in the alive message only if
         // the sender's seed list is unchanged. A member whose seeds have changed may have moved to
         // another cluster.
-        let before = existing.and_then(|entry| self.decode_cluster_membership(&entry.meta));
+        let before = existing.and_then(|entry| self.decode_affiliation(&entry.meta));
         let has_stayed = before.is_some_and(|before| before.seeds == seeds);
         if has_stayed {
             self.adopt_cluster_id(cluster);
         }
-        self.postpone_cluster_id_creation(now);
+        self.postpone_cluster_id(now);
         has_stayed
     }
 
@@ -262,14 +259,14 @@ impl Node {
             .filter(|entry| entry.addr() == address);
         if let Some(entry) = entry.filter(|_| name != self.config.name) {
             let leave = FailureReport::leave(name, entry.incarnation);
-            self.mark_other_cluster_addresses(now, [address]);
+            self.mark_foreign_addresses(now, [address]);
             self.handle_dead(now, leave, FailureReportSource::Local);
         }
     }
 
     /// Marks these addresses as belonging to another cluster. Their messages are dropped for a
     /// minute, unless a member has or gets the same address.
-    pub(super) fn mark_other_cluster_addresses(
+    pub(super) fn mark_foreign_addresses(
         &mut self,
         now: Instant,
         addresses: impl IntoIterator<Item = SocketAddr>,
@@ -277,7 +274,7 @@ impl Node {
         let outsiders = &mut self.identity.outsiders;
         let capacity = self.config.members_max.saturating_sub(outsiders.len());
         let addresses = addresses.into_iter().take(capacity);
-        outsiders.extend(addresses.map(|address| (address, now + OTHER_CLUSTER_ADDRESS_TTL)));
+        outsiders.extend(addresses.map(|address| (address, now + FOREIGN_ADDRESS_TTL)));
     }
 
     pub(super) fn is_other_cluster_address(&self, now: Instant, address: SocketAddr) -> bool {
@@ -295,11 +292,7 @@ impl Node {
 
     /// Responds to a node of another cluster in a way that makes it remove this node from its
     /// table.
-    pub(super) fn send_rejection_to_foreign_node(
-        &mut self,
-        from: SocketAddr,
-        message: &MessageRef<'_>,
-    ) {
+    pub(super) fn reject_foreign_node(&mut self, from: SocketAddr, message: &MessageRef<'_>) {
         let us = self.config.name.as_str();
         match message {
             // Reply with a wrong sequence number, so that the foreign node's probe of this node
@@ -328,7 +321,7 @@ impl Node {
 
     /// Exchanges tables with the probed member at `to` if the payload of its ack shows that it does
     /// not know this node.
-    pub(super) fn exchange_tables_if_unrecognised(
+    pub(super) fn exchange_if_unrecognised(
         &mut self,
         now: Instant,
         to: SocketAddr,
@@ -341,7 +334,7 @@ impl Node {
             .cluster
             .is_some_and(|ours| ours.0.get() == u64::from_be_bytes(theirs));
         let last = &mut self.identity.last_introduction;
-        if !is_ours && last.is_none_or(|at| now >= at + INTRODUCTION_EXCHANGE_INTERVAL_MIN) {
+        if !is_ours && last.is_none_or(|at| now >= at + INTRODUCTION_INTERVAL_MIN) {
             *last = Some(now);
             let join = self.rejoin.seeds.contains_key(&to);
             self.requests.push_back(StreamRequest::PushPull {

@@ -25,20 +25,20 @@ impl fmt::Display for ClusterId {
 
 /// The ID of a member's cluster and a hash of the member's seed list, as announced in its metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClusterIdAndSeedHash {
+pub struct ClusterAffiliation {
     /// The cluster's identity; `None` until the member has learned or generated it.
     pub cluster: Option<ClusterId>,
     /// Hash of the member's configured seeds; 0 if it has none.
     pub seeds: u32,
 }
 
-/// Encoding of a [`ClusterIdAndSeedHash`] in the application's metadata.
+/// Encoding of a [`ClusterAffiliation`] in the application's metadata.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterIdCodec {
     /// Reads the cluster ID and the seed list's hash from a member's metadata. Returns `None` for
     /// members that do not support cluster identities.
-    pub read: fn(meta: &[u8]) -> Option<ClusterIdAndSeedHash>,
-    /// Returns a copy of `meta` in which the [`ClusterIdAndSeedHash`] is replaced by the given one.
+    pub read: fn(meta: &[u8]) -> Option<ClusterAffiliation>,
+    /// Returns a copy of `meta` in which the [`ClusterAffiliation`] is replaced by the given one.
     /// The copy has the same length as `meta`.
-    pub write: fn(meta: &[u8], ClusterIdAndSeedHash) -> Bytes,
+    pub write: fn(meta: &[u8], ClusterAffiliation) -> Bytes,
 }

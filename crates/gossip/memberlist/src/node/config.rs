@@ -60,7 +60,7 @@ pub struct Config {
     pub accept_missing_cluster_name: bool,
     /// The memberlist variant for which messages are written. Default
     /// [`MemberlistVariant::GoSidecar`].
-    pub profile: MemberlistVariant,
+    pub variant: MemberlistVariant,
     /// Bind address of the UDP socket and the TCP listener. Default `0.0.0.0:7946`; port 0 picks a
     /// free port.
     pub bind: SocketAddr,
@@ -72,7 +72,7 @@ pub struct Config {
     pub meta: Bytes,
     /// How the cluster identity is encoded in member metadata. Cluster identities are enabled if
     /// this codec can decode `meta`. Default none, since Go does not support them.
-    pub membership: Option<ClusterIdCodec>,
+    pub affiliation_codec: Option<ClusterIdCodec>,
     /// Addresses of the members of a cluster that this node may have left. Their messages are
     /// dropped for a minute after the start, or until a seed's member table lists them. Default
     /// none.
@@ -224,12 +224,12 @@ impl Config {
             name: name.into(),
             cluster_name: "default".to_owned(),
             accept_missing_cluster_name: false,
-            profile: MemberlistVariant::GoSidecar,
+            variant: MemberlistVariant::GoSidecar,
             bind: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 7946),
             advertise,
             advertise_port: None,
             meta: Bytes::new(),
-            membership: None,
+            affiliation_codec: None,
             outsiders: Vec::new(),
             delegate_versions: [0; 3],
             keyring: None,

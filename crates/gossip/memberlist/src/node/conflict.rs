@@ -26,7 +26,7 @@ use super::{Event, Node, StreamRequest};
 use crate::wire::message::{Alive, FailureReport, Message, NodeState, Ping, RawIp, socket_addr};
 
 /// Minimum interval between conflict events for one name.
-const ADDRESS_CONFLICT_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const CONFLICT_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// Maximum number of address conflicts examined at once. A further conflict is ignored until
 /// another alive message raises it again.
 const ADDRESS_CONFLICTS_MAX: usize = 16;
@@ -88,7 +88,7 @@ impl Node {
         };
         let limits = self.rate_limits.get(&alive.node);
         let reported = limits.and_then(|limits| limits.last_conflict_event);
-        if reported.is_some_and(|at| now - at < ADDRESS_CONFLICT_EVENT_INTERVAL_MIN)
+        if reported.is_some_and(|at| now - at < CONFLICT_EVENT_INTERVAL_MIN)
             || self.address_conflicts.len() >= ADDRESS_CONFLICTS_MAX
         {
             return;
@@ -196,7 +196,7 @@ impl Node {
     /// Checks whether a received ping is one that this node sent to a disputed address of its own
     /// name. If so, that address also belongs to this host, and the conflict is resolved at once.
     /// Returns whether `seq_no` is such a ping.
-    pub(super) fn detect_conflict_ping_to_self(&mut self, now: Instant, seq_no: u32) -> bool {
+    pub(super) fn detect_ping_to_self(&mut self, now: Instant, seq_no: u32) -> bool {
         let name = self.config.name.clone();
         let own = self.address_conflicts.get(&name);
         let is_own = own.is_some_and(|conflict| conflict.old.seq_no == seq_no);
@@ -321,7 +321,7 @@ impl Node {
                 target.crc,
             );
         }
-        self.membership.push(name.to_owned(), alive);
-        self.ensure_gossip_timer_armed();
+        self.membership_queue.push(name.to_owned(), alive);
+        self.ensure_gossip_timer();
     }
 }

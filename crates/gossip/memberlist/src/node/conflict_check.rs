@@ -29,17 +29,17 @@ use crate::wire::message::{FailureReport, NodeState};
 /// Maximum number of members that are contacted after a merge because the peer's table contradicts
 /// the local one about them. They are chosen at random. The remaining ones can be chosen after a
 /// later merge, if the tables still disagree.
-const ROWS_VERIFIED_PER_MERGE_MAX: usize = 16;
+const VERIFIED_ROWS_MAX: usize = 16;
 
 /// Maximum number of members that this node waits for at once after asking them to refute a suspect
 /// or dead report.
 const PENDING_REFUTATIONS_MAX: usize = 64;
 
 /// Number of long-dead members that must return with a newer incarnation within
-/// [`PARTITION_HEAL_DETECTION_WINDOW`] to indicate a healed partition. Other long-dead members are
+/// [`HEAL_WINDOW`] to indicate a healed partition. Other long-dead members are
 /// then accepted as alive without a newer incarnation.
-const PARTITION_HEAL_REJOINS_MIN: usize = 3;
-const PARTITION_HEAL_DETECTION_WINDOW: Duration = Duration::from_secs(10);
+const HEAL_REJOINS_MIN: usize = 3;
+const HEAL_WINDOW: Duration = Duration::from_secs(10);
 
 /// A row of a peer's member table that contradicts the local table.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ struct ConflictingMemberRow {
 
 /// A suspect or dead report that takes effect unless the accused member refutes it in time.
 #[derive(Debug)]
-struct FailureReportAwaitingRefutation {
+struct PendingFailureReport {
     incarnation: u32,
     /// The member that sent the dead message. `None` if the report came from a peer's member table,
     /// in which case the accused member only becomes suspect.
@@ -62,17 +62,17 @@ struct FailureReportAwaitingRefutation {
 
 /// State of the checks on push/pull rows and dead messages that contradict the local table.
 #[derive(Debug, Default)]
-pub(super) struct MemberStateConflictTracker {
+pub(super) struct ConflictTracker {
     /// Number of contradicting rows seen in the peer's member table that is being merged. `sampled`
     /// holds a random sample of them.
     rows_seen: usize,
     sampled: Vec<ConflictingMemberRow>,
-    pending: BTreeMap<String, FailureReportAwaitingRefutation>,
+    pending: BTreeMap<String, PendingFailureReport>,
     /// Times of the latest returns of long-dead members with a newer incarnation.
     rejoins: VecDeque<Instant>,
 }
 
-impl MemberStateConflictTracker {
+impl ConflictTracker {
     /// Whether any accused member's response is pending.
     #[cfg(feature = "sim")]
     pub(super) fn has_pending_refutations(&self) -> bool {
@@ -82,27 +82,25 @@ impl MemberStateConflictTracker {
     /// Records that a long-dead member has returned with a newer incarnation.
     pub(super) fn record_long_dead_return(&mut self, now: Instant) {
         self.rejoins.push_back(now);
-        if self.rejoins.len() > PARTITION_HEAL_REJOINS_MIN {
+        if self.rejoins.len() > HEAL_REJOINS_MIN {
             self.rejoins.pop_front();
         }
     }
 
-    fn can_await_another_refutation(&self) -> bool {
+    fn can_await_refutation(&self) -> bool {
         self.pending.len() < PENDING_REFUTATIONS_MAX
     }
 
-    fn rejoins_indicate_healed_partition(&self, now: Instant) -> bool {
+    fn is_partition_healing(&self, now: Instant) -> bool {
         let first = self.rejoins.front();
-        self.rejoins.len() >= PARTITION_HEAL_REJOINS_MIN
-            && first.is_some_and(|at| {
-                now.saturating_duration_since(*at) < PARTITION_HEAL_DETECTION_WINDOW
-            })
+        self.rejoins.len() >= HEAL_REJOINS_MIN
+            && first.is_some_and(|at| now.saturating_duration_since(*at) < HEAL_WINDOW)
     }
 }
 
 impl Node {
     /// Whether a member has been dead for so long that it no longer receives gossip.
-    pub(super) fn is_dead_beyond_gossip_window(&self, entry: &MemberEntry, now: Instant) -> bool {
+    pub(super) fn is_long_dead(&self, entry: &MemberEntry, now: Instant) -> bool {
         let keep = self.config.gossip_to_the_dead;
         entry.state == NodeState::Dead && now.saturating_duration_since(entry.state_change) > keep
     }
@@ -117,19 +115,19 @@ impl Node {
         now: Instant,
     ) -> bool {
         incarnation == entry.incarnation
-            && self.is_dead_beyond_gossip_window(entry, now)
-            && self.conflict_checks.rejoins_indicate_healed_partition(now)
+            && self.is_long_dead(entry, now)
+            && self.conflict_checks.is_partition_healing(now)
     }
 
     /// Adds a row of a peer's table that contradicts the local table to the candidates for
     /// verification. Only a random sample of the candidates is kept. If the row lists a locally
     /// alive member as suspect or dead, `accused` is the row's incarnation. If the row lists a
     /// member as alive that is not alive here, `accused` is `None`.
-    pub(super) fn sample_conflicting_member_row(&mut self, name: String, accused: Option<u32>) {
+    pub(super) fn sample_conflicting_row(&mut self, name: String, accused: Option<u32>) {
         let row = ConflictingMemberRow { name, accused };
         let conflict_checks = &mut self.conflict_checks;
         conflict_checks.rows_seen += 1;
-        if conflict_checks.sampled.len() < ROWS_VERIFIED_PER_MERGE_MAX {
+        if conflict_checks.sampled.len() < VERIFIED_ROWS_MAX {
             conflict_checks.sampled.push(row);
             return;
         }
@@ -144,9 +142,9 @@ impl Node {
     /// during a merge. Does nothing while many members are rejoining, because the peer's table is
     /// then probably just outdated. Skipping is safe, since a real contradiction shows up again in
     /// the next merge.
-    pub(super) fn verify_sampled_conflicting_rows(&mut self, now: Instant) {
+    pub(super) fn verify_sampled_rows(&mut self, now: Instant) {
         self.conflict_checks.rows_seen = 0;
-        if self.conflict_checks.rejoins_indicate_healed_partition(now) {
+        if self.conflict_checks.is_partition_healing(now) {
             self.conflict_checks.sampled.clear();
         }
         for ConflictingMemberRow { name, accused } in
@@ -156,7 +154,7 @@ impl Node {
                 None => self.resend_suspect(now, &name),
                 Some(_) if self.conflict_checks.pending.contains_key(&name) => {}
                 Some(incarnation) => {
-                    let check = FailureReportAwaitingRefutation {
+                    let check = PendingFailureReport {
                         incarnation,
                         declared_by: None,
                         until: now + self.config.probe_interval,
@@ -168,15 +166,15 @@ impl Node {
     }
 
     /// Handles a `dead` message of a peer.
-    pub(super) fn verify_or_apply_dead_message(&mut self, now: Instant, dead: FailureReport) {
+    pub(super) fn verify_or_apply_dead(&mut self, now: Instant, dead: FailureReport) {
         let pending = self.conflict_checks.pending.get(&dead.node);
         let is_pending = pending.is_some_and(|check| {
             check.declared_by.is_some() && check.incarnation == dead.incarnation
         });
         match self.refutation_deadline(now, &dead) {
             Some(_) if is_pending => {}
-            Some(until) if self.conflict_checks.can_await_another_refutation() => {
-                let check = FailureReportAwaitingRefutation {
+            Some(until) if self.conflict_checks.can_await_refutation() => {
+                let check = PendingFailureReport {
                     incarnation: dead.incarnation,
                     declared_by: Some(dead.from),
                     until,
@@ -205,10 +203,9 @@ impl Node {
     }
 
     /// Sends the accused member a suspect message, and starts waiting for its refutation.
-    fn request_refutation(&mut self, name: String, check: FailureReportAwaitingRefutation) {
+    fn request_refutation(&mut self, name: String, check: PendingFailureReport) {
         let entry = self.table.find(&name);
-        let Some(entry) = entry.filter(|_| self.conflict_checks.can_await_another_refutation())
-        else {
+        let Some(entry) = entry.filter(|_| self.conflict_checks.can_await_refutation()) else {
             return;
         };
         let to = entry.addr();
@@ -221,7 +218,7 @@ impl Node {
     }
 
     /// Applies the suspect and dead reports about members that have not refuted them in time.
-    pub(super) fn apply_unrefuted_failure_reports(&mut self, now: Instant) {
+    pub(super) fn apply_unrefuted_reports(&mut self, now: Instant) {
         let pending = std::mem::take(&mut self.conflict_checks.pending);
         let (unanswered, pending): (BTreeMap<_, _>, _) = pending
             .into_iter()

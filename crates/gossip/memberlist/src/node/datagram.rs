@@ -12,7 +12,7 @@ use crate::wire::message::{FailureReport, Message};
 /// Size of a compound message's header: its type and its number of parts.
 pub(super) const COMPOUND_HEADER_BYTES: usize = 2;
 /// Size of the length field that each part adds to a compound message.
-pub(super) const COMPOUND_PART_OVERHEAD_BYTES: usize = 2;
+pub(super) const PART_OVERHEAD_BYTES: usize = 2;
 /// Size of a user message's type byte.
 pub(super) const USER_MESSAGE_TYPE_BYTES: usize = 1;
 
@@ -42,7 +42,7 @@ impl Node {
     pub(super) fn send_packet_to_targets(&mut self, targets: &[GossipTarget]) {
         let [mut plain, mut checked]: [Option<Bytes>; 2] = [None, None];
         for &GossipTarget { to, crc, .. } in targets {
-            if self.exchange_instead_if_udp_blocked(to) {
+            if self.exchange_if_udp_blocked(to) {
                 continue;
             }
             let cached = if crc { &mut checked } else { &mut plain };

@@ -17,8 +17,8 @@ impl Node {
     ///
     /// This applies only while the queue is long. Go memberlist has no such rule, so many
     /// simultaneous joins in a large cluster fill all its queues for minutes.
-    pub(super) fn count_duplicate_as_transmit(&mut self, message: &MessageRef<'_>) {
-        if self.membership.total_bytes() <= LONG_QUEUE_DATAGRAMS * self.packet_budget {
+    pub(super) fn count_as_transmit(&mut self, message: &MessageRef<'_>) {
+        if self.membership_queue.total_bytes() <= LONG_QUEUE_DATAGRAMS * self.packet_budget {
             return;
         }
         let (name, incarnation) = match message {
@@ -34,7 +34,7 @@ impl Node {
         });
         if same {
             let limit = transmit_limit(self.config.retransmit_mult, self.table.len());
-            self.membership.count_duplicate_as_transmit(name, limit);
+            self.membership_queue.count_as_transmit(name, limit);
         }
     }
 
@@ -53,17 +53,13 @@ impl Node {
                             && entry.addr() == socket_addr(alive.addr, port)
                     })
             }
-            MessageRef::Suspect(report) => self.is_redundant_failure_report(report, true),
-            MessageRef::Dead(report) => self.is_redundant_failure_report(report, false),
+            MessageRef::Suspect(report) => self.is_redundant_report(report, true),
+            MessageRef::Dead(report) => self.is_redundant_report(report, false),
             _ => false,
         }
     }
 
-    fn is_redundant_failure_report(
-        &self,
-        report: &FailureReport<&str>,
-        merely_suspect: bool,
-    ) -> bool {
+    fn is_redundant_report(&self, report: &FailureReport<&str>, merely_suspect: bool) -> bool {
         // Never filter out these two kinds of report. One about this node may need a refutation.
         // One at the maximum incarnation must reach the code that rejects and counts it.
         if report.node == self.config.name || report.incarnation == u32::MAX {

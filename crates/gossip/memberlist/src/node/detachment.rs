@@ -21,7 +21,7 @@ use crate::wire::message::{Alive, FailureReport, Message, NodeState, PushPullEnt
 
 /// Maximum number of members that receive the leave message directly. The others receive it by
 /// gossip.
-const DETACH_NOTICE_RECIPIENTS_MAX: usize = 1024;
+const DETACH_RECIPIENTS_MAX: usize = 1024;
 
 impl Node {
     /// Whether this node is detached.
@@ -60,7 +60,7 @@ impl Node {
         self.members_version += 1;
         self.queue_own_alive_message(BroadcastTiming::Immediate);
         self.arm_periodic_timers(now);
-        self.postpone_cluster_id_creation(now);
+        self.postpone_cluster_id(now);
         // Exchange states with one member, since the cluster lacks this node's application state.
         let partner = self.sample_live_members(1).into_iter();
         self.requests
@@ -107,7 +107,7 @@ impl Node {
             let state = row.state;
             if !matches!(state, NodeState::Alive | NodeState::Suspect) {
                 if self.rejoin.lost_member_address(&row.name).is_none() {
-                    self.remember_unknown_node_as_lost(now, &row, state);
+                    self.mark_lost_if_unknown(now, &row, state);
                 }
                 departures.insert(row.name, state);
                 continue;
@@ -138,7 +138,7 @@ impl Node {
                 continue;
             }
             if !entry.is_live() {
-                self.move_reaped_member_to_lost_list(entry);
+                self.handle_reaped_member(entry);
                 continue;
             }
             // If the peer has already reaped the member, it is unknown how the member departed.
@@ -161,7 +161,7 @@ impl Node {
 
     /// Adds the node in `row` to the lost members (former members that may return), unless it is in
     /// the member table or is banned.
-    pub(super) fn remember_unknown_node_as_lost(
+    pub(super) fn mark_lost_if_unknown(
         &mut self,
         now: Instant,
         row: &PushPullEntry,
@@ -193,13 +193,13 @@ impl Node {
             self.encode_for_own_cluster(&alive),
             self.encode_for_own_cluster(&leave),
         ];
-        for target in self.sample_live_members(DETACH_NOTICE_RECIPIENTS_MAX) {
+        for target in self.sample_live_members(DETACH_RECIPIENTS_MAX) {
             self.send_datagram(target.to, &parts, target.crc);
         }
     }
 
     pub(super) fn clear_broadcast_queues(&mut self) {
-        (self.membership, self.user) = (TransmitQueue::new(), TransmitQueue::new());
+        (self.membership_queue, self.user_queue) = (TransmitQueue::new(), TransmitQueue::new());
         self.eager.clear();
         self.eager_urgent = 0;
     }

@@ -1,7 +1,7 @@
 //! Gossip rounds, piggybacked broadcasts and immediate broadcasts. Based on `gossip` in `state.go`
 //! and `sendMsg` in `net.go` of the memberlist fork.
 //!
-//! An application broadcast is sent in two ways. [`Node::send_immediate_broadcasts`] sends it at
+//! An application broadcast is sent in two ways. [`Node::flush_immediate_queue`] sends it at
 //! once to a few members. [`Node::run_gossip_round`] then repeats it in each gossip round. A round
 //! sends only the message's ID to members that support lazy push. It sends the full content if any
 //! of its receivers does not.
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::datagram::{
-    COMPOUND_HEADER_BYTES, COMPOUND_PART_OVERHEAD_BYTES, GossipTarget, USER_MESSAGE_TYPE_BYTES,
+    COMPOUND_HEADER_BYTES, GossipTarget, PART_OVERHEAD_BYTES, USER_MESSAGE_TYPE_BYTES,
 };
 use super::queue::{BroadcastPriority, transmit_limit};
 use super::table::MemberEntry;
@@ -22,7 +22,7 @@ use crate::wire::message::{Message, MessageRef, NodeState};
 
 /// Number of live members that receive an oversized broadcast by stream. The others receive it by
 /// push/pull.
-const OVERSIZED_BROADCAST_RECIPIENTS: usize = 3;
+const OVERSIZED_FANOUT: usize = 3;
 
 /// Limit on the total size of queued user broadcasts, in bytes.
 const USER_QUEUE_BYTES_MAX: usize = 8 << 20;
@@ -33,7 +33,7 @@ pub(super) const IMMEDIATE_BROADCASTS_MAX: usize = 1024;
 
 /// Traffic counts as low while the bytes sent in this gossip interval are below the interval's byte
 /// budget divided by this number. Immediate broadcasts then go to twice as many members.
-const LOW_TRAFFIC_BUDGET_DIVISOR: usize = 64;
+const LOW_TRAFFIC_DIVISOR: usize = 64;
 
 /// A broadcast to send before the next gossip round.
 #[derive(Debug)]
@@ -70,18 +70,16 @@ impl Node {
         // still queued. The short form builds on that earlier message, so a receiver that has
         // missed it could not apply the short form.
         let (payload, lazy_push_only) = match &priority.brief {
-            Some(brief) if !self.user.has_full_form_queued(&key) => (brief.clone(), true),
+            Some(brief) if !self.user_queue.has_full_form_queued(&key) => (brief.clone(), true),
             _ => (payload, false),
         };
-        let datagram_bytes = COMPOUND_HEADER_BYTES
-            + COMPOUND_PART_OVERHEAD_BYTES
-            + USER_MESSAGE_TYPE_BYTES
-            + payload.len();
+        let datagram_bytes =
+            COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + USER_MESSAGE_TYPE_BYTES + payload.len();
         if datagram_bytes > self.packet_budget {
             // An oversized message bypasses the queue, but still supersedes a queued message with
             // the same key.
-            self.user.remove(&key);
-            self.broadcast_oversized_over_tcp(&payload, lazy_push_only);
+            self.user_queue.remove(&key);
+            self.broadcast_oversized(&payload, lazy_push_only);
             return;
         }
         let message_id = lazy_push::message_id(&payload);
@@ -99,11 +97,11 @@ impl Node {
         } else {
             self.eager.push_back(eager);
         }
-        self.truncate_immediate_broadcast_queue();
-        self.user
+        self.truncate_immediate_queue();
+        self.user_queue
             .push_round_robin(key, encoded, message_id, lazy_push_only, priority);
-        self.ensure_gossip_timer_armed();
-        self.truncate_user_broadcast_queue();
+        self.ensure_gossip_timer();
+        self.truncate_user_queue();
     }
 
     /// Returns the queue key for a broadcast. An unnamed broadcast gets a unique number, so that it
@@ -117,29 +115,29 @@ impl Node {
     }
 
     /// Drops the broadcasts with the most transmits until the queue is within its limits.
-    fn truncate_user_broadcast_queue(&mut self) {
-        while self.user.len() > self.config.broadcasts_max
-            || self.user.total_bytes() > USER_QUEUE_BYTES_MAX
+    fn truncate_user_queue(&mut self) {
+        while self.user_queue.len() > self.config.broadcasts_max
+            || self.user_queue.total_bytes() > USER_QUEUE_BYTES_MAX
         {
             self.counters.broadcasts_overflowed += 1;
-            self.user.drop_most_transmitted(|_| true);
+            self.user_queue.drop_most_transmitted(|_| true);
         }
     }
 
     /// Limits the number of broadcasts that wait to be sent immediately. Those that are dropped
     /// here are still sent with the next gossip round.
-    pub(super) fn truncate_immediate_broadcast_queue(&mut self) {
+    pub(super) fn truncate_immediate_queue(&mut self) {
         self.eager.truncate(IMMEDIATE_BROADCASTS_MAX);
         self.eager_urgent = self.eager_urgent.min(self.eager.len());
     }
 
-    fn broadcast_oversized_over_tcp(&mut self, payload: &Bytes, lazy_push_only: bool) {
+    fn broadcast_oversized(&mut self, payload: &Bytes, lazy_push_only: bool) {
         if payload.len() > STREAM_USER_MESSAGE_BYTES_MAX {
             self.counters.broadcasts_too_long += 1;
             return;
         }
         self.counters.broadcasts_by_stream += 1;
-        for target in self.sample_live_members(OVERSIZED_BROADCAST_RECIPIENTS) {
+        for target in self.sample_live_members(OVERSIZED_FANOUT) {
             if target.supports_lazy_push || !lazy_push_only {
                 self.requests.push_back(StreamRequest::User {
                     to: target.to,
@@ -204,7 +202,7 @@ impl Node {
     /// Sends the broadcasts that should not wait for the next gossip round, as far as this
     /// interval's byte budget allows. They stay in the transmit queues, so that gossip rounds
     /// repeat them for reliability.
-    pub(super) fn send_immediate_broadcasts(&mut self) {
+    pub(super) fn flush_immediate_queue(&mut self) {
         if self.eager.is_empty() {
             return;
         }
@@ -214,11 +212,11 @@ impl Node {
         // The loop below always empties `eager`, so no urgent broadcast remains.
         self.eager_urgent = 0;
         while let Some(first) = self.eager.pop_front() {
-            let size = self.pack_immediate_broadcasts(&first);
+            let size = self.pack_immediate(&first);
             // If every member relays to three others, one member in twenty receives nothing before
             // the next round; with six, only one in four hundred. So use the larger fanout while
             // traffic is low.
-            let is_low_traffic = self.eager_bytes_spent < budget / LOW_TRAFFIC_BUDGET_DIVISOR;
+            let is_low_traffic = self.eager_bytes_spent < budget / LOW_TRAFFIC_DIVISOR;
             let fanout = self.config.gossip_nodes * if is_low_traffic { 2 } else { 1 };
             let fitting = sample
                 .iter()
@@ -240,11 +238,11 @@ impl Node {
 
     /// Fills the packet with `first` and the waiting broadcasts that follow it, while they fit and
     /// have the same receivers. Returns the size of the datagram in bytes.
-    fn pack_immediate_broadcasts(&mut self, first: &ImmediateBroadcast) -> usize {
-        let mut size = COMPOUND_HEADER_BYTES + COMPOUND_PART_OVERHEAD_BYTES + first.encoded.len();
+    fn pack_immediate(&mut self, first: &ImmediateBroadcast) -> usize {
+        let mut size = COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + first.encoded.len();
         self.packet.push(&first.encoded);
         while let Some(next) = self.eager.front() {
-            let size_with_next = size + COMPOUND_PART_OVERHEAD_BYTES + next.encoded.len();
+            let size_with_next = size + PART_OVERHEAD_BYTES + next.encoded.len();
             if next.lazy_push_only != first.lazy_push_only || size_with_next > self.packet_budget {
                 break;
             }
@@ -272,11 +270,11 @@ impl Node {
 
     /// Adds broadcasts of up to `free` bytes to the packet, membership messages first.
     fn add_broadcasts_to_packet(&mut self, free: usize) {
-        let mut free = self.add_membership_messages_to_packet(free);
+        let mut free = self.pack_membership_messages(free);
         let count = COMPOUND_PARTS_MAX - self.packet.len();
         for (part, lazy_push_only) in
-            self.user
-                .take_entries_that_fit(&mut free, COMPOUND_PART_OVERHEAD_BYTES, count)
+            self.user_queue
+                .take_entries_that_fit(&mut free, PART_OVERHEAD_BYTES, count)
         {
             // Skip the abbreviated forms of messages. Only members with lazy push understand them,
             // and some receivers of this packet may lack it.
@@ -288,11 +286,11 @@ impl Node {
 
     /// Adds queued membership messages to the packet. Returns how many of the `free` bytes are
     /// left.
-    pub(super) fn add_membership_messages_to_packet(&mut self, mut free: usize) -> usize {
+    pub(super) fn pack_membership_messages(&mut self, mut free: usize) -> usize {
         let count = COMPOUND_PARTS_MAX - self.packet.len();
         for (part, _) in
-            self.membership
-                .take_entries_that_fit(&mut free, COMPOUND_PART_OVERHEAD_BYTES, count)
+            self.membership_queue
+                .take_entries_that_fit(&mut free, PART_OVERHEAD_BYTES, count)
         {
             self.packet.push(part);
         }
@@ -303,31 +301,27 @@ impl Node {
     /// transmit for each.
     fn requeue_sent_broadcasts(&mut self) {
         let limit = transmit_limit(self.config.retransmit_mult, self.table.len());
-        self.membership.requeue_taken_entries(limit);
+        self.membership_queue.requeue_taken_entries(limit);
         // Lazy push needs fewer transmits, but use its lower limit only if all members support it.
         // A member without lazy push is only occasionally among a round's receivers, so reaching
         // that member takes the full number of transmits.
-        let user_limit = if self.all_members_support_lazy_push() {
+        let user_limit = if self.all_support_lazy_push() {
             self.ihave_round_limit(limit)
         } else {
             limit
         };
-        self.user.requeue_taken_entries(user_limit);
+        self.user_queue.requeue_taken_entries(user_limit);
     }
 
     /// Sends a message and fills the rest of its datagram with broadcasts.
-    pub(super) fn send_with_piggybacked_gossip(
-        &mut self,
-        to: SocketAddr,
-        message: &MessageRef<'_>,
-    ) {
+    pub(super) fn send_with_piggyback(&mut self, to: SocketAddr, message: &MessageRef<'_>) {
         self.packet.push_message(message, &self.config.cluster_name);
         let used = self.packet.size_bytes() + COMPOUND_HEADER_BYTES;
         let free = self.packet_budget.saturating_sub(used);
-        if self.all_members_support_lazy_push() {
+        if self.all_support_lazy_push() {
             // Piggyback only membership messages. Gossip rounds advertise the IDs of application
             // broadcasts, and members request those themselves.
-            self.add_membership_messages_to_packet(free);
+            self.pack_membership_messages(free);
         } else {
             self.add_broadcasts_to_packet(free);
         }

@@ -1,7 +1,7 @@
 //! Cluster identities: random IDs that keep clusters with the same name apart. Go memberlist has
 //! none, so one datagram to a reused address merges two clusters permanently.
 //!
-//! Each member announces its cluster's identity in its metadata, as a [`ClusterIdAndSeedHash`]. A
+//! Each member announces its cluster's identity in its metadata, as a [`ClusterAffiliation`]. A
 //! node without a stored identity adopts the first one that it sees. If no member has one, the
 //! member with the lowest name generates it, once all its seeds have joined or a timeout has
 //! passed. Until then, groups that contact each other merge, so hosts may start in any order.
@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::RngExt;
 
-use super::cluster_id::{ClusterId, ClusterIdAndSeedHash};
+use super::cluster_id::{ClusterAffiliation, ClusterId};
 use super::membership::BroadcastTiming;
 use super::table::MemberEntry;
 use super::timers::Timer;
-use super::{DIRECT_LEAVE_RECIPIENTS_MAX, Event, Member, Node};
+use super::{Event, LEAVE_RECIPIENTS_MAX, Member, Node};
 use crate::wire::message::{Alive, FailureReport, Message, NodeState};
 
 /// A cluster identity is generated only after no new member has joined for this long. The delay is
@@ -30,7 +30,7 @@ use crate::wire::message::{Alive, FailureReport, Message, NodeState};
 const CLUSTER_ID_CREATION_DELAY: Duration = Duration::from_secs(2);
 /// How long after startup a node waits for missing seeds before it generates a cluster identity
 /// without them.
-const MISSING_SEEDS_WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+const MISSING_SEEDS_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for the application to drop the data of the old cluster before this node joins the new one.
 const CLUSTER_SWITCH_DELAY: Duration = Duration::from_millis(300);
 
@@ -38,8 +38,8 @@ const CLUSTER_SWITCH_DELAY: Duration = Duration::from_millis(300);
 #[derive(Debug, Default)]
 pub(super) struct ClusterIdentityState {
     /// This node's cluster ID and seed hash; `None` if cluster identities are disabled.
-    pub(super) own: Option<ClusterIdAndSeedHash>,
-    /// Time until which this node waits for missing seeds ([`MISSING_SEEDS_WAIT_TIMEOUT`]); `None`
+    pub(super) own: Option<ClusterAffiliation>,
+    /// Time until which this node waits for missing seeds ([`MISSING_SEEDS_TIMEOUT`]); `None`
     /// after a start with a stored identity.
     pub(super) forming_until: Option<Instant>,
     /// Addresses in other clusters, with the time until which their messages are dropped.
@@ -56,24 +56,24 @@ impl Node {
         self.identity.own?.cluster
     }
 
-    pub(super) fn decode_cluster_membership(&self, meta: &[u8]) -> Option<ClusterIdAndSeedHash> {
-        (self.config.membership?.read)(meta)
+    pub(super) fn decode_affiliation(&self, meta: &[u8]) -> Option<ClusterAffiliation> {
+        (self.config.affiliation_codec?.read)(meta)
     }
 
     pub(super) fn init_cluster_identity(&mut self, now: Instant) {
-        self.identity.own = self.decode_cluster_membership(&self.config.meta);
+        self.identity.own = self.decode_affiliation(&self.config.meta);
         self.identity.forming_until = self
             .cluster_id()
             .is_none()
-            .then(|| now + MISSING_SEEDS_WAIT_TIMEOUT);
-        self.postpone_cluster_id_creation(now);
+            .then(|| now + MISSING_SEEDS_TIMEOUT);
+        self.postpone_cluster_id(now);
     }
 
     pub(super) fn is_cluster_forming(&self, now: Instant) -> bool {
         self.identity.forming_until.is_some_and(|until| now < until)
     }
 
-    pub(super) fn postpone_cluster_id_creation(&mut self, now: Instant) {
+    pub(super) fn postpone_cluster_id(&mut self, now: Instant) {
         if self.identity.own.is_some_and(|own| own.cluster.is_none()) {
             self.timers
                 .arm(Timer::CreateClusterId, now + CLUSTER_ID_CREATION_DELAY);
@@ -85,9 +85,9 @@ impl Node {
     pub(super) fn try_create_cluster_id(&mut self, now: Instant) {
         let peers = self.live_peer_count();
         let is_complete = if self.is_cluster_forming(now) {
-            peers > 0 && self.all_seeds_are_live_members()
+            peers > 0 && self.all_seeds_are_live()
         } else {
-            peers > 0 || self.all_seeds_are_live_members()
+            peers > 0 || self.all_seeds_are_live()
         };
         // Require a majority, so that only one side of a partition generates an identity.
         let has_majority = || {
@@ -97,18 +97,19 @@ impl Node {
         let precedes = |entry: &MemberEntry| {
             entry.is_live()
                 && entry.name < self.config.name
-                && self.decode_cluster_membership(&entry.meta).is_some()
+                && self.decode_affiliation(&entry.meta).is_some()
         };
         if is_complete && !self.table.iter().any(precedes) && has_majority() {
             let cluster = ClusterId(self.rng.random());
             self.adopt_cluster_id(cluster);
         }
-        self.postpone_cluster_id_creation(now);
+        self.postpone_cluster_id(now);
     }
 
     /// Adopts the identity `cluster` and announces it.
     pub(super) fn adopt_cluster_id(&mut self, cluster: ClusterId) {
-        let (Some(codec), Some(own)) = (self.config.membership, &mut self.identity.own) else {
+        let (Some(codec), Some(own)) = (self.config.affiliation_codec, &mut self.identity.own)
+        else {
             return;
         };
         let Some(entry) = self.table.find_mut(&self.config.name) else {
@@ -134,7 +135,7 @@ impl Node {
     pub(super) fn move_to_cluster(&mut self, now: Instant, cluster: ClusterId) {
         let leave = FailureReport::leave(&self.config.name, self.incarnation);
         let leave = [self.encode_for_own_cluster(&Message::Dead(leave))];
-        for target in self.sample_live_members(DIRECT_LEAVE_RECIPIENTS_MAX) {
+        for target in self.sample_live_members(LEAVE_RECIPIENTS_MAX) {
             self.send_datagram(target.to, &leave, target.crc);
         }
         for entry in std::mem::take(&mut self.table).iter() {
@@ -142,7 +143,7 @@ impl Node {
                 let own = MemberEntry::new(entry.to_alive_message(), now);
                 self.table.insert(own, &mut self.rng);
             } else if entry.is_live() {
-                self.mark_other_cluster_addresses(now, [entry.addr()]);
+                self.mark_foreign_addresses(now, [entry.addr()]);
                 self.udp_paths.forget_member(&entry.name);
                 self.cancel_suspicion(&entry.name);
                 self.events.push_back(Event::Left(Member {
@@ -153,7 +154,7 @@ impl Node {
         }
         self.abandon_probe();
         self.rate_limits.clear();
-        self.rejoin.forget_all_but_seed_addresses();
+        self.rejoin.forget_all_but_seeds();
         self.clear_broadcast_queues();
         self.adopt_cluster_id(cluster);
         self.timers

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::datagram::{
-    COMPOUND_HEADER_BYTES, COMPOUND_PART_OVERHEAD_BYTES, GossipTarget, USER_MESSAGE_TYPE_BYTES,
+    COMPOUND_HEADER_BYTES, GossipTarget, PART_OVERHEAD_BYTES, USER_MESSAGE_TYPE_BYTES,
 };
 use super::table::MemberEntry;
 use super::timers::Timer;
@@ -49,7 +49,7 @@ const MESSAGE_ID_BYTES: usize = size_of::<u32>();
 ///
 /// A request within these rounds restarts the count. A later one does not: members that have the
 /// content from a state exchange request it too, and each new member would prolong the advertising.
-const IHAVE_ROUNDS_PER_MESSAGE_MAX: u32 = 12;
+const IHAVE_ROUNDS_MAX: u32 = 12;
 
 /// Limit on message IDs sent in one round.
 const IHAVE_IDS_PER_ROUND_MAX: usize = 2048;
@@ -62,18 +62,18 @@ const SEEN_MESSAGES_MAX: usize = 16_384;
 
 /// Number of recent *IHAVE* recipients to remember. *IWANT* requests are answered only if they come
 /// from one of them.
-const RECENT_IHAVE_RECIPIENTS_MAX: usize = 32;
+const IHAVE_RECIPIENTS_MAX: usize = 32;
 
 /// Maximum number of missing messages that may be requested at once. Further missing messages are
 /// requested when their IDs are received again.
-const PENDING_IWANT_REQUESTS_MAX: usize = 4096;
+const PENDING_IWANTS_MAX: usize = 4096;
 
 /// Number of requests for a missing message before falling back to a state exchange.
 const IWANT_ATTEMPTS_MAX: u8 = 6;
 
 /// Minimum interval between the state exchanges that are started because requested messages did not
 /// arrive.
-const PUSH_PULL_FALLBACK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const FALLBACK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// A missing message that was requested.
 #[derive(Debug, Clone, Copy)]
@@ -106,7 +106,7 @@ pub(super) struct LazyPushState {
 impl LazyPushState {
     /// Whether requested messages are outstanding.
     #[cfg(feature = "sim")]
-    pub(super) fn has_unanswered_iwant_requests(&self) -> bool {
+    pub(super) fn has_pending_iwants(&self) -> bool {
         !self.requested.is_empty()
     }
 
@@ -182,7 +182,7 @@ impl Node {
     }
 
     /// Whether all live members support lazy push.
-    pub(super) fn all_members_support_lazy_push(&mut self) -> bool {
+    pub(super) fn all_support_lazy_push(&mut self) -> bool {
         if !self.lazy_push_enabled() {
             return false;
         }
@@ -240,8 +240,8 @@ impl Node {
                 missing.push(message_id);
             }
         }
-        if lazy_push.requested.len() + missing.len() > PENDING_IWANT_REQUESTS_MAX {
-            let capacity = PENDING_IWANT_REQUESTS_MAX.saturating_sub(lazy_push.requested.len());
+        if lazy_push.requested.len() + missing.len() > PENDING_IWANTS_MAX {
+            let capacity = PENDING_IWANTS_MAX.saturating_sub(lazy_push.requested.len());
             let is_requested = |message_id: &u32| lazy_push.requested.contains_key(message_id);
             let (mut repeated, mut new): (Vec<u32>, Vec<u32>) =
                 missing.into_iter().partition(is_requested);
@@ -290,7 +290,7 @@ impl Node {
     ///
     /// Requests are repeated only to members, so that one forged datagram cannot trigger many
     /// datagrams to a foreign address.
-    pub(super) fn retry_missing_message_requests(&mut self, now: Instant) {
+    pub(super) fn retry_iwants(&mut self, now: Instant) {
         let retry_after = self.config.gossip_interval + self.lag.allowance();
         let mut late: BTreeMap<SocketAddr, Vec<u32>> = BTreeMap::new();
         let mut failed_peer = None;
@@ -327,14 +327,14 @@ impl Node {
         let lazy_push = &mut self.lazy_push;
         let is_too_soon = lazy_push
             .last_fallback
-            .is_some_and(|at| now.saturating_duration_since(at) < PUSH_PULL_FALLBACK_INTERVAL_MIN);
+            .is_some_and(|at| now.saturating_duration_since(at) < FALLBACK_INTERVAL_MIN);
         if is_too_soon || !self.table.has_entry_with_addr(peer) {
             return;
         }
         lazy_push.last_fallback = Some(now);
         self.counters.messages_given_up += 1;
         self.requests
-            .push_back(StreamRequest::push_pull_with_optional_table(peer));
+            .push_back(StreamRequest::push_pull_table_optional(peer));
     }
 
     /// Handles an *IWANT* request, if it comes from a member that was recently sent an *IHAVE*.
@@ -347,10 +347,10 @@ impl Node {
         }
         let budget = self.config.eager_bytes_per_interval;
         let contents = self
-            .user
-            .reset_transmits_and_get_messages(&requested, IHAVE_ROUNDS_PER_MESSAGE_MAX);
+            .user_queue
+            .requeue_and_get(&requested, IHAVE_ROUNDS_MAX);
         for content in contents {
-            let size = COMPOUND_HEADER_BYTES + COMPOUND_PART_OVERHEAD_BYTES + content.len();
+            let size = COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + content.len();
             if self.lazy_push.bytes_served + size > budget {
                 break;
             }
@@ -378,8 +378,8 @@ impl Node {
             return;
         }
         let ids: Vec<u32> = self
-            .user
-            .take_message_ids_for_ihave(IHAVE_IDS_PER_ROUND_MAX)
+            .user_queue
+            .take_ihave_ids(IHAVE_IDS_PER_ROUND_MAX)
             .collect();
         if !ids.is_empty() {
             let addresses = targets.iter().map(|target| target.to);
@@ -389,17 +389,17 @@ impl Node {
             .lazy_push
             .advertised_to
             .len()
-            .saturating_sub(RECENT_IHAVE_RECIPIENTS_MAX);
+            .saturating_sub(IHAVE_RECIPIENTS_MAX);
         self.lazy_push.advertised_to.drain(..excess);
         let mut lists = ids.chunks(self.ids_per_datagram_max());
         for _ in 0..self.config.gossip_messages {
             let mut free = self.packet_budget - COMPOUND_HEADER_BYTES;
             if let Some(list) = lists.next() {
                 let have = self.encode_ihave_or_iwant(IHAVE, list);
-                free -= COMPOUND_PART_OVERHEAD_BYTES + have.len();
+                free -= PART_OVERHEAD_BYTES + have.len();
                 self.packet.push(&have);
             }
-            self.add_membership_messages_to_packet(free);
+            self.pack_membership_messages(free);
             if self.packet.is_empty() {
                 break;
             }
@@ -410,14 +410,14 @@ impl Node {
     /// Returns the number of gossip rounds that advertise a message's ID, given the transmit
     /// `limit`.
     pub(super) fn ihave_round_limit(&self, limit: u32) -> u32 {
-        limit.min(IHAVE_ROUNDS_PER_MESSAGE_MAX)
+        limit.min(IHAVE_ROUNDS_MAX)
     }
 
     /// Number of IDs that fit into one datagram.
     fn ids_per_datagram_max(&self) -> usize {
         let free_bytes = self.packet_budget
             - COMPOUND_HEADER_BYTES
-            - COMPOUND_PART_OVERHEAD_BYTES
+            - PART_OVERHEAD_BYTES
             - USER_MESSAGE_TYPE_BYTES
             - LAZY_PUSH_HEADER_BYTES;
         free_bytes / MESSAGE_ID_BYTES

@@ -19,7 +19,7 @@ use crate::wire::message::{
 
 /// Largest plausible gap between the local incarnation and that of a suspect or dead message about
 /// this node. A larger gap is counted as corrupt or forged.
-const PLAUSIBLE_INCARNATION_GAP_MAX: u32 = 1 << 20;
+const INCARNATION_GAP_MAX: u32 = 1 << 20;
 
 /// Average number of members that probe a suspect as soon as they receive the suspect message. They
 /// provide the three confirmations that a suspicion needs to reach its minimum timeout.
@@ -33,12 +33,12 @@ const EARLY_DEATH_LIMIT_DIVISOR: usize = 10;
 /// How long a dead member still counts as unresponsive. The number of unresponsive members decides
 /// whether a suspect may be declared dead before its regular timeout; see
 /// `EARLY_DEATH_LIMIT_DIVISOR`.
-const RECENTLY_DEAD_AS_UNRESPONSIVE_WINDOW: Duration = Duration::from_secs(5);
+const RECENTLY_DEAD_WINDOW: Duration = Duration::from_secs(5);
 
 /// Maximum number of queued alive, suspect and dead messages. With the default settings, gossip
 /// sends this many in half a second. A longer queue would not help: when more nodes change at once,
 /// state exchanges spread the changes faster than gossip.
-const QUEUED_MEMBERSHIP_MESSAGES_MAX: usize = 512;
+const MEMBERSHIP_QUEUE_MAX: usize = 512;
 
 /// Origin of a suspect or dead report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +98,7 @@ impl Node {
         if alive.port == 0 {
             alive.port = self.config.advertised_port();
         }
-        if !ours && !self.admit_alive_or_evict_sender(now, &alive) {
+        if !ours && !self.admit_or_evict(now, &alive) {
             return;
         }
         let Some(entry) = self.table.find(&alive.node) else {
@@ -107,7 +107,7 @@ impl Node {
         };
         let claimed = socket_addr(alive.addr, alive.port);
         let moved = entry.addr() != claimed;
-        if moved && (ours || !self.can_other_address_take_name(now, entry)) {
+        if moved && (ours || !self.can_reclaim_name(now, entry)) {
             self.handle_address_conflict(now, &alive);
             return;
         }
@@ -126,7 +126,7 @@ impl Node {
     }
 
     /// Whether a node at another address may take over the name of `entry`.
-    fn can_other_address_take_name(&self, now: Instant, entry: &MemberEntry) -> bool {
+    fn can_reclaim_name(&self, now: Instant, entry: &MemberEntry) -> bool {
         let reclaim = self.config.dead_node_reclaim;
         match entry.state {
             NodeState::Left => true,
@@ -148,8 +148,8 @@ impl Node {
         self.table
             .insert(MemberEntry::new(alive.clone(), now), &mut self.rng);
         self.reschedule_push_pull(now);
-        self.postpone_cluster_id_creation(now);
-        self.record_seed_list_of_new_member(&alive);
+        self.postpone_cluster_id(now);
+        self.record_seed_hash(&alive);
         self.queue_membership_broadcast(&name, Message::Alive(alive), BroadcastTiming::NextRound);
         self.emit_joined_event(&name);
         if first_peer && !self.leaving {
@@ -164,7 +164,7 @@ impl Node {
         let Some(entry) = self.table.find(&name) else {
             return;
         };
-        if alive.incarnation > entry.incarnation && self.is_dead_beyond_gossip_window(entry, now) {
+        if alive.incarnation > entry.incarnation && self.is_long_dead(entry, now) {
             self.conflict_checks.record_long_dead_return(now);
         }
         let Some(entry) = self.table.find_mut(&name) else {
@@ -281,10 +281,10 @@ impl Node {
         *last_reply = Some(now);
         let alive = Message::Alive(entry.to_alive_message());
         let encoded = self.encode_for_own_cluster(&alive);
-        if !self.membership.contains(&self.config.name) {
-            self.membership
+        if !self.membership_queue.contains(&self.config.name) {
+            self.membership_queue
                 .push(self.config.name.clone(), encoded.clone());
-            self.ensure_gossip_timer_armed();
+            self.ensure_gossip_timer();
         }
         if let Some(to) = to {
             self.send_datagram(to, &[encoded], false);
@@ -299,7 +299,7 @@ impl Node {
         suspect: FailureReport,
         source: FailureReportSource,
     ) {
-        if self.reject_max_incarnation_report(suspect.incarnation, &suspect.node, source) {
+        if self.reject_max_incarnation(suspect.incarnation, &suspect.node, source) {
             return;
         }
         let members = self.table.len();
@@ -332,8 +332,8 @@ impl Node {
             members,
             self.config.probe_interval + self.lag.current(),
         );
-        let timeouts = timeouts
-            .cap_confirmations_at_live_members(self.table.iter().filter(|entry| entry.is_live()));
+        let timeouts =
+            timeouts.cap_confirmations(self.table.iter().filter(|entry| entry.is_live()));
         let Some(entry) = self.table.find_mut(&suspect.node) else {
             return;
         };
@@ -352,7 +352,7 @@ impl Node {
         if source == FailureReportSource::Peer && self.rng.random_bool(share.min(1.0)) {
             // Probe the suspect now to confirm the suspicion: the regular probe order would reach
             // it much later.
-            self.request_out_of_order_probe(now, name);
+            self.request_extra_probe(now, name);
         }
     }
 
@@ -373,7 +373,7 @@ impl Node {
     /// prompt enough to tell.
     fn is_early_death_allowed(&self, now: Instant) -> bool {
         let lately = |entry: &MemberEntry| {
-            now.saturating_duration_since(entry.state_change) < RECENTLY_DEAD_AS_UNRESPONSIVE_WINDOW
+            now.saturating_duration_since(entry.state_change) < RECENTLY_DEAD_WINDOW
         };
         let silent = self.table.iter().filter(|entry| match entry.state {
             NodeState::Suspect => true,
@@ -396,7 +396,7 @@ impl Node {
         dead: FailureReport,
         source: FailureReportSource,
     ) {
-        if self.reject_max_incarnation_report(dead.incarnation, &dead.node, source) {
+        if self.reject_max_incarnation(dead.incarnation, &dead.node, source) {
             return;
         }
         let Some(entry) = self.table.find_mut(&dead.node) else {
@@ -449,7 +449,7 @@ impl Node {
     /// Returns `true`, and counts the rejection, if a peer reports another node as suspect or dead
     /// at the maximum incarnation. The accused node could never refute that. A report that this
     /// node makes itself is not rejected even at that incarnation: it is applied, but not gossiped.
-    fn reject_max_incarnation_report(
+    fn reject_max_incarnation(
         &mut self,
         incarnation: u32,
         name: &str,
@@ -495,7 +495,7 @@ impl Node {
 
     /// Refutes a suspect or dead message by announcing a higher incarnation.
     fn refute(&mut self, accused_incarnation: u32) {
-        if accused_incarnation.saturating_sub(self.incarnation) > PLAUSIBLE_INCARNATION_GAP_MAX {
+        if accused_incarnation.saturating_sub(self.incarnation) > INCARNATION_GAP_MAX {
             self.counters.far_accusations += 1;
         }
         // Saturate, because peers would ignore all alive messages after the incarnation wrapped
@@ -541,15 +541,16 @@ impl Node {
                 lazy_push_only: false,
             });
             self.eager_urgent += 1;
-            self.truncate_immediate_broadcast_queue();
+            self.truncate_immediate_queue();
         }
-        self.membership.push(name.to_owned(), encoded);
-        if self.membership.len() > QUEUED_MEMBERSHIP_MESSAGES_MAX {
+        self.membership_queue.push(name.to_owned(), encoded);
+        if self.membership_queue.len() > MEMBERSHIP_QUEUE_MAX {
             let us = &self.config.name;
-            self.membership.drop_most_transmitted(|name| name != us);
+            self.membership_queue
+                .drop_most_transmitted(|name| name != us);
             self.counters.announcements_overflowed += 1;
         }
-        self.ensure_gossip_timer_armed();
+        self.ensure_gossip_timer();
     }
 
     fn emit_joined_event(&mut self, name: &str) {

@@ -77,7 +77,7 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
 pub use self::admission::OtherClusterError;
-pub use self::cluster_id::{ClusterId, ClusterIdAndSeedHash, ClusterIdCodec};
+pub use self::cluster_id::{ClusterAffiliation, ClusterId, ClusterIdCodec};
 pub use self::config::{
     CLUSTER_NAME_BYTES_MAX, Config, ConfigError, MEMBERS_MAX, META_BYTES_MAX, MemberlistVariant,
     NAME_BYTES_MAX, STREAM_USER_MESSAGE_BYTES_MAX,
@@ -97,7 +97,7 @@ pub use self::udp::TcpOnlyMember;
 
 use self::awareness::LocalHealth;
 use self::conflict::AddressConflict;
-use self::conflict_check::MemberStateConflictTracker;
+use self::conflict_check::ConflictTracker;
 use self::gossip::ImmediateBroadcast;
 use self::lag::Lag;
 use self::lazy_push::LazyPushState;
@@ -107,8 +107,8 @@ pub use self::probe::TcpPingOutcome;
 use self::probe::{Probe, RelayedPing};
 use self::queue::TransmitQueue;
 use self::rejoin::RejoinState;
-use self::sync::push_pull_interval_factor;
-use self::table::{MemberRateLimitTimestamps, MemberTable};
+use self::sync::interval_factor;
+use self::table::{MemberRateLimits, MemberTable};
 use self::timers::{Timer, Timers};
 use crate::wire::message::{FailureReport, Message, MessageRef};
 use crate::wire::{ClusterNameFilter, PacketBuilder, WireError, read_packet};
@@ -121,10 +121,10 @@ const RELAYED_PINGS_MAX: usize = 1024;
 const REQUESTS_PER_DATAGRAM_MAX: usize = 4;
 
 /// Maximum number of members that receive the leave message directly, in addition to gossip.
-const DIRECT_LEAVE_RECIPIENTS_MAX: usize = 8;
+const LEAVE_RECIPIENTS_MAX: usize = 8;
 
 /// Maximum delay that one stall of this process may add to failure detection.
-const STALL_SUSPICION_EXTENSION_MAX: Duration = Duration::from_secs(10);
+const STALL_EXTENSION_MAX: Duration = Duration::from_secs(10);
 
 /// Key of an application broadcast in the transmit queue. A named broadcast replaces a queued one
 /// with the same name; an unnamed one gets a unique number.
@@ -154,7 +154,7 @@ pub struct Node {
 
     table: MemberTable,
     /// Rate limits by node name. Only nodes in the table have an entry.
-    rate_limits: BTreeMap<String, MemberRateLimitTimestamps>,
+    rate_limits: BTreeMap<String, MemberRateLimits>,
     /// Counter that increases whenever [`Node::members`] may have changed.
     members_version: u64,
     digest: digest::CachedMemberTableDigest,
@@ -179,8 +179,8 @@ pub struct Node {
     /// Address conflicts being examined, by node name.
     address_conflicts: BTreeMap<String, AddressConflict>,
 
-    membership: TransmitQueue<String>,
-    user: TransmitQueue<UserBroadcastKey>,
+    membership_queue: TransmitQueue<String>,
+    user_queue: TransmitQueue<UserBroadcastKey>,
     user_unnamed: u64,
     /// Encoded broadcasts to send before the next gossip round, membership messages first.
     eager: VecDeque<ImmediateBroadcast>,
@@ -199,7 +199,7 @@ pub struct Node {
     rejoin: RejoinState,
     identity: identity::ClusterIdentityState,
     udp_paths: udp::BlockedUdpPathTracker,
-    conflict_checks: MemberStateConflictTracker,
+    conflict_checks: ConflictTracker,
     lazy_push: LazyPushState,
 
     transmits: VecDeque<Transmit>,
@@ -247,8 +247,8 @@ impl Node {
             relays: BTreeMap::new(),
             relay_only_ack: None,
             address_conflicts: BTreeMap::new(),
-            membership: TransmitQueue::new(),
-            user: TransmitQueue::new(),
+            membership_queue: TransmitQueue::new(),
+            user_queue: TransmitQueue::new(),
             user_unnamed: 0,
             eager: VecDeque::new(),
             eager_urgent: 0,
@@ -259,7 +259,7 @@ impl Node {
             rejoin: RejoinState::default(),
             identity: identity::ClusterIdentityState::default(),
             udp_paths: udp::BlockedUdpPathTracker::default(),
-            conflict_checks: MemberStateConflictTracker::default(),
+            conflict_checks: ConflictTracker::default(),
             lazy_push: LazyPushState::default(),
             transmits: VecDeque::new(),
             requests: VecDeque::new(),
@@ -271,7 +271,7 @@ impl Node {
         node.insert_local_node(now);
         node.init_cluster_identity(now);
         let outsiders = std::mem::take(&mut node.config.outsiders);
-        node.mark_other_cluster_addresses(now, outsiders);
+        node.mark_foreign_addresses(now, outsiders);
         node.arm_periodic_timers(now);
         Ok(node)
     }
@@ -297,7 +297,7 @@ impl Node {
             let first = now + phase + self.scaled_push_pull_interval();
             self.timers.arm(Timer::PushPull, first);
         }
-        self.push_pull_scale = push_pull_interval_factor(self.table.len());
+        self.push_pull_scale = interval_factor(self.table.len());
         self.arm_rejoin_timer(now);
     }
 
@@ -338,7 +338,7 @@ impl Node {
                 }
             }
             if is_outsider {
-                self.send_rejection_to_foreign_node(from, &message);
+                self.reject_foreign_node(from, &message);
             } else {
                 self.handle_message(now, from, message);
             }
@@ -347,7 +347,7 @@ impl Node {
 
     fn handle_message(&mut self, now: Instant, from: SocketAddr, message: MessageRef<'_>) {
         if self.is_redundant_message(&message) {
-            self.count_duplicate_as_transmit(&message);
+            self.count_as_transmit(&message);
             return;
         }
         match message {
@@ -359,7 +359,7 @@ impl Node {
                 self.handle_suspect(now, suspect.into_owned(), FailureReportSource::Peer);
             }
             Message::Alive(alive) => self.handle_alive(now, alive.into_owned()),
-            Message::Dead(dead) => self.verify_or_apply_dead_message(now, dead.into_owned()),
+            Message::Dead(dead) => self.verify_or_apply_dead(now, dead.into_owned()),
             Message::User(content) => self.deliver_user_message(now, from, content),
         }
     }
@@ -400,12 +400,12 @@ impl Node {
                     Timer::NeighbourProbe,
                     self.config.probe_interval,
                 );
-                self.probe_watched_ring_neighbour(now);
+                self.probe_neighbour(now);
             }
             Timer::RelayNack(seq_no) => self.send_relayed_ping_nack(seq_no),
             Timer::RelayExpiry(seq_no) => self.forget_relayed_ping(seq_no),
             Timer::Suspicion(name) => self.handle_suspicion_timeout(now, &name),
-            Timer::Reminder(name) => self.resend_suspect_message_to_suspect(now, name),
+            Timer::Reminder(name) => self.remind_suspect(now, name),
             Timer::Gossip => {
                 self.gossip_phase = due;
                 if self.run_gossip_round(now) {
@@ -415,20 +415,20 @@ impl Node {
                 }
             }
             Timer::AddressConflict(name) => self.probe_disputed_addrs(now, &name),
-            Timer::ConflictChecks => self.apply_unrefuted_failure_reports(now),
-            Timer::RetryRequests => self.retry_missing_message_requests(now),
+            Timer::ConflictChecks => self.apply_unrefuted_reports(now),
+            Timer::RetryRequests => self.retry_iwants(now),
             Timer::PushPull => {
-                self.push_pull_scale = push_pull_interval_factor(self.table.len());
+                self.push_pull_scale = interval_factor(self.table.len());
                 self.rearm_periodic_timer(
                     now,
                     due,
                     Timer::PushPull,
                     self.scaled_push_pull_interval(),
                 );
-                self.run_periodic_state_exchange(now);
+                self.run_periodic_exchange(now);
             }
-            Timer::Exchange(name) => self.push_pull_with_tcp_only_member(now, &name),
-            Timer::Rejoin => self.retry_lost_members_and_seeds(now),
+            Timer::Exchange(name) => self.push_pull_tcp_only(now, &name),
+            Timer::Rejoin => self.retry_lost_and_seeds(now),
             Timer::CreateClusterId => self.try_create_cluster_id(now),
             Timer::ClusterChoice => self.move_to_cluster_of_seeds(now),
             Timer::JoinSeeds => self.join_missing_seeds(),
@@ -455,13 +455,13 @@ impl Node {
 
     /// Whether any broadcast is queued.
     fn has_queued_broadcasts(&self) -> bool {
-        self.membership.len() + self.user.len() > 0
+        self.membership_queue.len() + self.user_queue.len() > 0
     }
 
     /// Arms the gossip timer, unless it is running, so that a newly queued broadcast is sent with
     /// the next tick. The timer stops while the queue is empty or no peer can receive gossip, and
     /// resumes on its original schedule.
-    fn ensure_gossip_timer_armed(&mut self) {
+    fn ensure_gossip_timer(&mut self) {
         if self.gossip_enabled() && !self.timers.is_armed(&Timer::Gossip) {
             self.arm_gossip_timer();
         }
@@ -487,7 +487,7 @@ impl Node {
             self.abandon_probe();
         }
         self.awareness.adjust_score(1);
-        let grace = late.min(STALL_SUSPICION_EXTENSION_MAX);
+        let grace = late.min(STALL_EXTENSION_MAX);
         for entry in self.table.iter_mut() {
             if let Some(suspicion) = &mut entry.suspicion {
                 let overdue = now.saturating_duration_since(suspicion.deadline());
@@ -511,7 +511,7 @@ impl Node {
         let leave_message = FailureReport::leave(&self.config.name, self.incarnation);
         let encoded = self.encode_for_own_cluster(&Message::Dead(leave_message.clone()));
         self.handle_dead(now, leave_message, FailureReportSource::Local);
-        for target in self.sample_live_members(DIRECT_LEAVE_RECIPIENTS_MAX) {
+        for target in self.sample_live_members(LEAVE_RECIPIENTS_MAX) {
             self.send_datagram(target.to, std::slice::from_ref(&encoded), target.crc);
         }
     }
@@ -520,7 +520,7 @@ impl Node {
     pub fn is_leave_message_pending(&self) -> bool {
         self.leaving
             && !self.is_detached
-            && self.membership.contains(&self.config.name)
+            && self.membership_queue.contains(&self.config.name)
             && self.table.iter().any(table::MemberEntry::is_live)
     }
 
@@ -530,7 +530,7 @@ impl Node {
     /// arrive together before polling, so that their broadcasts share datagrams.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         if self.transmits.is_empty() && !self.is_detached {
-            self.send_immediate_broadcasts();
+            self.flush_immediate_queue();
         }
         self.transmits.pop_front()
     }
@@ -614,12 +614,12 @@ impl Node {
     }
 
     /// Number of alive, suspect and dead messages still to be transmitted.
-    pub fn queued_membership_message_count(&self) -> usize {
-        self.membership.len()
+    pub fn membership_queue_len(&self) -> usize {
+        self.membership_queue.len()
     }
 
     /// Number of user broadcasts still to be transmitted.
-    pub fn queued_user_broadcast_count(&self) -> usize {
-        self.user.len()
+    pub fn user_queue_len(&self) -> usize {
+        self.user_queue.len()
     }
 }

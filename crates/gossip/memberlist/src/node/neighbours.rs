@@ -14,7 +14,7 @@ use super::timers::Timer;
 use crate::wire::message::NodeState;
 
 /// How long to wait for the next heartbeat before probing the neighbour, in probe intervals.
-const HEARTBEAT_TIMEOUT_PROBE_INTERVALS: f64 = 1.05;
+const HEARTBEAT_TIMEOUT_INTERVALS: f64 = 1.05;
 
 /// Names of this node's predecessor and successor when the live members are ordered by name in a
 /// ring.
@@ -53,12 +53,12 @@ impl Node {
     }
 
     /// Probes the watched member, unless it is already suspect.
-    pub(super) fn probe_watched_ring_neighbour(&mut self, now: Instant) {
+    pub(super) fn probe_neighbour(&mut self, now: Instant) {
         if let Some(name) = self.ring_neighbours().watched.clone()
             && let Some(neighbour) = self.table.find(&name)
             && neighbour.state == NodeState::Alive
         {
-            self.request_out_of_order_probe(now, name);
+            self.request_extra_probe(now, name);
         }
     }
 
@@ -87,7 +87,7 @@ impl Node {
             let timeout = self
                 .config
                 .probe_interval
-                .mul_f64(HEARTBEAT_TIMEOUT_PROBE_INTERVALS);
+                .mul_f64(HEARTBEAT_TIMEOUT_INTERVALS);
             self.timers.arm(Timer::NeighbourProbe, now + timeout);
         }
         is_heartbeat

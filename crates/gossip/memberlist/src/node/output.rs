@@ -71,7 +71,7 @@ impl StreamRequest {
     }
 
     /// Returns a request for a state exchange in which the member tables may be omitted.
-    pub fn push_pull_with_optional_table(to: SocketAddr) -> Self {
+    pub fn push_pull_table_optional(to: SocketAddr) -> Self {
         Self::PushPull {
             to,
             join: false,

@@ -21,9 +21,9 @@ use crate::wire::message::{
 };
 
 /// Lowest protocol version that supports TCP pings.
-const TCP_PING_PROTOCOL_VERSION_MIN: u8 = 3;
+const TCP_PING_VERSION_MIN: u8 = 3;
 /// Lowest protocol version in which a member that relays a ping can send a nack.
-const NACK_PROTOCOL_VERSION_MIN: u8 = 4;
+const NACK_VERSION_MIN: u8 = 4;
 /// Share of the probe timeout after which a member that relays a ping sends a nack if the target
 /// has not responded. It is below 1 so that the nack arrives before the prober's deadline.
 const NACK_TIMEOUT_FRACTION: f64 = 0.8;
@@ -38,7 +38,7 @@ const PINGS_BEFORE_INDIRECT_PROBE: u32 = 5;
 /// Maximum number of suspects that get reminders (repeated suspect messages) at once. If more
 /// members than this are unreachable, the fault is probably at this node or in the network. The
 /// limit also bounds the datagrams that a table full of forged members can trigger.
-const SUSPECTS_WITH_REMINDERS_MAX: usize = 4;
+const REMINDED_SUSPECTS_MAX: usize = 4;
 /// How long suspect messages are still resent to a member after it is declared dead. Without these
 /// messages, a member that comes back may not learn that it was declared dead until its next state
 /// exchange, because its own pings are acknowledged as usual. For example, a member that is
@@ -46,10 +46,10 @@ const SUSPECTS_WITH_REMINDERS_MAX: usize = 4;
 const REMINDERS_AFTER_DEATH_WINDOW: Duration = Duration::from_secs(10);
 /// Number of TCP pings per probe interval to a suspect whose host seems unresponsive. Each opens a
 /// new connection, since TCP retransmits a lost SYN only after a second.
-const TCP_PINGS_PER_PROBE_INTERVAL: u32 = 5;
+const TCP_PINGS_PER_INTERVAL: u32 = 5;
 
 /// Maximum number of members queued for an extra probe.
-const QUEUED_OUT_OF_ORDER_PROBES_MAX: usize = 4;
+const EXTRA_PROBES_MAX: usize = 4;
 
 /// State of the running probe round.
 #[derive(Debug)]
@@ -111,11 +111,11 @@ impl Node {
         let keep = self.config.gossip_to_the_dead;
         let (target, reaped) =
             self.table
-                .next_probe_target_and_reap(&self.config.name, &mut self.rng, |entry| {
+                .advance_probe_target(&self.config.name, &mut self.rng, |entry| {
                     !entry.is_live() && now.saturating_duration_since(entry.state_change) > keep
                 });
         for entry in reaped {
-            self.move_reaped_member_to_lost_list(&entry);
+            self.handle_reaped_member(&entry);
         }
         if let Some(target) = target {
             self.start_probe(now, target);
@@ -126,16 +126,14 @@ impl Node {
     /// an extra probe raises a suspicion only if the member's host neither accepts nor refuses a
     /// TCP connection. So an agent that was killed on a running host still has the usual time to
     /// restart.
-    pub(super) fn request_out_of_order_probe(&mut self, now: Instant, target: String) {
+    pub(super) fn request_extra_probe(&mut self, now: Instant, target: String) {
         if !self.timers.is_armed(&Timer::ProbeTick) {
             // Probing is disabled, or this node is detached.
             return;
         }
         if self.probe.is_none() {
             self.start_out_of_order_probe(now, target);
-        } else if self.probe_next.len() < QUEUED_OUT_OF_ORDER_PROBES_MAX
-            && !self.probe_next.contains(&target)
-        {
+        } else if self.probe_next.len() < EXTRA_PROBES_MAX && !self.probe_next.contains(&target) {
             self.probe_next.push_back(target);
         }
     }
@@ -281,13 +279,12 @@ impl Node {
             .map(|entry| {
                 (
                     entry.addr(),
-                    entry.versions.protocol_max() >= NACK_PROTOCOL_VERSION_MIN,
+                    entry.versions.protocol_max() >= NACK_VERSION_MIN,
                 )
             })
             .collect();
         probe.nacks_expected = relays.iter().filter(|(_, nack)| *nack).count() as u32;
-        if self.config.tcp_pings && target.versions.protocol_max() >= TCP_PING_PROTOCOL_VERSION_MIN
-        {
+        if self.config.tcp_pings && target.versions.protocol_max() >= TCP_PING_VERSION_MIN {
             probe.tcp = TcpPingState::Silent;
             self.requests.push_back(StreamRequest::Ping {
                 to: target.addr(),
@@ -305,7 +302,7 @@ impl Node {
                 nack,
                 source: None,
             });
-            self.send_with_piggybacked_gossip(relay, &request);
+            self.send_with_piggyback(relay, &request);
         }
     }
 
@@ -377,7 +374,7 @@ impl Node {
                 TcpPingState::Reached => suspicion.mark_reachable(),
                 _ => {}
             });
-            self.schedule_suspect_message_resend(now, probe.target);
+            self.schedule_reminder(now, probe.target);
         }
         self.start_next_queued_probe(now, probe.is_extra);
     }
@@ -389,24 +386,22 @@ impl Node {
     /// before the next regular probe reaches it. With reminders, an outage shorter than the
     /// suspicion timeout causes no false death. After a slightly longer outage, the member becomes
     /// alive again at once.
-    fn schedule_suspect_message_resend(&mut self, now: Instant, name: String) {
-        let has_capacity = self.suspects_with_resend_timer().count() < SUSPECTS_WITH_REMINDERS_MAX;
+    fn schedule_reminder(&mut self, now: Instant, name: String) {
+        let has_capacity = self.reminded_suspects().count() < REMINDED_SUSPECTS_MAX;
         let entry = self.table.find(&name);
-        let Some(entry) =
-            entry.filter(|entry| has_capacity && is_accused_and_can_refute(entry, now))
-        else {
+        let Some(entry) = entry.filter(|entry| has_capacity && can_still_refute(entry, now)) else {
             return;
         };
         let delay = match suspect_tcp_ping_seq_no(entry, now) {
-            Some(_) => self.config.probe_interval / TCP_PINGS_PER_PROBE_INTERVAL,
+            Some(_) => self.config.probe_interval / TCP_PINGS_PER_INTERVAL,
             None => self.config.probe_interval,
         };
         self.timers.arm(Timer::Reminder(name), now + delay);
     }
 
-    pub(super) fn resend_suspect_message_to_suspect(&mut self, now: Instant, name: String) {
+    pub(super) fn remind_suspect(&mut self, now: Instant, name: String) {
         let entry = self.table.find(&name);
-        let Some(entry) = entry.filter(|entry| is_accused_and_can_refute(entry, now)) else {
+        let Some(entry) = entry.filter(|entry| can_still_refute(entry, now)) else {
             return;
         };
         let to = entry.addr();
@@ -420,10 +415,10 @@ impl Node {
         let suspect = self.encode_suspect(&name, entry.incarnation);
         self.send_datagram(to, &[suspect], false);
         self.counters.suspects_reminded += 1;
-        self.schedule_suspect_message_resend(now, name);
+        self.schedule_reminder(now, name);
     }
 
-    fn suspects_with_resend_timer(&self) -> impl Iterator<Item = &String> {
+    fn reminded_suspects(&self) -> impl Iterator<Item = &String> {
         self.timers.iter().filter_map(|(_, timer)| match timer {
             Timer::Reminder(name) => Some(name),
             _ => None,
@@ -436,7 +431,7 @@ impl Node {
             let entry = self.table.find(name);
             entry.is_some_and(|entry| suspect_tcp_ping_seq_no(entry, self.clock) == Some(seq_no))
         };
-        self.suspects_with_resend_timer().find(is_tested).cloned()
+        self.reminded_suspects().find(is_tested).cloned()
     }
 
     /// Records the time of a member's latest ack. Only acks prove that the member is up, because a
@@ -494,7 +489,7 @@ impl Node {
         if let Some(probe) = &self.probe
             && [probe.seq_no, !probe.seq_no].contains(&ack.seq_no)
         {
-            self.exchange_tables_if_unrecognised(now, probe.addr, ack.payload);
+            self.exchange_if_unrecognised(now, probe.addr, ack.payload);
         }
         if let Some(probe) = self.probe.take_if(|probe| probe.seq_no == ack.seq_no) {
             self.cancel_probe_timers();
@@ -543,7 +538,7 @@ impl Node {
             self.counters.pings_for_others += 1;
             return;
         }
-        if self.detect_conflict_ping_to_self(now, ping.seq_no) {
+        if self.detect_ping_to_self(now, ping.seq_no) {
             return;
         }
         self.counters.pings_answered += 1;
@@ -598,7 +593,7 @@ impl Node {
     }
 
     fn send_ping(&mut self, to: SocketAddr, seq_no: u32, node: &str) {
-        self.send_with_piggybacked_gossip(to, &Message::Ping(Ping::new(seq_no, node)));
+        self.send_with_piggyback(to, &Message::Ping(Ping::new(seq_no, node)));
     }
 
     fn relay_target_addr(&self, addr: RawIp, port: u16) -> SocketAddr {
@@ -644,11 +639,11 @@ impl Node {
             seq_no,
             payload: &[][..],
         });
-        self.send_with_piggybacked_gossip(to, &ack);
+        self.send_with_piggyback(to, &ack);
     }
 
     fn send_nack(&mut self, to: SocketAddr, seq_no: u32) {
-        self.send_with_piggybacked_gossip(to, &Message::Nack(Nack { seq_no }));
+        self.send_with_piggyback(to, &Message::Nack(Nack { seq_no }));
     }
 
     pub(super) fn next_seq_no(&mut self) -> u32 {
@@ -659,7 +654,7 @@ impl Node {
 
 /// Whether a member is suspect or was just declared dead, and can still raise its incarnation to
 /// refute that.
-fn is_accused_and_can_refute(entry: &MemberEntry, now: Instant) -> bool {
+fn can_still_refute(entry: &MemberEntry, now: Instant) -> bool {
     let is_accused = match entry.state {
         NodeState::Suspect => true,
         NodeState::Dead => {
@@ -671,8 +666,5 @@ fn is_accused_and_can_refute(entry: &MemberEntry, now: Instant) -> bool {
 }
 
 fn suspect_tcp_ping_seq_no(entry: &MemberEntry, now: Instant) -> Option<u32> {
-    entry
-        .suspicion
-        .as_ref()?
-        .tcp_ping_seq_no_while_host_silent(now)
+    entry.suspicion.as_ref()?.pending_tcp_ping_seq_no(now)
 }

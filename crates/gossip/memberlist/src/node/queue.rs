@@ -44,7 +44,7 @@ type BroadcastPriorityClass = (u32, u32, bool);
 type BroadcastSortKey = (BroadcastPriorityClass, Reverse<usize>, Reverse<u64>);
 
 /// Maximum number of priority classes searched for an entry that fits into the rest of a datagram.
-const PRIORITY_CLASSES_SEARCHED_MAX: usize = 32;
+const SEARCHED_CLASSES_MAX: usize = 32;
 
 #[derive(Debug)]
 struct QueuedBroadcast<K> {
@@ -143,7 +143,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             && let Some(entry) = self.entries.remove(&rank)
         {
             self.bytes -= entry.bytes.len();
-            self.decrement_queued_count_for_source(&entry, rank.0);
+            self.decrement_source_count(&entry, rank.0);
         }
     }
 
@@ -154,7 +154,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     }
 
     /// Decrements a source's entry count after one of its entries was removed.
-    fn decrement_queued_count_for_source(
+    fn decrement_source_count(
         &mut self,
         entry: &QueuedBroadcast<K>,
         (_, _, is_non_urgent): BroadcastPriorityClass,
@@ -223,7 +223,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
                 // applied. Search again within that class.
                 class = rank.0;
                 passed += 1;
-                if passed > PRIORITY_CLASSES_SEARCHED_MAX {
+                if passed > SEARCHED_CLASSES_MAX {
                     break;
                 }
                 continue;
@@ -243,10 +243,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     /// Takes entries out of the queue until `count` are taken, including any that were taken
     /// earlier in this gossip round. Returns the IDs of all taken entries for an *IHAVE* message,
     /// which advertises messages without their contents.
-    pub(super) fn take_message_ids_for_ihave(
-        &mut self,
-        count: usize,
-    ) -> impl ExactSizeIterator<Item = u32> {
+    pub(super) fn take_ihave_ids(&mut self, count: usize) -> impl ExactSizeIterator<Item = u32> {
         while self.taken.len() < count
             && let Some((rank, entry)) = self.entries.pop_first()
         {
@@ -258,7 +255,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Returns the entries with these IDs, and resets the transmit counts of those that were sent
     /// fewer than `sends_max` times.
-    pub(super) fn reset_transmits_and_get_messages(
+    pub(super) fn requeue_and_get(
         &mut self,
         message_ids: &HashSet<u32>,
         sends_max: u32,
@@ -293,7 +290,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Increments the transmit count of a queued entry, because another member has sent the same
     /// message to this node.
-    pub(super) fn count_duplicate_as_transmit<Q: Ord + ?Sized>(&mut self, key: &Q, limit: u32)
+    pub(super) fn count_as_transmit<Q: Ord + ?Sized>(&mut self, key: &Q, limit: u32)
     where
         K: Borrow<Q>,
     {
@@ -322,7 +319,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             self.entries.insert(rank, entry);
         } else {
             self.ranks.remove(&entry.key);
-            self.decrement_queued_count_for_source(&entry, rank.0);
+            self.decrement_source_count(&entry, rank.0);
         }
     }
 
@@ -430,13 +427,13 @@ mod tests {
     #[test]
     fn messages_received_from_others_count_as_transmits() {
         let mut queue = queue(&[("a", "1"), ("b", "2")]);
-        queue.count_duplicate_as_transmit("a", 3);
+        queue.count_as_transmit("a", 3);
         assert_eq!(take(&mut queue, 100, 3), ["2", "1"]);
-        queue.count_duplicate_as_transmit("a", 3);
+        queue.count_as_transmit("a", 3);
         assert_eq!(take(&mut queue, 100, 3), ["2"]);
         assert_eq!((queue.len(), queue.total_bytes()), (1, 1));
-        queue.count_duplicate_as_transmit("c", 3);
-        queue.count_duplicate_as_transmit("b", 3);
+        queue.count_as_transmit("c", 3);
+        queue.count_as_transmit("b", 3);
         assert_eq!(
             (queue.len(), queue.total_bytes(), queue.ranks.len()),
             (0, 0, 0)

@@ -5,8 +5,8 @@
 //! within [`FAILED_MEMBER_TTL`], even if reaped. Members that left gracefully are remembered, but
 //! not retried.
 //!
-//! In each interval, about [`REJOIN_ATTEMPTS_PER_CANDIDATE`] members contact each candidate,
-//! whatever the cluster size. No member contacts more than [`REJOIN_ATTEMPTS_PER_TICK_MAX`]
+//! In each interval, about [`ATTEMPTS_PER_CANDIDATE`] members contact each candidate,
+//! whatever the cluster size. No member contacts more than [`ATTEMPTS_PER_TICK_MAX`]
 //! candidates. The interval has no backoff, because a host that is gone for good must not delay the
 //! retries of the others.
 //!
@@ -28,11 +28,11 @@ use super::{Node, StreamRequest};
 use crate::wire::message::{NodeState, Ping};
 
 /// Average number of members that contact a failed member or missing seed per rejoin interval.
-const REJOIN_ATTEMPTS_PER_CANDIDATE: f64 = 3.0;
+const ATTEMPTS_PER_CANDIDATE: f64 = 3.0;
 /// Maximum number of failed members and missing seeds that one member contacts per rejoin interval.
-const REJOIN_ATTEMPTS_PER_TICK_MAX: usize = 3;
+const ATTEMPTS_PER_TICK_MAX: usize = 3;
 /// Initial retry backoff while no other member is known. Doubles up to the rejoin interval.
-const ISOLATED_REJOIN_DELAY_MIN: Duration = Duration::from_secs(2);
+const ISOLATED_DELAY_MIN: Duration = Duration::from_secs(2);
 /// Timeout for the TCP ping to a failed member. It leaves time for Linux to retransmit a lost SYN,
 /// which it does after 1 s.
 const LOST_MEMBER_PING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,7 +44,7 @@ const FAILED_MEMBER_TTL: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 /// How long to keep retrying a member that was alive when the previous run of this process ended.
 /// The period starts once this node has found any other member. It is short, because the retried
 /// member may have left while this node was down.
-const PREVIOUS_RUN_MEMBER_RETRY_PERIOD: Duration = Duration::from_secs(600);
+const PREVIOUS_RUN_RETRY_PERIOD: Duration = Duration::from_secs(600);
 
 /// A member that has failed, left, or not been seen since a restart, and that may return.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,7 +96,7 @@ impl RejoinState {
     }
 
     /// Forgets everything but the addresses of the seeds.
-    pub(super) fn forget_all_but_seed_addresses(&mut self) {
+    pub(super) fn forget_all_but_seeds(&mut self) {
         let seeds = self
             .seeds
             .keys()
@@ -241,8 +241,8 @@ impl Node {
 
     /// Cleans up after a member has been reaped from the table: drops its queued broadcast and its
     /// rate limits, and remembers it as a former member that may return.
-    pub(super) fn move_reaped_member_to_lost_list(&mut self, entry: &MemberEntry) {
-        self.membership.remove(&entry.name);
+    pub(super) fn handle_reaped_member(&mut self, entry: &MemberEntry) {
+        self.membership_queue.remove(&entry.name);
         self.rate_limits.remove(&entry.name);
         self.rejoin.remember_lost_member(
             &entry.name,
@@ -271,7 +271,7 @@ impl Node {
             interval
         } else {
             let doublings = self.rejoin.attempts_alone.min(16);
-            ISOLATED_REJOIN_DELAY_MIN
+            ISOLATED_DELAY_MIN
                 .saturating_mul(1 << doublings)
                 .min(interval)
         };
@@ -280,7 +280,7 @@ impl Node {
             .arm_no_later_than(Timer::Rejoin, now + delay.mul_f64(jitter));
     }
 
-    pub(super) fn retry_lost_members_and_seeds(&mut self, now: Instant) {
+    pub(super) fn retry_lost_and_seeds(&mut self, now: Instant) {
         if self.leaving || self.is_detached {
             return;
         }
@@ -293,7 +293,7 @@ impl Node {
                 .values_mut()
                 .filter(|member| member.was_live)
             {
-                failed.until = failed.until.min(now + PREVIOUS_RUN_MEMBER_RETRY_PERIOD);
+                failed.until = failed.until.min(now + PREVIOUS_RUN_RETRY_PERIOD);
             }
         }
         self.rejoin.forget_expired_members(now);
@@ -301,13 +301,13 @@ impl Node {
         let mut candidates = self.rejoin_candidates();
         // Spread the retries evenly over the live members: `share` is the number of candidates that
         // this node contacts. It is rounded up or down at random, so that the average is right.
-        let share = REJOIN_ATTEMPTS_PER_CANDIDATE * candidates.len() as f64
-            / (self.live_peer_count() + 1) as f64;
+        let share =
+            ATTEMPTS_PER_CANDIDATE * candidates.len() as f64 / (self.live_peer_count() + 1) as f64;
         let targets = (share + self.rng.random::<f64>()) as usize;
         candidates.shuffle(&mut self.rng);
         for candidate in candidates
             .into_iter()
-            .take(targets.min(REJOIN_ATTEMPTS_PER_TICK_MAX))
+            .take(targets.min(ATTEMPTS_PER_TICK_MAX))
         {
             self.counters.rejoin_attempts += 1;
             self.contact_rejoin_candidate(now, candidate);

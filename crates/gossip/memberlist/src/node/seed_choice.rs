@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::cluster_id::{ClusterId, ClusterIdAndSeedHash};
+use super::cluster_id::{ClusterAffiliation, ClusterId};
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Member, Node, StreamRequest};
@@ -73,7 +73,7 @@ impl Node {
     }
 
     /// Whether all configured seeds are resolved and are live members.
-    pub(super) fn all_seeds_are_live_members(&self) -> bool {
+    pub(super) fn all_seeds_are_live(&self) -> bool {
         let has_none = self.identity.own.is_some_and(|own| own.seeds == 0);
         (has_none || !self.rejoin.seeds.is_empty()) && self.missing_seeds().next().is_none()
     }
@@ -93,7 +93,7 @@ impl Node {
         cluster: Option<ClusterId>,
     ) {
         let other = cluster.filter(|_| cluster != self.cluster_id());
-        let theirs = self.decode_cluster_membership(&sender.meta);
+        let theirs = self.decode_affiliation(&sender.meta);
         let Some(seed) = self.rejoin.seeds.get_mut(&from) else {
             return;
         };
@@ -111,9 +111,9 @@ impl Node {
     }
 
     /// If a new member is a seed, records the hash of its seed list.
-    pub(super) fn record_seed_list_of_new_member(&mut self, alive: &Alive) {
+    pub(super) fn record_seed_hash(&mut self, alive: &Alive) {
         let seeds = self
-            .decode_cluster_membership(&alive.meta)
+            .decode_affiliation(&alive.meta)
             .map(|theirs| theirs.seeds);
         if let Some(seed) = self
             .rejoin
@@ -127,8 +127,7 @@ impl Node {
     /// Schedules contact with the missing seeds after a member has left. That member may be a seed
     /// that moved to another cluster, or may have followed one there.
     pub(super) fn retry_seeds_after_leave(&mut self, now: Instant, member: &Member) {
-        if member.state == NodeState::Left && self.decode_cluster_membership(&member.meta).is_some()
-        {
+        if member.state == NodeState::Left && self.decode_affiliation(&member.meta).is_some() {
             self.timers
                 .arm_no_later_than(Timer::JoinSeeds, now + CLUSTER_SELECTION_DELAY);
         }
@@ -144,7 +143,7 @@ impl Node {
         for (address, seed) in &self.rejoin.seeds {
             let entry = self.live_member_for_seed(*address, seed);
             let (cluster, seeds, is_eligible) = match (
-                entry.map(|entry| self.decode_cluster_membership(&entry.meta)),
+                entry.map(|entry| self.decode_affiliation(&entry.meta)),
                 seed.elsewhere,
             ) {
                 (Some(Some(theirs)), _) => (present, Some(theirs.seeds), true),
@@ -183,10 +182,10 @@ impl Node {
     /// This case arises when this node has lost its state and created a new cluster before its old
     /// cluster found it. If this node did not move back, all members of the old cluster would have
     /// to follow their seed into the new one.
-    pub(super) fn move_to_joiners_larger_cluster(
+    pub(super) fn move_to_larger_cluster(
         &mut self,
         now: Instant,
-        joiner: ClusterIdAndSeedHash,
+        joiner: ClusterAffiliation,
         members: usize,
     ) {
         let own_address = SocketAddr::new(self.config.advertise, self.config.advertised_port());

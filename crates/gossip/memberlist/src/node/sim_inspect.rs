@@ -84,7 +84,7 @@ impl Node {
     }
 
     /// Returns a timer that is armed but should not be, or should be armed but is not.
-    pub(crate) fn find_wrongly_armed_or_unarmed_timer(&self) -> Option<impl std::fmt::Debug> {
+    pub(crate) fn find_inconsistent_timer(&self) -> Option<impl std::fmt::Debug> {
         let probing = self.probe.is_some();
         // Two timers are checked in one direction only. `PingRetry` is not armed after a round's
         // last ping, and `RetryRequests` stays armed after the requested messages arrive.
@@ -99,8 +99,7 @@ impl Node {
             ),
             (
                 Timer::RetryRequests,
-                !self.lazy_push.has_unanswered_iwant_requests()
-                    || self.timers.is_armed(&Timer::RetryRequests),
+                !self.lazy_push.has_pending_iwants() || self.timers.is_armed(&Timer::RetryRequests),
             ),
             (
                 Timer::ConflictChecks,

@@ -19,7 +19,7 @@ const ROW_OVERHEAD_BYTES: usize = 62;
 
 /// How long ago members that start out as dead are taken to have died. It exceeds the time for
 /// which dead members still receive gossip.
-const PREFILLED_DEAD_MEMBER_DEATH_AGE: Duration = Duration::from_secs(3600);
+const PREFILLED_DEATH_AGE: Duration = Duration::from_secs(3600);
 
 /// Row of a node's table, shared between nodes.
 #[derive(Debug, Clone)]
@@ -49,7 +49,7 @@ impl SharedMemberRow {
 
     fn to_member_entry(&self, now: Instant) -> MemberEntry {
         let died = now
-            .checked_sub(PREFILLED_DEAD_MEMBER_DEATH_AGE)
+            .checked_sub(PREFILLED_DEATH_AGE)
             .filter(|_| self.state == NodeState::Dead);
         MemberEntry {
             announcement: self.announcement.clone(),
@@ -119,7 +119,7 @@ impl Node {
 
     /// Returns the rows that [`Node::local_push_pull_state`] would send, in a form that simulated
     /// nodes can share in memory. Unlike there, the state *left* is never converted to *dead*.
-    pub(crate) fn member_table_as_shared_rows(&self) -> Vec<SharedMemberRow> {
+    pub(crate) fn shared_rows(&self) -> Vec<SharedMemberRow> {
         self.table
             .iter()
             .filter(|entry| entry.incarnation < u32::MAX || entry.state == NodeState::Alive)
@@ -160,11 +160,11 @@ impl Node {
             }
         }
         self.reschedule_push_pull(now);
-        self.membership.remove(&self.config.name);
+        self.membership_queue.remove(&self.config.name);
         self.eager.clear();
         self.eager_urgent = 0;
         if self.has_queued_broadcasts() {
-            self.ensure_gossip_timer_armed();
+            self.ensure_gossip_timer();
         }
     }
 
@@ -202,7 +202,7 @@ impl Node {
             }
         }
         self.drop_broadcasts_if_newcomer(known);
-        self.verify_sampled_conflicting_rows(now);
+        self.verify_sampled_rows(now);
         if !state.is_empty() {
             self.events.push_back(Event::RemoteState { state, join });
         }

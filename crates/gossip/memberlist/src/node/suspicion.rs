@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 ///
 /// The first probe of a failed host starts within one interval and fails after another. Together
 /// with this timeout, all members therefore learn of the death within four intervals.
-const SILENT_HOST_SUSPICION_PROBE_INTERVALS: f64 = 1.9;
+const SILENT_SUSPICION_INTERVALS: f64 = 1.9;
 
 /// The range of a suspicion's timeout, and the numbers of confirmations that shorten it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,9 +48,7 @@ impl SuspicionTimeouts {
         // If there are too few other members to confirm a suspicion, do not wait for confirmations.
         let enough = members.saturating_sub(2) >= confirmations_max as usize;
         Self {
-            silent: probe_interval
-                .mul_f64(SILENT_HOST_SUSPICION_PROBE_INTERVALS)
-                .min(min),
+            silent: probe_interval.mul_f64(SILENT_SUSPICION_INTERVALS).min(min),
             min,
             max: min.saturating_mul(max_mult),
             confirmations_max: if enough { confirmations_max } else { 0 },
@@ -60,7 +58,7 @@ impl SuspicionTimeouts {
 
     /// Caps `early_death_confirmations` at the number of members that can confirm: the `live`
     /// members other than the suspect and its first accuser.
-    pub(super) fn cap_confirmations_at_live_members(self, live: impl Iterator) -> Self {
+    pub(super) fn cap_confirmations(self, live: impl Iterator) -> Self {
         let witnesses = live
             .skip(2)
             .take(self.early_death_confirmations as usize)
@@ -73,7 +71,7 @@ impl SuspicionTimeouts {
 
     /// Returns the total timeout of a suspicion that has this many `confirmations`. The timeout
     /// reaches its minimum at `confirmations_max`.
-    fn timeout_after_confirmations(self, confirmations: u32) -> Duration {
+    fn timeout_after(self, confirmations: u32) -> Duration {
         if self.confirmations_max == 0 {
             return self.min;
         }
@@ -146,13 +144,13 @@ impl Suspicion {
     pub(super) fn mark_unresponsive(&mut self, now: Instant, seq_no: u32) {
         if self.host == HostReachability::Untested {
             self.host = HostReachability::Silent { since: now, seq_no };
-            self.set_early_death_deadline_if_confirmed(now);
+            self.update_early_deadline(now);
         }
     }
 
     /// Returns the sequence number for further TCP pings while an unresponsive host still has time
     /// to respond; otherwise `None`.
-    pub(super) fn tcp_ping_seq_no_while_host_silent(&self, now: Instant) -> Option<u32> {
+    pub(super) fn pending_tcp_ping_seq_no(&self, now: Instant) -> Option<u32> {
         match self.host {
             HostReachability::Silent { since, seq_no } if now < since + self.timeouts.silent => {
                 Some(seq_no)
@@ -161,7 +159,7 @@ impl Suspicion {
         }
     }
 
-    fn set_early_death_deadline_if_confirmed(&mut self, now: Instant) {
+    fn update_early_deadline(&mut self, now: Instant) {
         if let HostReachability::Silent { since, .. } = self.host
             && self.confirmations >= self.timeouts.early_death_confirmations
             && self.early_deadline.is_none()
@@ -199,12 +197,9 @@ impl Suspicion {
         }
         self.accusers.insert(accuser.to_owned());
         self.confirmations += 1;
-        let shorter = self.started
-            + self
-                .timeouts
-                .timeout_after_confirmations(self.confirmations);
+        let shorter = self.started + self.timeouts.timeout_after(self.confirmations);
         self.deadline = shorter.max(now).min(self.deadline);
-        self.set_early_death_deadline_if_confirmed(now);
+        self.update_early_deadline(now);
         true
     }
 
@@ -287,7 +282,7 @@ mod tests {
         ];
         for (timeouts, expected) in rows {
             let totals: Vec<u64> = (0..=timeouts.confirmations_max)
-                .map(|count| timeouts.timeout_after_confirmations(count).as_millis() as u64)
+                .map(|count| timeouts.timeout_after(count).as_millis() as u64)
                 .collect();
             assert_eq!(totals, expected);
         }
@@ -343,8 +338,7 @@ mod tests {
         let now = Instant::now();
         // The table of five has dead members.
         for (members, live) in [(2, 2), (3, 3), (4, 4), (5, 3)] {
-            let timeouts = SuspicionTimeouts::new(5, 6, members, SECOND)
-                .cap_confirmations_at_live_members(0..live);
+            let timeouts = SuspicionTimeouts::new(5, 6, members, SECOND).cap_confirmations(0..live);
             let mut suspicion = Suspicion::new(timeouts, "a", now);
             suspicion.mark_unresponsive(now, 1);
             for accuser in &["b", "c"][..live - 2] {
@@ -358,8 +352,7 @@ mod tests {
     #[test]
     fn tiny_cluster_uses_the_shortest_timeout() {
         let now = Instant::now();
-        let timeouts =
-            SuspicionTimeouts::new(5, 6, 3, SECOND).cap_confirmations_at_live_members(0..3);
+        let timeouts = SuspicionTimeouts::new(5, 6, 3, SECOND).cap_confirmations(0..3);
         let mut suspicion = Suspicion::new(timeouts, "a", now);
         assert_eq!(suspicion.deadline(), now + SECOND * 5);
         assert!(suspicion.add_confirmation("b", now) && !suspicion.add_confirmation("c", now));

@@ -13,7 +13,7 @@ use crate::wire::message::{
 
 /// Largest member table for which the configured push/pull interval applies unscaled. For larger
 /// tables, the interval grows.
-const UNSCALED_PUSH_PULL_MEMBERS_MAX: usize = 32;
+const PUSH_PULL_SCALE_THRESHOLD: usize = 32;
 
 /// For this long after startup or an address change, this node announces itself again with every
 /// periodic state exchange. The repetition is needed because a peer that knows this node at another
@@ -51,17 +51,17 @@ impl Node {
     /// state. A peer that has restarted must find its stale entry in the returned table, so that it
     /// knows to refute that entry.
     pub fn local_push_pull_state(&self, join: bool) -> PushPull {
-        self.build_push_pull_for_variant(join, self.config.profile)
+        self.build_push_pull(join, self.config.variant)
     }
 
     /// Like [`Node::local_push_pull_state`], for a detached peer: one that has left gossip because
     /// others cannot reach it, and only copies the table. The state *left* is not converted to
     /// *dead*, since that peer has no other way to tell a leave from a death.
-    pub fn push_pull_for_detached_peer(&self) -> PushPull {
-        self.build_push_pull_for_variant(false, MemberlistVariant::HashiCorp)
+    pub fn push_pull_for_detached(&self) -> PushPull {
+        self.build_push_pull(false, MemberlistVariant::HashiCorp)
     }
 
-    fn build_push_pull_for_variant(&self, join: bool, profile: MemberlistVariant) -> PushPull {
+    fn build_push_pull(&self, join: bool, variant: MemberlistVariant) -> PushPull {
         let nodes = self
             .table
             .iter()
@@ -71,7 +71,7 @@ impl Node {
                 if self.is_detached && node.name == self.config.name {
                     node.state = NodeState::Left;
                 }
-                if node.state == NodeState::Left && profile == MemberlistVariant::GoSidecar {
+                if node.state == NodeState::Left && variant == MemberlistVariant::GoSidecar {
                     node.state = NodeState::Dead;
                 }
                 node
@@ -101,7 +101,7 @@ impl Node {
             // nothing. But remember the sender, so that the application can test whether the sender
             // is reachable. The sender is the first row of the received table.
             if let Some(sender) = remote.nodes.first() {
-                self.remember_unknown_node_as_lost(now, sender, NodeState::Left);
+                self.mark_lost_if_unknown(now, sender, NodeState::Left);
             }
             return Ok(());
         }
@@ -118,7 +118,7 @@ impl Node {
             self.merge_peer_table_entry(now, node);
         }
         self.drop_broadcasts_if_newcomer(known);
-        self.verify_sampled_conflicting_rows(now);
+        self.verify_sampled_rows(now);
         if !remote.user_state.is_empty() {
             self.events.push_back(Event::RemoteState {
                 state: remote.user_state,
@@ -134,7 +134,7 @@ impl Node {
         let learnt = self.table.len().saturating_sub(known);
         if learnt > GOSSIPED_MEMBERS_PER_JOIN_MAX.max(NEWCOMER_GROWTH_FACTOR * known) {
             let us = &self.config.name;
-            self.membership.retain(|name| name == us);
+            self.membership_queue.retain(|name| name == us);
         }
     }
 
@@ -151,7 +151,7 @@ impl Node {
                     && !self.accepts_alive_in_mass_rejoin(entry, node.incarnation, now) =>
             {
                 if entry.state != NodeState::Alive {
-                    self.sample_conflicting_member_row(node.name, None);
+                    self.sample_conflicting_row(node.name, None);
                 }
                 return;
             }
@@ -161,7 +161,7 @@ impl Node {
                 if entry.state == NodeState::Alive
                     && (entry.incarnation..u32::MAX).contains(&node.incarnation) =>
             {
-                self.sample_conflicting_member_row(node.name, Some(node.incarnation));
+                self.sample_conflicting_row(node.name, Some(node.incarnation));
                 return;
             }
             _ => {}
@@ -226,7 +226,7 @@ impl Node {
 
     /// Time between state exchanges of this node at the current size of the cluster.
     pub(super) fn scaled_push_pull_interval(&self) -> Duration {
-        self.config.push_pull_interval * push_pull_interval_factor(self.table.len())
+        self.config.push_pull_interval * interval_factor(self.table.len())
     }
 
     /// Reschedules the next state exchange after the member table has grown. If that makes the
@@ -234,7 +234,7 @@ impl Node {
     /// randomness keeps members that learn of many others at the same time from all exchanging
     /// states at once.
     pub(super) fn reschedule_push_pull(&mut self, now: Instant) {
-        let scale = push_pull_interval_factor(self.table.len());
+        let scale = interval_factor(self.table.len());
         if scale > self.push_pull_scale && !self.config.push_pull_interval.is_zero() {
             let phase = self.random_duration_below(self.scaled_push_pull_interval());
             self.timers.arm(Timer::PushPull, now + phase);
@@ -242,10 +242,10 @@ impl Node {
         self.push_pull_scale = self.push_pull_scale.max(scale);
     }
 
-    pub(super) fn run_periodic_state_exchange(&mut self, now: Instant) {
+    pub(super) fn run_periodic_exchange(&mut self, now: Instant) {
         if now.saturating_duration_since(self.addr_changed_at) < SELF_REANNOUNCE_WINDOW
             && !self.leaving
-            && !self.all_members_support_lazy_push()
+            && !self.all_support_lazy_push()
         {
             self.queue_own_alive_message(BroadcastTiming::NextRound);
         }
@@ -260,17 +260,17 @@ impl Node {
         });
         if let Some(partner) = partner.first() {
             self.push_pull_partner = Some(partner.name.clone());
-            let request = StreamRequest::push_pull_with_optional_table(partner.addr());
+            let request = StreamRequest::push_pull_table_optional(partner.addr());
             self.requests.push_back(request);
         }
     }
 }
 
 /// Returns the factor by which the push/pull interval grows for a table of `members` entries.
-pub(super) fn push_pull_interval_factor(members: usize) -> u32 {
-    if members <= UNSCALED_PUSH_PULL_MEMBERS_MAX {
+pub(super) fn interval_factor(members: usize) -> u32 {
+    if members <= PUSH_PULL_SCALE_THRESHOLD {
         return 1;
     }
-    let doublings = (members as f64).log2() - (UNSCALED_PUSH_PULL_MEMBERS_MAX as f64).log2();
+    let doublings = (members as f64).log2() - (PUSH_PULL_SCALE_THRESHOLD as f64).log2();
     doublings.ceil() as u32 + 1
 }

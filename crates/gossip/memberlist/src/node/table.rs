@@ -70,7 +70,7 @@ pub(super) struct MemberEntry {
 /// Timestamps that rate-limit repeated messages and events about one node. Most nodes never need
 /// them.
 #[derive(Debug, Default)]
-pub(super) struct MemberRateLimitTimestamps {
+pub(super) struct MemberRateLimits {
     /// When the local node last corrected a stale message that involved this member. There are two
     /// such cases. It answers the member's stale alive message with a suspect message. It answers a
     /// stale suspect or dead message about the local node with an alive message.
@@ -261,7 +261,7 @@ impl MemberTable {
     /// Returns the name of the next live member to probe, skipping the local node `local_name`. At
     /// the end of a probe cycle, this also shuffles the probe order and removes the entries for
     /// which `expired` is true. The removed entries are the second return value.
-    pub(super) fn next_probe_target_and_reap(
+    pub(super) fn advance_probe_target(
         &mut self,
         local_name: &str,
         rng: &mut Pcg64Mcg,

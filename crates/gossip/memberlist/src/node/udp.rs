@@ -83,7 +83,7 @@ impl BlockedUdpPathTracker {
 impl Node {
     /// Returns and clears the names of members that missed a direct ping although they are up, as
     /// shown by a relayed ack or a refutation.
-    pub fn take_members_with_missed_pings(&mut self) -> BTreeSet<String> {
+    pub fn take_missed_pings(&mut self) -> BTreeSet<String> {
         std::mem::take(&mut self.udp_paths.unanswered)
     }
 
@@ -145,15 +145,15 @@ impl Node {
             udp.version += 1;
             self.counters.udp_closed += 1;
         } else {
-            self.request_out_of_order_probe(now, name.clone());
+            self.request_extra_probe(now, name.clone());
         }
-        self.push_pull_with_tcp_only_member(now, &name);
+        self.push_pull_tcp_only(now, &name);
     }
 
     /// Exchanges states with a member that is reachable only by TCP. If the last exchange was too
     /// recent, the new one is delayed. It must not be skipped, because the broadcast that triggered
     /// it may leave the queue before it can trigger another.
-    pub(super) fn push_pull_with_tcp_only_member(&mut self, now: Instant, name: &str) {
+    pub(super) fn push_pull_tcp_only(&mut self, now: Instant, name: &str) {
         let Some(path) = self.udp_paths.paths.get_mut(name) else {
             return;
         };
@@ -163,14 +163,14 @@ impl Node {
             None => {
                 path.exchanged = Some(now);
                 self.requests
-                    .push_back(StreamRequest::push_pull_with_optional_table(path.addr));
+                    .push_back(StreamRequest::push_pull_table_optional(path.addr));
             }
         }
     }
 
     /// Requests a state exchange with `to` if UDP to that address may be blocked. Returns `true` if
     /// UDP is known to be blocked, in which case the caller should not send its gossip datagram.
-    pub(super) fn exchange_instead_if_udp_blocked(&mut self, to: SocketAddr) -> bool {
+    pub(super) fn exchange_if_udp_blocked(&mut self, to: SocketAddr) -> bool {
         let mut paths = self.udp_paths.paths.iter();
         let doubtful = paths.find(|(_, path)| path.addr == to);
         let Some((name, is_closed)) =
@@ -178,7 +178,7 @@ impl Node {
         else {
             return false;
         };
-        self.push_pull_with_tcp_only_member(self.clock, &name);
+        self.push_pull_tcp_only(self.clock, &name);
         is_closed
     }
 }

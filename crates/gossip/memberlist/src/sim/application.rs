@@ -29,24 +29,19 @@ pub trait Application {
 
     /// Returns the application state to send in reply to `peer_state`. Called before `peer_state`
     /// is merged.
-    fn app_state_for_push_pull_reply(&self, now: Instant, peer_state: &Bytes, join: bool) -> Bytes;
+    fn push_pull_reply(&self, now: Instant, peer_state: &Bytes, join: bool) -> Bytes;
 
     /// Returns the state that opens an exchange with `peer` without member tables, or `None` for an
     /// exchange with tables. `table_digest` is the digest of the local member table. If the two
     /// sides' digests differ, the application requests a full exchange.
-    fn digest_only_push_pull_request(
-        &self,
-        now: Instant,
-        peer: &Member,
-        table_digest: u64,
-    ) -> Option<Bytes> {
+    fn digest_only_request(&self, now: Instant, peer: &Member, table_digest: u64) -> Option<Bytes> {
         let _ = (now, peer, table_digest);
         None
     }
 
     /// Returns the reply to `peer_state`, which arrived without a member table. Return `None` to
     /// reply with the local member table anyway.
-    fn digest_only_push_pull_reply(
+    fn digest_only_reply(
         &self,
         now: Instant,
         peer_state: &Bytes,

@@ -29,7 +29,7 @@ use crate::wire::message::{Message, NodeState};
 
 /// Bytes by which a datagram may exceed the size limit that the node uses when it fills datagrams.
 /// The slack allows for one length field and the checksum header.
-const DATAGRAM_SIZE_LIMIT_SLACK_BYTES: usize = 7;
+const DATAGRAM_SLACK_BYTES: usize = 7;
 /// Limit on outstanding pings relayed for other members.
 const RELAYED_PINGS_MAX: usize = 1024;
 /// Maximum number of parts in a compound message; Go Sidecar misreads more.
@@ -41,10 +41,10 @@ const REPLIES_PER_DATAGRAM_MAX: u64 = 4;
 const NODE_WIDE_TIMERS_MAX: usize = 10;
 /// Maximum number of armed timers that resend a suspect message to the suspect. Such a timer may
 /// stay armed after the suspicion has ended.
-const SUSPECT_RESEND_TIMERS_MAX: usize = 4;
+const REMINDER_TIMERS_MAX: usize = 4;
 
 /// Minimum suspicion timeout for an unresponsive host, in probe intervals.
-const SILENT_HOST_SUSPICION_PROBE_INTERVALS: f64 = 1.9;
+const SILENT_SUSPICION_INTERVALS: f64 = 1.9;
 
 /// The kind of input that triggers a step. In one step, a simulated node handles one input and
 /// sends what results from it.
@@ -132,7 +132,7 @@ pub struct InvariantChecker {
     /// announcement.
     corrupts_datagrams: bool,
     /// The extra invariants currently enabled.
-    pub rules: OptionalInvariants,
+    pub invariants: OptionalInvariants,
     /// The first violated invariant.
     pub violation: Option<InvariantViolation>,
 }
@@ -239,7 +239,7 @@ impl InvariantChecker {
         transmit: &Transmit,
         now: Duration,
         step: NodeStepInput,
-        tally: &mut SimEventCounts,
+        counts: &mut SimEventCounts,
     ) {
         let config = node.config();
         let view = &mut self.views[id];
@@ -253,7 +253,7 @@ impl InvariantChecker {
             }
         };
         let length = transmit.bytes.len();
-        if length > config.udp_buffer_size + DATAGRAM_SIZE_LIMIT_SLACK_BYTES {
+        if length > config.udp_buffer_size + DATAGRAM_SLACK_BYTES {
             let detail = format!("{} emits {length} bytes", view.name);
             return self.record_violation("P20 Go-peer safety", now, detail);
         }
@@ -270,10 +270,10 @@ impl InvariantChecker {
         let relayed = node.relayed_ping_count() < view.relays && step != NodeStepInput::Timeout;
         let probing = messages.iter().any(is_probe_message);
         let mut lacks_suspect_message = false;
-        tally.fullest_compounds += u64::from(messages.len() == COMPOUND_PARTS_MAX);
+        counts.fullest_compounds += u64::from(messages.len() == COMPOUND_PARTS_MAX);
         for message in &messages {
             match message {
-                Message::Ping(_) if relaying => tally.pings_relayed += 1,
+                Message::Ping(_) if relaying => counts.pings_relayed += 1,
                 Message::Ping(ping) => {
                     let target = &ping.node;
                     view.pinged.insert(target.clone(), now);
@@ -294,8 +294,8 @@ impl InvariantChecker {
                         });
                     lacks_suspect_message |= was_suspect && !has_suspect_message;
                 }
-                Message::Ack(_) => tally.acks_relayed += u64::from(relayed),
-                Message::Nack(_) => tally.nacks += 1,
+                Message::Ack(_) => counts.acks_relayed += u64::from(relayed),
+                Message::Nack(_) => counts.nacks += 1,
                 _ => {}
             }
         }
@@ -323,27 +323,22 @@ impl InvariantChecker {
                     (before.state == row.state && !reminder).then_some(row.state)
                 });
             match state {
-                Some(NodeState::Suspect) => tally.gossip_to_suspects += 1,
-                Some(NodeState::Dead) => tally.gossip_to_dead += 1,
+                Some(NodeState::Suspect) => counts.gossip_to_suspects += 1,
+                Some(NodeState::Dead) => counts.gossip_to_dead += 1,
                 _ => {}
             }
         }
     }
 
     /// Checks an event for a node's application. Returns whether it reports a false death.
-    pub(super) fn check_event_for_false_death(
-        &mut self,
-        id: HostId,
-        event: &Event,
-        now: Duration,
-    ) -> bool {
+    pub(super) fn check_event(&mut self, id: HostId, event: &Event, now: Duration) -> bool {
         let Event::Left(member) = event else {
             return false;
         };
         let false_death = member.state == NodeState::Dead
             && self.running.get(&member.name) == Some(&true)
             && member.name != self.views[id].name;
-        if false_death && self.rules.no_death {
+        if false_death && self.invariants.no_death {
             let detail = format!(
                 "{} holds {} dead, which runs",
                 self.views[id].name, member.name
@@ -361,7 +356,7 @@ impl InvariantChecker {
         local_now: Instant,
         now: Duration,
         step: NodeStepInput,
-        tally: &mut SimEventCounts,
+        counts: &mut SimEventCounts,
     ) {
         if let NodeStepInput::Datagram { from } = step {
             self.views[id].contacts.insert(from);
@@ -370,7 +365,7 @@ impl InvariantChecker {
             .check_resource_limits(id, node, step)
             .or_else(|| self.check_timers(id, node))
             .or_else(|| self.check_gossip_timer(id, node, local_now, step))
-            .or_else(|| self.check_member_table_changes(id, node, local_now, step, tally));
+            .or_else(|| self.check_table_changes(id, node, local_now, step, counts));
         if let Some((invariant, detail)) = problem {
             let detail = format!("{}: {detail}", self.views[id].name);
             self.record_violation(invariant, now, detail);
@@ -385,10 +380,7 @@ impl InvariantChecker {
     ) -> Option<(&'static str, String)> {
         let view = &self.views[id];
         let config = node.config();
-        let (queued, rows) = (
-            node.queued_membership_message_count(),
-            node.member_table_len(),
-        );
+        let (queued, rows) = (node.membership_queue_len(), node.member_table_len());
         if queued > rows {
             let detail = format!("{queued} announcements queued for {rows} rows");
             return Some(("P14 bounds", detail));
@@ -481,7 +473,7 @@ impl InvariantChecker {
                 format!("a timer for the unknown member {name}"),
             ));
         }
-        if let Some(timer) = node.find_wrongly_armed_or_unarmed_timer() {
+        if let Some(timer) = node.find_inconsistent_timer() {
             return Some(("P17 timers", format!("a timer is amiss: {timer:?}")));
         }
         let relays = node.relayed_ping_count();
@@ -493,7 +485,7 @@ impl InvariantChecker {
             return Some(("P17 timers", detail));
         }
         let most = NODE_WIDE_TIMERS_MAX
-            + SUSPECT_RESEND_TIMERS_MAX
+            + REMINDER_TIMERS_MAX
             + armed
             + 2 * relays
             + node.address_conflict_count();
@@ -537,13 +529,13 @@ impl InvariantChecker {
         })
     }
 
-    fn check_member_table_changes(
+    fn check_table_changes(
         &mut self,
         id: HostId,
         node: &Node,
         local_now: Instant,
         step: NodeStepInput,
-        tally: &mut SimEventCounts,
+        counts: &mut SimEventCounts,
     ) -> Option<(&'static str, String)> {
         let view = &self.views[id];
         if view.version == node.members_version() && view.rows_len == node.member_table_len() {
@@ -612,7 +604,7 @@ impl InvariantChecker {
                     });
                 let refuted = before.is_some_and(|seen| seen.state == NodeState::Suspect)
                     && new.state == NodeState::Alive;
-                tally.suspicions_refuted += u64::from(refuted);
+                counts.suspicions_refuted += u64::from(refuted);
             }
             self.views[id].contacts.insert(row.addr);
             rows.insert(row.name.to_owned(), new);
@@ -652,15 +644,17 @@ impl InvariantChecker {
         let runs = self.running.get(name) == Some(&true);
         let changed = before.is_none_or(|seen| seen.state != new.state);
         let left_sent_as_dead = new.state == NodeState::Suspect
-            && node.config().profile == MemberlistVariant::GoSidecar
-            && self.rules.leaver.as_deref() == Some(name);
-        if self.rules.no_suspicion && changed && runs && !left_sent_as_dead {
+            && node.config().variant == MemberlistVariant::GoSidecar
+            && self.invariants.leaver.as_deref() == Some(name);
+        if self.invariants.no_suspicion && changed && runs && !left_sent_as_dead {
             let is_suspect_or_dead = matches!(new.state, NodeState::Suspect | NodeState::Dead);
             if is_suspect_or_dead {
                 return Some(("P2 accuracy", change()));
             }
         }
-        if live && self.rules.gone.contains(name) && before.is_none_or(|seen| !is_live(seen.state))
+        if live
+            && self.invariants.gone.contains(name)
+            && before.is_none_or(|seen| !is_live(seen.state))
         {
             return Some(("P7 resurrection", change()));
         }
@@ -745,7 +739,7 @@ fn check_suspicion_duration(
         shortest = shortest.min(
             node.config()
                 .probe_interval
-                .mul_f64(SILENT_HOST_SUSPICION_PROBE_INTERVALS),
+                .mul_f64(SILENT_SUSPICION_INTERVALS),
         );
     }
     let lasted = local_now.saturating_duration_since(seen.since);
@@ -767,7 +761,7 @@ pub fn suspicion_timeout_range(config: &Config, rows: usize) -> (Duration, Durat
 }
 
 fn has_queued_broadcasts(node: &Node) -> bool {
-    node.queued_membership_message_count() + node.queued_user_broadcast_count() > 0
+    node.membership_queue_len() + node.user_queue_len() > 0
 }
 
 fn is_live(state: NodeState) -> bool {

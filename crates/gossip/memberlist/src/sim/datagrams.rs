@@ -22,7 +22,7 @@ impl<A: Application> Network<A> {
         let Some(peer) = self.host_at(to).or_else(behind_nat) else {
             match self.taps.get_mut(&to) {
                 Some(tapped) => tapped.push((self.now, bytes)),
-                None => self.tally.astray += 1,
+                None => self.counts.astray += 1,
             }
             return;
         };
@@ -31,7 +31,7 @@ impl<A: Application> Network<A> {
             .links
             .firewall_admits(id, peer, is_translated, self.now)
         {
-            self.tally.blocked += 1;
+            self.counts.blocked += 1;
             return;
         }
         if !self.datagram_passes_link(id, peer, bytes.len()) {
@@ -39,20 +39,20 @@ impl<A: Application> Network<A> {
         }
         let faults = self.faults;
         let mut from = self.hosts[id].addr;
-        if self.links.open_firewall_for_replies(id, peer, self.now) == Some(Firewall::Nat) {
+        if self.links.open_return_path(id, peer, self.now) == Some(Firewall::Nat) {
             from.set_port(from.port() ^ NAT_FLIPPED_PORT_BIT);
         }
         let duplicated = self.rng.random_bool(faults.duplication);
-        self.tally.duplicated += u64::from(duplicated);
+        self.counts.duplicated += u64::from(duplicated);
         for _ in 0..1 + u32::from(duplicated) {
             let mut delay = faults.sample_delay(&mut self.rng);
             if self.rng.random_bool(faults.reordering) {
-                self.tally.reordered += 1;
+                self.counts.reordered += 1;
                 delay += faults.reordering_delay;
             }
             let mut bytes = bytes.clone();
             if self.rng.random_bool(faults.corruption) {
-                self.tally.damaged += 1;
+                self.counts.damaged += 1;
                 bytes = NetworkFaults::corrupt_datagram(&bytes, &mut self.rng);
             }
             self.schedule_delivery(delay, peer, InFlightMessage::Datagram { from, bytes });
@@ -66,17 +66,17 @@ impl<A: Application> Network<A> {
         let cut =
             !self.links.is_reachable(from, to, self.now) || link.datagrams_cut_until > self.now;
         if cut {
-            self.tally.blocked += 1;
+            self.counts.blocked += 1;
         } else if link.mtu.is_some_and(|mtu| length > mtu) {
-            self.tally.lost_to_mtu += 1;
+            self.counts.lost_to_mtu += 1;
         } else if link.burst_until > self.now || self.rng.random_bool(self.faults.burst) {
             if link.burst_until <= self.now {
                 self.links.faults_between_mut(from, to).burst_until =
                     self.now + self.faults.burst_time;
             }
-            self.tally.lost_in_burst += 1;
+            self.counts.lost_in_burst += 1;
         } else if self.rng.random_bool(self.faults.loss) {
-            self.tally.lost += 1;
+            self.counts.lost += 1;
         } else {
             return true;
         }

@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 
-/// First byte of an encoded `TableDigestOrComparison`. No application state begins with this byte.
+/// First byte of an encoded `TableSummary`. No application state begins with this byte.
 const TABLE_COMPARISON_MAGIC: u8 = 0xb1;
 
 /// What a message says about the sender's member table, in place of the table itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TableDigestOrComparison {
+pub(super) enum TableSummary {
     /// Digest of the sender's table.
     Digest(u64),
     /// Reply to a digest: the responder's member table has the same digest.
@@ -17,7 +17,7 @@ pub(super) enum TableDigestOrComparison {
     Differ,
 }
 
-impl TableDigestOrComparison {
+impl TableSummary {
     /// Encodes `self` (a digest, or the reply to one), and appends the application's `state`.
     pub(super) fn prepend_to(self, state: &[u8]) -> Bytes {
         let mut out = vec![TABLE_COMPARISON_MAGIC];
@@ -55,19 +55,16 @@ mod tests {
     #[test]
     fn digests_round_trip_and_other_states_are_not_decoded() {
         for tables in [
-            TableDigestOrComparison::Digest(0x1234),
-            TableDigestOrComparison::Same,
-            TableDigestOrComparison::Differ,
+            TableSummary::Digest(0x1234),
+            TableSummary::Same,
+            TableSummary::Differ,
         ] {
             let bytes = tables.prepend_to(b"state");
-            let read = TableDigestOrComparison::decode(&bytes).expect("just written");
+            let read = TableSummary::decode(&bytes).expect("just written");
             assert_eq!(read, (tables, Bytes::from_static(b"state")));
         }
         for other in [&b""[..], b"\xb1", b"\xb1d1234567", b"a 1  00000000"] {
-            assert_eq!(
-                TableDigestOrComparison::decode(&Bytes::copy_from_slice(other)),
-                None
-            );
+            assert_eq!(TableSummary::decode(&Bytes::copy_from_slice(other)), None);
         }
     }
 }

@@ -130,7 +130,7 @@ pub(super) struct LinkFaults {
 /// The faults of individual links, for each direction separately, and the current network
 /// partition.
 #[derive(Debug, Default)]
-pub(super) struct LinkFaultsAndPartition {
+pub(super) struct FaultTable {
     links: BTreeMap<(HostId, HostId), LinkFaults>,
     /// Partition side of each host, by host ID. Hosts without an entry are on side 0.
     sides: Vec<u32>,
@@ -139,7 +139,7 @@ pub(super) struct LinkFaultsAndPartition {
     open: Vec<(u32, u32)>,
 }
 
-impl LinkFaultsAndPartition {
+impl FaultTable {
     pub(super) fn faults_between_mut(&mut self, from: HostId, to: HostId) -> &mut LinkFaults {
         self.links.entry((from, to)).or_default()
     }
@@ -196,7 +196,7 @@ impl LinkFaultsAndPartition {
 
     /// Opens the firewall on the return path for replies to a datagram. Returns that firewall, if
     /// any.
-    pub(super) fn open_firewall_for_replies(
+    pub(super) fn open_return_path(
         &mut self,
         from: HostId,
         to: HostId,
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn asymmetric_partition_passes_one_way() {
-        let mut links = LinkFaultsAndPartition::default();
+        let mut links = FaultTable::default();
         links.partition(vec![0, 1, 1], vec![(0, 1)]);
         let now = Duration::ZERO;
         assert!(links.is_reachable(0, 1, now) && !links.is_reachable(1, 0, now));

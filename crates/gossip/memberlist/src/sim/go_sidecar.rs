@@ -83,7 +83,7 @@ const COMPRESS_FIELDS: FieldSchema = &[("Algo", Number(0)), ("Buf", Bytes(usize:
 
 /// Checks a datagram of a simulated node, and returns its messages.
 pub fn decode_datagram(datagram: &[u8], config: &Config) -> Result<Vec<Message>> {
-    let content = validate_and_unwrap_datagram(datagram, &config.cluster_name)?;
+    let content = validate_and_unwrap(datagram, &config.cluster_name)?;
     let packet = decode_packet(&content, &config.cluster_name_filter());
     // The format permits these messages, but no node has a reason to send them.
     let unexpected = packet.messages.iter().find(|message| match message {
@@ -102,7 +102,7 @@ pub fn decode_datagram(datagram: &[u8], config: &Config) -> Result<Vec<Message>>
 
 /// Checks that a datagram may be sent to members of `cluster`. Returns it without checksum and
 /// compression.
-pub fn validate_and_unwrap_datagram(mut datagram: &[u8], cluster: &str) -> Result<Vec<u8>> {
+pub fn validate_and_unwrap(mut datagram: &[u8], cluster: &str) -> Result<Vec<u8>> {
     if let [12, rest @ ..] = datagram {
         datagram = rest;
         if read_uint(&mut datagram, 4)? != crc32fast::hash(datagram) {
@@ -117,14 +117,14 @@ pub fn validate_and_unwrap_datagram(mut datagram: &[u8], cluster: &str) -> Resul
         let mut parts = rest;
         let mut lengths = take_bytes(&mut parts, 2 * u32::from(*count))?;
         while !lengths.is_empty() {
-            validate_message_against_go_schema(
+            validate_message(
                 take_bytes(&mut parts, read_uint(&mut lengths, 2)?)?,
                 cluster,
             )?;
         }
         check_no_trailing_bytes(parts)?;
     } else {
-        validate_message_against_go_schema(&content, cluster)?;
+        validate_message(&content, cluster)?;
     }
     Ok(content)
 }
@@ -142,7 +142,7 @@ pub fn decompress(message: &[u8]) -> Result<Vec<u8>> {
 }
 
 /// Checks one message of a datagram.
-pub fn validate_message_against_go_schema(message: &[u8], cluster: &str) -> Result<()> {
+pub fn validate_message(message: &[u8], cluster: &str) -> Result<()> {
     let (type_id, mut rest) = message.split_first().ok_or("empty message")?;
     let fields: FieldSchema = match type_id {
         0 => &[("Node", Text(255)), SEQ_NO_FIELD],
@@ -290,7 +290,7 @@ mod tests {
     #[test]
     fn messages_that_harm_the_fork_are_errors() {
         let valid = golden_bytes("alive");
-        validate_and_unwrap_datagram(&valid, "default").unwrap();
+        validate_and_unwrap(&valid, "default").unwrap();
         for datagram in [
             &b""[..],
             &compound(&[&b"\x08"[..]; 128]),
@@ -308,7 +308,7 @@ mod tests {
             &[&valid[..], b"x"].concat(),
             &[0x63, 0x80],
         ] {
-            let outcome = validate_and_unwrap_datagram(datagram, "default");
+            let outcome = validate_and_unwrap(datagram, "default");
             assert!(outcome.is_err(), "{datagram:02x?}");
         }
     }

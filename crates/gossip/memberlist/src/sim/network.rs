@@ -14,7 +14,7 @@ use super::application::Application;
 use super::checker::{InvariantChecker, NodeStepInput};
 use super::clock::Clock;
 use super::compression::CompressionEstimate;
-use super::faults::{Firewall, LinkFaults, LinkFaultsAndPartition, NetworkFaults};
+use super::faults::{FaultTable, Firewall, LinkFaults, NetworkFaults};
 use super::host::{DATAGRAMS_BEFORE_TIMERS_MAX, Host, InFlightMessage, SentTraffic};
 use super::record_app::VersionedRecordApp;
 use super::stats::SimEventCounts;
@@ -33,7 +33,7 @@ pub struct Network<A = VersionedRecordApp> {
     start: Instant,
     pub(super) rng: Pcg64Mcg,
     pub(super) faults: NetworkFaults,
-    pub(super) links: LinkFaultsAndPartition,
+    pub(super) links: FaultTable,
     pub(super) hosts: Vec<Host<A>>,
     by_addr: BTreeMap<SocketAddr, HostId>,
     /// Datagrams received at addresses without a host, for [`Network::capture_datagrams_at`].
@@ -42,7 +42,7 @@ pub struct Network<A = VersionedRecordApp> {
     in_flight: BTreeMap<(Duration, u64), (HostId, InFlightMessage)>,
     wakeups: BTreeSet<(Duration, HostId)>,
     sent: u64,
-    pub(super) tally: SimEventCounts,
+    pub(super) counts: SimEventCounts,
     pub(super) record_events: bool,
     pub(super) skips_table_encoding: bool,
     pub(super) compression: CompressionEstimate,
@@ -85,14 +85,14 @@ impl<A: Application> Network<A> {
             start,
             rng: Pcg64Mcg::seed_from_u64(seed),
             faults: NetworkFaults::default(),
-            links: LinkFaultsAndPartition::default(),
+            links: FaultTable::default(),
             hosts: Vec::new(),
             by_addr: BTreeMap::new(),
             taps: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             wakeups: BTreeSet::new(),
             sent: 0,
-            tally: SimEventCounts::default(),
+            counts: SimEventCounts::default(),
             record_events: true,
             skips_table_encoding: false,
             compression: CompressionEstimate::default(),
@@ -153,7 +153,7 @@ impl<A: Application> Network<A> {
         host.node = Some(node);
         let former = host.application.as_ref();
         host.application = former.map(|former| former.new_after_restart(now));
-        self.tally.restarts += u64::from(host.generation > 1);
+        self.counts.restarts += u64::from(host.generation > 1);
         self.run_checked_node_step(id, NodeStepInput::Api, |_, _| ());
         Ok(())
     }
@@ -170,7 +170,7 @@ impl<A: Application> Network<A> {
         host.config.advertise = to;
         host.addr = SocketAddr::new(to, host.config.advertised_port());
         self.by_addr.insert(host.addr, id);
-        self.tally.moves += 1;
+        self.counts.moves += 1;
     }
 
     /// Stops a host as if it had lost power or its network link. From then on it does not respond
@@ -178,15 +178,15 @@ impl<A: Application> Network<A> {
     pub fn cut_power(&mut self, id: HostId) {
         self.crash(id);
         self.hosts[id].powered_off = true;
-        self.tally.power_cuts += 1;
+        self.counts.power_cuts += 1;
     }
 
     /// Stops the agent of a host without a leave message.
     pub fn crash(&mut self, id: HostId) {
         let host = &mut self.hosts[id];
         if let Some(node) = host.node.take() {
-            self.tally.crashes += 1;
-            self.tally.absorb(&SimEventCounts::from(node.counters()));
+            self.counts.crashes += 1;
+            self.counts.absorb(&SimEventCounts::from(node.counters()));
             if let Some(checker) = &mut self.checker {
                 checker.record_host_stop(id);
             }
@@ -203,7 +203,7 @@ impl<A: Application> Network<A> {
         let host = &mut self.hosts[id];
         host.busy_until = host.busy_until.max(until);
         host.frozen_until = host.frozen_until.max(until);
-        self.tally.freezes += 1;
+        self.counts.freezes += 1;
         self.schedule_next_wakeup(id);
     }
 
@@ -233,7 +233,7 @@ impl<A: Application> Network<A> {
         let host = &mut self.hosts[id];
         (host.handling, host.inbox_max) =
             (time_per_datagram, inbox_max.clamp(1, INBOX_DATAGRAMS_MAX));
-        self.tally.slowdowns += u64::from(!time_per_datagram.is_zero());
+        self.counts.slowdowns += u64::from(!time_per_datagram.is_zero());
     }
 
     /// Restores a host's default processing time and inbox capacity.
@@ -263,7 +263,7 @@ impl<A: Application> Network<A> {
     /// Like [`Network::partition`], but `sides` gives each host's group number. Traffic still
     /// passes between the `(from, to)` pairs of groups in `open`.
     pub fn partition_by_sides(&mut self, sides: Vec<u32>, open: Vec<(u32, u32)>) {
-        self.tally.partitions += 1;
+        self.counts.partitions += 1;
         self.links.partition(sides, open);
     }
 
@@ -274,7 +274,7 @@ impl<A: Application> Network<A> {
 
     /// Removes all link faults and the partition.
     pub fn clear_link_faults(&mut self) {
-        self.links = LinkFaultsAndPartition::default();
+        self.links = FaultTable::default();
     }
 
     /// Blocks datagrams and streams from one host to the other for this time.
@@ -305,7 +305,7 @@ impl<A: Application> Network<A> {
     }
 
     fn link_faults_mut(&mut self, from: HostId, to: HostId) -> &mut LinkFaults {
-        self.tally.cuts += 1;
+        self.counts.cuts += 1;
         self.links.faults_between_mut(from, to)
     }
 
@@ -321,7 +321,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Sets whether state exchanges pass table rows directly instead of encoding and decoding them.
-    /// Default no. Also sets [`Network::set_omit_tables_if_digests_match`] to the same value.
+    /// Default no. Also sets [`Network::set_digest_exchanges`] to the same value.
     /// Intended for large clusters of one version and one cluster name, if the exchange itself is
     /// not measured.
     pub fn set_skip_table_encoding(&mut self, skip: bool) {
@@ -338,7 +338,7 @@ impl<A: Application> Network<A> {
     /// Sets whether members omit their tables from state exchanges while the digests match, as
     /// Sidecar agents do. Default no; [`Network::set_skip_table_encoding`] also changes this
     /// setting.
-    pub fn set_omit_tables_if_digests_match(&mut self, omit: bool) {
+    pub fn set_digest_exchanges(&mut self, omit: bool) {
         self.omits_tables = omit;
     }
 
@@ -440,7 +440,7 @@ impl<A: Application> Network<A> {
 
     /// Delivers a forged datagram to a host after the usual delay.
     pub fn inject_datagram(&mut self, from: SocketAddr, to: HostId, bytes: Bytes) {
-        self.tally.forged += 1;
+        self.counts.forged += 1;
         let delay = self.faults.sample_delay(&mut self.rng);
         self.schedule_delivery(delay, to, InFlightMessage::Datagram { from, bytes });
     }
@@ -478,17 +478,17 @@ impl<A: Application> Network<A> {
 
     /// Returns the event counters of the run so far.
     pub fn event_counts(&self) -> SimEventCounts {
-        let mut tally = self.tally;
+        let mut counts = self.counts;
         for (_, node) in self.running_nodes() {
-            tally.absorb(&SimEventCounts::from(node.counters()));
+            counts.absorb(&SimEventCounts::from(node.counters()));
         }
-        tally
+        counts
     }
 
     /// Returns the network's event counters for modification, so that a scenario can count events
     /// that the network cannot see.
     pub fn event_counts_mut(&mut self) -> &mut SimEventCounts {
-        &mut self.tally
+        &mut self.counts
     }
 
     /// Installs a checker, which verifies the invariants after every step. Call this before adding
@@ -614,11 +614,11 @@ impl<A: Application> Network<A> {
     fn receive_into_inbox(&mut self, id: HostId, delivery: InFlightMessage) {
         let host = &mut self.hosts[id];
         if host.node.is_none() {
-            self.tally.blocked += 1;
+            self.counts.blocked += 1;
         } else if host.inbox.len() >= host.inbox_max
             && matches!(delivery, InFlightMessage::Datagram { .. })
         {
-            self.tally.lost_to_inbox += 1;
+            self.counts.lost_to_inbox += 1;
         } else {
             host.inbox.push_back(delivery);
             self.process_inbox_and_timers(id);
@@ -671,13 +671,13 @@ impl<A: Application> Network<A> {
     fn handle_inbox_message(&mut self, id: HostId, delivery: InFlightMessage) {
         match delivery {
             InFlightMessage::Datagram { from, bytes } => {
-                self.tally.delivered += 1;
+                self.counts.delivered += 1;
                 self.mix_into_trace_hash(&[1, id as u64, u64::from(crc32fast::hash(&bytes))]);
                 let step = NodeStepInput::Datagram { from };
                 let errors = self.run_checked_node_step(id, step, |node, now| {
                     node.handle_datagram(now, from, &bytes)
                 });
-                self.tally.unreadable += u64::from(errors.is_some_and(|list| !list.is_empty()));
+                self.counts.unreadable += u64::from(errors.is_some_and(|list| !list.is_empty()));
             }
             stream => {
                 self.mix_into_trace_hash(&[2, id as u64]);
@@ -703,11 +703,11 @@ impl<A: Application> Network<A> {
         }
         node.advance_clock(local);
         let result = act(node, local);
-        self.dispatch_node_messages_and_events(id, step);
+        self.dispatch_node_output(id, step);
         if let Some(checker) = &mut self.checker
             && let Some(node) = &self.hosts[id].node
         {
-            checker.end_step(id, node, local, self.now, step, &mut self.tally);
+            checker.end_step(id, node, local, self.now, step, &mut self.counts);
         }
         self.schedule_next_wakeup(id);
         Some(result)
@@ -715,7 +715,7 @@ impl<A: Application> Network<A> {
 
     /// Sends the datagrams, opens the connections and delivers the events that a host's node has
     /// queued.
-    fn dispatch_node_messages_and_events(&mut self, id: HostId, step: NodeStepInput) {
+    fn dispatch_node_output(&mut self, id: HostId, step: NodeStepInput) {
         loop {
             let Some(node) = &mut self.hosts[id].node else {
                 return;
@@ -728,7 +728,7 @@ impl<A: Application> Network<A> {
                         &transmit,
                         self.now,
                         step,
-                        &mut self.tally,
+                        &mut self.counts,
                     );
                 }
                 self.send_datagram(id, transmit);
@@ -736,8 +736,8 @@ impl<A: Application> Network<A> {
                 self.open_stream(id, request);
             } else if let Some(event) = node.poll_event() {
                 if let Some(checker) = &mut self.checker {
-                    let false_death = checker.check_event_for_false_death(id, &event, self.now);
-                    self.tally.false_deaths += u64::from(false_death);
+                    let false_death = checker.check_event(id, &event, self.now);
+                    self.counts.false_deaths += u64::from(false_death);
                 }
                 let wanted = self.hosts[id].deliver_event(self.now, event, self.record_events);
                 for request in wanted {

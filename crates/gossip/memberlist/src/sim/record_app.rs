@@ -88,7 +88,7 @@ impl Application for VersionedRecordApp {
         self.encode_state()
     }
 
-    fn app_state_for_push_pull_reply(&self, _now: Instant, _theirs: &Bytes, _join: bool) -> Bytes {
+    fn push_pull_reply(&self, _now: Instant, _theirs: &Bytes, _join: bool) -> Bytes {
         self.encode_state()
     }
 

@@ -11,7 +11,7 @@ use rand::RngExt;
 use super::HostId;
 use super::application::Application;
 use super::checker::NodeStepInput;
-use super::digest_exchange::TableDigestOrComparison;
+use super::digest_exchange::TableSummary;
 use super::host::{Host, InFlightMessage, InFlightPushPull};
 use super::network::Network;
 use crate::node::{
@@ -60,7 +60,7 @@ impl<A: Application> Network<A> {
             return;
         };
         if !self.links.can_connect(id, peer, self.now) {
-            self.tally.blocked += 1;
+            self.counts.blocked += 1;
             return;
         }
         self.report_tcp_ping(
@@ -146,7 +146,7 @@ impl<A: Application> Network<A> {
         };
         let cut = self.rng.random_bool(self.faults.stream_cut);
         let cut_request = cut && self.rng.random_bool(0.5);
-        self.tally.streams_harmed += u64::from(cut);
+        self.counts.streams_harmed += u64::from(cut);
         let side = if cut_request {
             side.truncated_in_transit()
         } else {
@@ -182,22 +182,22 @@ impl<A: Application> Network<A> {
         let brief = if join {
             None
         } else {
-            self.user_state_sent_without_table(id, role)
+            self.state_without_table(id, role)
         };
         let host = &mut self.hosts[id];
         let node = host.node.as_ref()?;
         let is_brief = brief.is_some();
-        self.tally.brief_sides += u64::from(is_brief);
+        self.counts.brief_sides += u64::from(is_brief);
         let user_state = match brief {
             _ if is_detached => Bytes::new(),
             Some(state) => state,
-            None => host.user_state_sent_with_table(now, role, join),
+            None => host.state_with_table(now, role, join),
         };
         if self.skips_table_encoding {
             let rows = if is_brief {
                 Vec::new()
             } else {
-                node.member_table_as_shared_rows()
+                node.shared_rows()
             };
             let length = rows
                 .iter()
@@ -229,11 +229,7 @@ impl<A: Application> Network<A> {
 
     /// Returns the application state that a host sends without its member table, or `None` if the
     /// table must be sent.
-    fn user_state_sent_without_table(
-        &mut self,
-        id: HostId,
-        role: ExchangeRole<'_>,
-    ) -> Option<Bytes> {
+    fn state_without_table(&mut self, id: HostId, role: ExchangeRole<'_>) -> Option<Bytes> {
         let host = &mut self.hosts[id];
         let now = host.clock.local_time_at(self.now);
         let node = host.node.as_mut()?;
@@ -246,38 +242,31 @@ impl<A: Application> Network<A> {
                 let peer = node.member_at(to)?;
                 let members = node.table_digest();
                 application
-                    .and_then(|application| {
-                        application.digest_only_push_pull_request(now, &peer, members)
-                    })
+                    .and_then(|application| application.digest_only_request(now, &peer, members))
                     .or_else(|| {
-                        let tables = self
-                            .omits_tables
-                            .then_some(TableDigestOrComparison::Digest(members))?;
-                        Some(tables.prepend_to(&host.user_state_sent_with_table(now, role, false)))
+                        let tables = self.omits_tables.then_some(TableSummary::Digest(members))?;
+                        Some(tables.prepend_to(&host.state_with_table(now, role, false)))
                     })
             }
             ExchangeRole::Responder { theirs, .. } => {
                 let members = node.table_digest();
                 application
-                    .and_then(|application| {
-                        application.digest_only_push_pull_reply(now, theirs, members)
-                    })
+                    .and_then(|application| application.digest_only_reply(now, theirs, members))
                     .or_else(|| {
-                        let (TableDigestOrComparison::Digest(digest), state) =
-                            TableDigestOrComparison::decode(theirs)?
+                        let (TableSummary::Digest(digest), state) = TableSummary::decode(theirs)?
                         else {
                             return None;
                         };
                         let tables = if digest == members {
-                            TableDigestOrComparison::Same
+                            TableSummary::Same
                         } else {
-                            TableDigestOrComparison::Differ
+                            TableSummary::Differ
                         };
                         let role = ExchangeRole::Responder {
                             theirs: &state,
                             brief: true,
                         };
-                        Some(tables.prepend_to(&host.user_state_sent_with_table(now, role, false)))
+                        Some(tables.prepend_to(&host.state_with_table(now, role, false)))
                     })
             }
         }
@@ -316,7 +305,7 @@ impl<A: Application> Network<A> {
                 if let DecodedPushPull::Message(table) = &request
                     && let Some(Err(rejection)) =
                         self.run_checked_node_step(id, NodeStepInput::Exchange, |node, now| {
-                            node.require_request_from_own_cluster(now, table)
+                            node.check_request_cluster(now, table)
                         })
                 {
                     let reply = rejection
@@ -363,17 +352,15 @@ impl<A: Application> Network<A> {
                 let merged =
                     self.run_checked_node_step(id, NodeStepInput::Exchange, |node, now| {
                         if let Some(DecodedPushPull::Message(table)) = &reply
-                            && node
-                                .require_reply_from_own_cluster(now, from, table)
-                                .is_err()
+                            && node.check_reply_cluster(now, from, table).is_err()
                         {
                             return false;
                         }
                         reply.is_some_and(|reply| reply.merge(node, now, join).is_ok())
                     });
-                self.tally.exchanges += u64::from(merged == Some(true));
-                if tables == Some(TableDigestOrComparison::Differ) {
-                    self.tally.tables_exchanged += 1;
+                self.counts.exchanges += u64::from(merged == Some(true));
+                if tables == Some(TableSummary::Differ) {
+                    self.counts.tables_exchanged += 1;
                     self.start_state_exchange(id, from, join, true);
                 }
             }
@@ -416,7 +403,7 @@ impl<A: Application> Network<A> {
         let (side, delay) = if self.links.can_connect(to, id, self.now) {
             (side, self.sample_connection_delay())
         } else {
-            self.tally.blocked += 1;
+            self.counts.blocked += 1;
             (InFlightPushPull::default(), timeout)
         };
         let reply = InFlightMessage::Reply {
@@ -434,11 +421,11 @@ impl<A: Application> Network<A> {
             .host_at(to)
             .filter(|peer| self.can_connect(from, *peer));
         if peer.is_none() {
-            self.tally.blocked += 1;
+            self.counts.blocked += 1;
             return None;
         }
         let refused = self.rng.random_bool(self.faults.stream_refused);
-        self.tally.streams_harmed += u64::from(refused);
+        self.counts.streams_harmed += u64::from(refused);
         peer.filter(|_| !refused)
     }
 
@@ -454,7 +441,7 @@ impl<A: Application> Network<A> {
             }
         }
         if self.rng.random_bool(faults.stream_slow) {
-            self.tally.streams_harmed += 1;
+            self.counts.streams_harmed += 1;
             delay += faults.stream_slow_delay;
         }
         delay
@@ -485,12 +472,7 @@ impl<A: Application> Host<A> {
     }
 
     /// Returns the application's state for an exchange that includes the member tables.
-    fn user_state_sent_with_table(
-        &self,
-        now: Instant,
-        role: ExchangeRole<'_>,
-        join: bool,
-    ) -> Bytes {
+    fn state_with_table(&self, now: Instant, role: ExchangeRole<'_>, join: bool) -> Bytes {
         match (&self.application, role) {
             (_, ExchangeRole::Fetcher(request)) => request.clone(),
             (None, _) => self.state.clone(),
@@ -502,7 +484,7 @@ impl<A: Application> Host<A> {
                 application.initial_state(now, peer.as_ref(), join)
             }
             (Some(application), ExchangeRole::Responder { theirs, .. }) => {
-                application.app_state_for_push_pull_reply(now, theirs, join)
+                application.push_pull_reply(now, theirs, join)
             }
         }
     }
@@ -534,12 +516,12 @@ impl DecodedPushPull {
     /// Removes the prefix that takes the place of the member table from the application's state,
     /// and returns it. The prefix is the table's digest, or a reply that says whether the digests
     /// matched.
-    fn take_table_comparison(&mut self) -> Option<TableDigestOrComparison> {
+    fn take_table_comparison(&mut self) -> Option<TableSummary> {
         let (Self::Message(PushPull {
             user_state: state, ..
         })
         | Self::Rows(_, state, _)) = self;
-        let (tables, rest) = TableDigestOrComparison::decode(state)?;
+        let (tables, rest) = TableSummary::decode(state)?;
         *state = rest;
         Some(tables)
     }

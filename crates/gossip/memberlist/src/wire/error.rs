@@ -7,8 +7,7 @@
 use std::fmt::Write as _;
 
 use super::limits::{
-    ENCRYPTED_STREAM_BYTES_MAX, MESSAGE_NESTING_DEPTH_MAX, MESSAGES_PER_PACKET_MAX,
-    MSGPACK_DEPTH_MAX,
+    ENCRYPTED_STREAM_BYTES_MAX, MESSAGES_PER_PACKET_MAX, MSGPACK_DEPTH_MAX, NESTING_DEPTH_MAX,
 };
 
 /// Maximum number of characters of a peer's input that an error message quotes.
@@ -61,9 +60,7 @@ pub enum WireError {
     #[error("compressed message: {0}")]
     Compression(CompressionProblem),
     /// A container is nested too deeply or compressed twice, and is dropped with all its content.
-    #[error(
-        "more than {MESSAGE_NESTING_DEPTH_MAX} containers or a second compression around one message"
-    )]
+    #[error("more than {NESTING_DEPTH_MAX} containers or a second compression around one message")]
     Nesting,
     /// A message or push/pull entry is not valid msgpack for its structure, and is dropped.
     #[error("{structure}: {problem}")]

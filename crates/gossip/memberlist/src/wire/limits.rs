@@ -12,12 +12,11 @@ pub const DECOMPRESSED_PACKET_BYTES_MAX: usize = 128 * 1024;
 pub const MESSAGES_PER_PACKET_MAX: usize = 255;
 
 /// Maximum nesting depth of containers (compound, compress) around a message.
-pub const MESSAGE_NESTING_DEPTH_MAX: usize = 3;
+pub const NESTING_DEPTH_MAX: usize = 3;
 
 /// Maximum number of messages plus errors decoded from one datagram: [`MESSAGES_PER_PACKET_MAX`],
 /// one error that reports the excess, and one truncation error per enclosing compound.
-pub const MESSAGES_AND_ERRORS_PER_PACKET_MAX: usize =
-    MESSAGES_PER_PACKET_MAX + 1 + MESSAGE_NESTING_DEPTH_MAX;
+pub const RESULTS_PER_PACKET_MAX: usize = MESSAGES_PER_PACKET_MAX + 1 + NESTING_DEPTH_MAX;
 
 /// Maximum number of parts written into one compound message. The format allows 255. But Go
 /// Sidecar's fork and older HashiCorp versions compute the size of the length table in eight bits,

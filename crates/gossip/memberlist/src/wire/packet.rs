@@ -14,7 +14,7 @@ use super::{
     error::{FramingProblem, LabelProblem, WireError},
     limits::{
         COMPOUND_PART_BYTES_MAX, COMPOUND_PARTS_MAX, DECOMPRESSED_PACKET_BYTES_MAX,
-        MESSAGE_NESTING_DEPTH_MAX, MESSAGES_PER_PACKET_MAX,
+        MESSAGES_PER_PACKET_MAX, NESTING_DEPTH_MAX,
     },
     lzw,
     message::{Message, MessageRef},
@@ -113,9 +113,7 @@ impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
             return self.record_error(WireError::EmptyMessage);
         };
         let container = matches!(type_id, type_id::COMPOUND | type_id::COMPRESS);
-        if container && depth == MESSAGE_NESTING_DEPTH_MAX
-            || type_id == type_id::COMPRESS && compressed
-        {
+        if container && depth == NESTING_DEPTH_MAX || type_id == type_id::COMPRESS && compressed {
             return self.record_error(WireError::Nesting);
         }
         match type_id {
@@ -243,7 +241,7 @@ fn write_message<Name: AsRef<str>, Octets: AsRef<[u8]>>(
 }
 
 /// Compresses `message` and prepends the type byte.
-pub(super) fn wrap_as_compressed_message(message: &[u8]) -> Vec<u8> {
+pub(super) fn wrap_compressed(message: &[u8]) -> Vec<u8> {
     debug_assert!(
         !message.is_empty(),
         "the fork crashes on an empty compressed message"

@@ -131,7 +131,7 @@ impl StreamDecoder {
     /// Returns how many more bytes are needed before the decoder may have to decrypt or decompress
     /// the message, which is slow. Returns `None` if it is not waiting for the rest of an encrypted
     /// or compressed message.
-    pub fn bytes_until_decrypt_or_decompress(&self) -> Option<usize> {
+    pub fn bytes_until_unwrap(&self) -> Option<usize> {
         match self.stage {
             DecodeStage::Sealed(_) | DecodeStage::Compressed(_) => {
                 Some(self.needed.saturating_sub(self.buffer.len()))
@@ -158,7 +158,7 @@ impl StreamDecoder {
     }
 
     /// Returns the error of the first skipped entry.
-    pub fn first_skipped_entry_error(&self) -> Option<&WireError> {
+    pub fn first_entry_error(&self) -> Option<&WireError> {
         self.entries.first.as_ref()
     }
 
@@ -514,7 +514,7 @@ pub fn encode_stream(message: &StreamMessage, cluster_name: &str, compress: bool
         }
     }
     if compress {
-        packet::wrap_as_compressed_message(&out)
+        packet::wrap_compressed(&out)
     } else {
         out
     }

@@ -97,7 +97,7 @@ fn band() {
                 break;
             }
         }
-        total.absorb(&report.tally);
+        total.absorb(&report.counts);
         virtual_seconds += report.elapsed.as_secs_f64();
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -130,7 +130,7 @@ fn replay() {
     for line in &report.log {
         println!("{line}");
     }
-    for (name, count) in report.tally.rows() {
+    for (name, count) in report.counts.rows() {
         println!("{name:>30} {count}");
     }
     println!("trace {:016x}", report.trace_hash);
@@ -142,7 +142,7 @@ fn seed_replays_the_same_run() {
     let [one, two, other] = [2, 2, 3].map(|seed| Scenario::new(seed).run());
     assert_eq!(one.trace_hash, two.trace_hash);
     assert_ne!(one.trace_hash, other.trace_hash);
-    assert_eq!((one.tally, one.log), (two.tally, two.log));
+    assert_eq!((one.counts, one.log), (two.counts, two.log));
 }
 
 #[test]

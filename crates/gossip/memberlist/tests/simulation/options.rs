@@ -144,7 +144,7 @@ fn draw_config(rng: &mut Pcg64Mcg) -> Config {
         // The production settings.
         return config;
     }
-    config.profile = if rng.random_bool(0.5) {
+    config.variant = if rng.random_bool(0.5) {
         MemberlistVariant::GoSidecar
     } else {
         MemberlistVariant::HashiCorp

@@ -51,7 +51,7 @@ pub(super) struct Report {
     /// The first violated invariant.
     pub(super) violation: Option<InvariantViolation>,
     /// Event counters of the run.
-    pub(super) tally: SimEventCounts,
+    pub(super) counts: SimEventCounts,
     /// Virtual time at the end.
     pub(super) elapsed: Duration,
     /// Hash of all events in order. See [`Network::trace_hash`].
@@ -81,7 +81,7 @@ impl Scenario {
         let mut network = Network::new(self.seed, Instant::now());
         network.set_checker(InvariantChecker::new(self.options.damages()));
         network.set_event_recording(false);
-        network.set_omit_tables_if_digests_match(self.options.brief);
+        network.set_digest_exchanges(self.options.brief);
         let mut run = ScenarioRun {
             network,
             options: self.options,
@@ -103,7 +103,7 @@ impl Scenario {
                 .network
                 .checker()
                 .and_then(|checker| checker.violation.clone()),
-            tally: run.network.event_counts(),
+            counts: run.network.event_counts(),
             elapsed: run.network.elapsed(),
             trace_hash: run.network.trace_hash(),
             options: run.options,
@@ -321,8 +321,7 @@ impl ScenarioRun {
             for id in &live {
                 let node = network.node(*id);
                 if node.is_some_and(|node| {
-                    node.queued_membership_message_count() == 0
-                        && node.queued_user_broadcast_count() == 0
+                    node.membership_queue_len() == 0 && node.user_queue_len() == 0
                 }) {
                     drained.insert(*id);
                 }
@@ -365,9 +364,9 @@ impl ScenarioRun {
 
     /// Checks the conditions that are known only at the end.
     fn check_final_state(&mut self) -> CheckResult {
-        let tally = self.network.event_counts();
-        if !self.options.damages() && tally.unreadable > tally.forged {
-            let detail = format!("{} datagrams were not understood", tally.unreadable);
+        let counts = self.network.event_counts();
+        if !self.options.damages() && counts.unreadable > counts.forged {
+            let detail = format!("{} datagrams were not understood", counts.unreadable);
             return Err(("P20 Go-peer safety", detail));
         }
         for (key, (author, generation, stamp)) in &self.written {
@@ -389,7 +388,7 @@ impl ScenarioRun {
 
     pub(super) fn set_rules(&mut self, rules: OptionalInvariants) {
         if let Some(checker) = self.network.checker_mut() {
-            checker.rules = rules;
+            checker.invariants = rules;
         }
     }
 

@@ -22,10 +22,10 @@ const BUCKET_EDGE_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
 /// Keeps the curve short by thinning out points that are close together in time. A new point
 /// replaces the last one if its time is less than this factor times the time of the second-to-last
 /// point.
-const CURVE_POINT_TIME_RATIO_MIN: f64 = 1.02;
+const POINT_TIME_RATIO_MIN: f64 = 1.02;
 /// Shares of hosts, in thousandths, for which the curve always has a point, at the time when that
 /// share is first reached.
-const REQUIRED_CURVE_SHARES_PER_MILLE: [u64; 3] = [500, 990, 999];
+const REQUIRED_SHARES_PER_MILLE: [u64; 3] = [500, 990, 999];
 
 /// Upper edge of each bucket, in nanoseconds.
 static BUCKET_EDGES_NS: LazyLock<Vec<u64>> = LazyLock::new(bucket_edges_ns);
@@ -156,7 +156,7 @@ impl DelayHistogram {
             ms: ns_to_ms(ns),
             share: arrived as f64 / pairs as f64,
         };
-        let marks = REQUIRED_CURVE_SHARES_PER_MILLE.map(|mark| (mark * pairs).div_ceil(1_000));
+        let marks = REQUIRED_SHARES_PER_MILLE.map(|mark| (mark * pairs).div_ceil(1_000));
         let mut points = Vec::new();
         let mut arrived = 0;
         let mut last_is_mark = true;
@@ -172,7 +172,7 @@ impl DelayHistogram {
             let next = point(self.max_ns.min(BUCKET_EDGES_NS[bucket]), arrived);
             match points.as_mut_slice() {
                 [.., before, last]
-                    if !last_is_mark && next.ms < before.ms * CURVE_POINT_TIME_RATIO_MIN =>
+                    if !last_is_mark && next.ms < before.ms * POINT_TIME_RATIO_MIN =>
                 {
                     *last = next;
                 }

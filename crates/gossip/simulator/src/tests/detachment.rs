@@ -10,7 +10,7 @@ use std::{
 use cluster_state::{
     attachment_state::GossipAttachmentState,
     detached::{
-        Action, AttachmentMachine, GossipAndCatalogSnapshot, GossipProbeCounts, ReachTestPurpose,
+        Action, AttachmentContext, AttachmentMachine, GossipProbeCounts, ReachTestPurpose,
         ReachabilityTestPeer, change_feed,
         source_selection::{SourceCandidate, SourceCandidates, SourceSelector},
     },
@@ -30,7 +30,7 @@ const CURRENT_FOR: Duration = Duration::from_secs(9);
 
 pub(super) struct Tasks {
     id: HostId,
-    pub(super) decision: AttachmentMachine,
+    pub(super) attachment_machine: AttachmentMachine,
     /// Results of requests, with the times of their arrival.
     reports: Vec<(
         Instant,
@@ -51,7 +51,7 @@ impl Tasks {
         let now = now(machines);
         Self {
             id,
-            decision: AttachmentMachine::new(observe(machines, id, true), now),
+            attachment_machine: AttachmentMachine::new(observe(machines, id, true), now),
             reports: Vec::new(),
             unreaching: Vec::new(),
             choice: SourceSelector::default(),
@@ -66,24 +66,24 @@ impl Tasks {
     pub(super) fn run(&mut self, machines: &mut Machines, rng: &mut Pcg64Mcg) {
         let now = now(machines);
         for (_, peer, purpose, report) in self.reports.extract_if(.., |(at, ..)| *at <= now) {
-            self.decision
+            self.attachment_machine
                 .handle_reach_report(peer, purpose, report, now);
         }
         self.execute_actions(machines);
-        let attachment = self.decision.attachment();
+        let attachment = self.attachment_machine.attachment();
         if attachment != GossipAttachmentState::Member && self.fetch_at <= now {
             self.follow(machines, rng);
         }
-        if self.decision.poll_timeout() <= now {
+        if self.attachment_machine.poll_timeout() <= now {
             let is_current = attachment.receives_gossip() || now < self.current_until;
             let seen = observe(machines, self.id, is_current);
-            self.decision.handle_timeout(seen, now);
+            self.attachment_machine.handle_timeout(seen, now);
         }
         self.execute_actions(machines);
     }
 
     fn execute_actions(&mut self, machines: &mut Machines) {
-        while let Some(action) = self.decision.poll() {
+        while let Some(action) = self.attachment_machine.poll() {
             match action {
                 Action::Ask(peer, purpose) => {
                     let (delay, report) = self.ask(machines, &peer);
@@ -183,13 +183,12 @@ impl Tasks {
         let header =
             MessageHeader::from_snapshot(catalog, machines.clock.epoch.plus(network.elapsed()));
         let news = change_feed::build_feed_update(None, catalog, position).encode(&header);
-        let table = network.node(source)?.push_pull_for_detached_peer();
+        let table = network.node(source)?.push_pull_for_detached();
         network.with_node(self.id, |node, now| {
-            node.require_reply_from_own_cluster(now, address, &table)
-                .ok()?;
+            node.check_reply_cluster(now, address, &table).ok()?;
             Some(node.apply_fetched_table(now, table.nodes))
         })??;
-        let attachment = self.decision.attachment();
+        let attachment = self.attachment_machine.attachment();
         network.with_application(self.id, |host, now, node| {
             host.merge_fetched_state(&news, attachment, now, node)
         });
@@ -202,11 +201,11 @@ fn now(machines: &Machines) -> Instant {
     machines.clock.start + machines.network.elapsed()
 }
 
-fn observe(machines: &Machines, id: HostId, is_current: bool) -> GossipAndCatalogSnapshot {
+fn observe(machines: &Machines, id: HostId, is_current: bool) -> AttachmentContext {
     let network = &machines.network;
     let node = network.node(id).unwrap();
     let counters = node.counters();
-    GossipAndCatalogSnapshot {
+    AttachmentContext {
         address: network.host_addr(id),
         catalog: Arc::new(network.application(id).unwrap().catalog_snapshot().clone()),
         members: Arc::new(node.members()),

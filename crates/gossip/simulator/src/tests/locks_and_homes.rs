@@ -187,11 +187,11 @@ impl LockSimulation {
             .chain((id == self.database_host).then_some(DATABASE));
         let epoch = self.machines.clock.epoch;
         let services = names.enumerate().map(|(number, name)| {
-            let mut service = initial_instance(id, number, epoch);
-            service.name = name.to_owned();
-            service.tags.set_compose_service_names("db");
-            service.tags.mark_as_storing_data();
-            service
+            let mut record = initial_instance(id, number, epoch);
+            record.name = name.to_owned();
+            record.tags.set_compose_services("db");
+            record.tags.mark_as_storing_data();
+            record
         });
         self.machines
             .network

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet, net::SocketAddr, rc::Rc, time::Instant};
 
-use catalog::{Status, Timestamp, WallAndMonotonicTime};
+use catalog::{Moment, Status, Timestamp};
 use cluster_state::{
     join::{known_members::KnownMembers, seeds::Seed},
     member_meta::{self, MemberMeta},
@@ -40,8 +40,7 @@ impl Machines {
         });
         for id in 0..count {
             let mut config = Network::default_host_config(host_name(id), id);
-            config.membership =
-                has_identities.then_some(member_meta::CLUSTER_ID_AND_SEED_HASH_CODEC);
+            config.affiliation_codec = has_identities.then_some(member_meta::AFFILIATION_CODEC);
             config.lazy_push = Some(member_meta::is_agent);
             config.compression = false;
             network.add_host(config).unwrap();
@@ -82,10 +81,10 @@ impl Machines {
             self.network.host_addr(id).ip(),
         );
         if let Some(previous) = &self.stored[id] {
-            members.adopt_members_of_previous_agent(previous);
+            members.adopt_previous_members(previous);
         }
         let mut meta = MemberMeta::new("default");
-        meta.membership = Some(members.cluster_id_and_seed_hash());
+        meta.affiliation = Some(members.cluster_id_and_seed_hash());
         let config = self.network.config_mut(id);
         config.meta = meta.encode().unwrap();
         config.outsiders.clone_from(&members.outsiders);
@@ -101,7 +100,7 @@ impl Machines {
             &host_name(id),
             "default",
             [],
-            WallAndMonotonicTime {
+            Moment {
                 wall: clock.epoch,
                 monotonic: clock.start,
             },
@@ -131,11 +130,11 @@ impl Machines {
             .members()
             .into_iter()
             .map(|member| member.name);
-        let services = self.network.application(id)?.catalog_snapshot().services();
-        let services = services.filter(|service| service.status != Status::Tombstone);
+        let services = self.network.application(id)?.catalog_snapshot().instances();
+        let services = services.filter(|record| record.status != Status::Tombstone);
         Some([
             members.collect(),
-            services.map(|service| service.hostname.clone()).collect(),
+            services.map(|record| record.hostname.clone()).collect(),
         ])
     }
 }

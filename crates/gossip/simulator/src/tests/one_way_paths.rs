@@ -92,7 +92,7 @@ impl Site {
     }
 
     fn attachment(&self, id: HostId) -> Option<GossipAttachmentState> {
-        Some(self.tasks[id].as_ref()?.decision.attachment())
+        Some(self.tasks[id].as_ref()?.attachment_machine.attachment())
     }
 
     fn step(&mut self) {

@@ -23,7 +23,7 @@ fn starved_agents_become_idle_after_a_cold_start() {
         assert!(cluster.has_converged(), "seed {seed}");
         let mut requests = 0;
         for (_, node) in cluster.network.running_nodes() {
-            assert_eq!(node.queued_user_broadcast_count(), 0, "seed {seed}");
+            assert_eq!(node.user_queue_len(), 0, "seed {seed}");
             requests += node.counters().messages_wanted as usize;
         }
         assert!(

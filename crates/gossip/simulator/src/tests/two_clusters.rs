@@ -135,14 +135,13 @@ impl Site {
                     continue;
                 };
                 let foreign = &foreign[self.home[id]];
-                let mut services = host.catalog_snapshot().services();
+                let mut services = host.catalog_snapshot().instances();
                 if foreign
                     .iter()
                     .filter_map(|name| node.member(name))
                     .any(|member| matches!(member.state, NodeState::Alive | NodeState::Suspect))
-                    || services.any(|service| {
-                        !service.is_tombstone() && foreign.contains(&service.hostname)
-                    })
+                    || services
+                        .any(|record| !record.is_tombstone() && foreign.contains(&record.hostname))
                 {
                     return Err(format!(
                         "mixed: host {id} lists {:?}",
@@ -170,7 +169,8 @@ impl Site {
             };
             let expected: BTreeSet<String> = peers().map(|(other, _)| host_name(other)).collect();
             let view = self.machines.view(id).unwrap();
-            let has_identity = node.cluster_id().is_some() == node.config().membership.is_some();
+            let has_identity =
+                node.cluster_id().is_some() == node.config().affiliation_codec.is_some();
             if !has_identity
                 || view.iter().any(|names| *names != expected)
                 || peers().any(|(_, peer)| peer.cluster_id() != node.cluster_id())

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, with_timeout};
+use docker::{Container, DaemonEndpoint, DaemonError, DockerClient, with_timeout};
 use ipnet::Ipv4Net;
 
 use net::resolver::Resolver;
@@ -25,17 +25,17 @@ pub struct BridgeNetworks {
 /// # Errors
 /// Fails if the Docker daemon is unreachable or does not respond within `timeout`.
 pub async fn bridge_networks(
-    endpoint: &EngineEndpoint,
+    endpoint: &DaemonEndpoint,
     resolver: &Resolver,
     timeout: Duration,
-) -> Result<BridgeNetworks, EngineError> {
+) -> Result<BridgeNetworks, DaemonError> {
     with_timeout(timeout, list_bridge_networks(endpoint, resolver)).await
 }
 
 async fn list_bridge_networks(
-    endpoint: &EngineEndpoint,
+    endpoint: &DaemonEndpoint,
     resolver: &Resolver,
-) -> Result<BridgeNetworks, EngineError> {
+) -> Result<BridgeNetworks, DaemonError> {
     let mut client = DockerClient::new(endpoint.clone(), resolver.clone());
     client.negotiate_api_version().await?;
     let networks = client.list_networks().await?;

@@ -2,19 +2,19 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
 
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, with_timeout};
+use docker::{Container, DaemonEndpoint, DaemonError, DockerClient, with_timeout};
 use serde_json::json;
 
 use super::{
     bridges::BRIDGE_DRIVER,
     correction::{ContainerCorrection, is_orchestrated},
-    placement::was_created_with_override_file,
+    placement::uses_override_file,
     run_command,
 };
 use net::{container_sockets::find_container_process, resolver::Resolver};
 
 /// Maximum number of containers in a listing. Each needs an inspection.
-const LISTED_CLIENT_CONTAINERS_MAX: usize = 32;
+const LISTED_CLIENTS_MAX: usize = 32;
 
 /// Whether a container has a network route to the address on which this host's proxy listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,11 +52,11 @@ pub struct BridgeOnlyContainer {
 ///
 /// # Errors Fails if the Docker daemon is unreachable or does not respond within `timeout`.
 pub async fn client_containers(
-    endpoint: &EngineEndpoint,
+    endpoint: &DaemonEndpoint,
     bind_ip: IpAddr,
     wanted_route: ProxyAddressReachability,
     timeout: Duration,
-) -> Result<Vec<BridgeOnlyContainer>, EngineError> {
+) -> Result<Vec<BridgeOnlyContainer>, DaemonError> {
     with_timeout(
         timeout,
         list_client_containers(endpoint, bind_ip, wanted_route),
@@ -65,10 +65,10 @@ pub async fn client_containers(
 }
 
 async fn list_client_containers(
-    endpoint: &EngineEndpoint,
+    endpoint: &DaemonEndpoint,
     bind_ip: IpAddr,
     wanted_route: ProxyAddressReachability,
-) -> Result<Vec<BridgeOnlyContainer>, EngineError> {
+) -> Result<Vec<BridgeOnlyContainer>, DaemonError> {
     let mut client = DockerClient::new(endpoint.clone(), Resolver::default());
     client.negotiate_api_version().await?;
     if !client.is_daemon_on_this_host() {
@@ -81,18 +81,14 @@ async fn list_client_containers(
         container.is_running()
             && container.addresses().next().is_some()
             && container
-                .network_names_and_addresses()
+                .addresses_by_network()
                 .all(|(name, _)| bridges.contains(name))
             && container.has_route_to(bind_ip)
                 == (wanted_route == ProxyAddressReachability::Present)
     };
     let listed = client.list_containers().await?.containers;
     let mut clients = Vec::new();
-    for container in listed
-        .iter()
-        .filter(is_wanted)
-        .take(LISTED_CLIENT_CONTAINERS_MAX)
-    {
+    for container in listed.iter().filter(is_wanted).take(LISTED_CLIENTS_MAX) {
         let inspected = client
             .inspect_container_or_log(&container.id)
             .await
@@ -101,13 +97,13 @@ async fn list_client_containers(
             id: container.id.clone(),
             name: container.display_name().to_owned(),
             networks: container
-                .network_names_and_addresses()
+                .addresses_by_network()
                 .map(|(name, _)| name.to_owned())
                 .collect(),
             process: find_container_process("/proc", &container.id, inspected.process),
             resolv_conf: inspected.resolv_conf,
             is_orchestrated: is_orchestrated(container),
-            is_in_project: was_created_with_override_file(container),
+            is_in_project: uses_override_file(container),
         });
     }
     Ok(clients)
@@ -119,7 +115,7 @@ impl BridgeOnlyContainer {
     /// within `timeout`.
     pub async fn recreate_with_dns_command(
         &self,
-        endpoint: &EngineEndpoint,
+        endpoint: &DaemonEndpoint,
         servers: &[String],
         network: Option<&str>,
         timeout: Duration,
@@ -128,10 +124,9 @@ impl BridgeOnlyContainer {
             return None;
         }
         let client = DockerClient::new(endpoint.clone(), Resolver::default());
-        let (mut old, image) =
-            with_timeout(timeout, client.inspect_container_and_image_json(&self.id))
-                .await
-                .ok()?;
+        let (mut old, image) = with_timeout(timeout, client.inspect_raw_with_image(&self.id))
+            .await
+            .ok()?;
         let settings = old.get_mut("HostConfig")?.as_object_mut()?;
         settings.insert("Dns".to_owned(), json!(servers));
         settings.extend(network.map(|network| ("NetworkMode".to_owned(), json!(network))));

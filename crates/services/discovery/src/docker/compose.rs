@@ -26,7 +26,7 @@ pub(super) const CONTAINER_NUMBER_LABEL: &str = "com.docker.compose.container-nu
 /// Maximum number of project names in one problem message, and the maximum length of each name in
 /// characters.
 const PROJECTS_IN_MESSAGE_MAX: usize = 4;
-const SHOWN_PROJECT_NAME_CHARS_MAX: usize = 64;
+const PROJECT_NAME_CHARS_MAX: usize = 64;
 
 /// Compose's label that is `True` for containers of `docker compose run`, `False` for those of
 /// `up`.
@@ -52,7 +52,7 @@ pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bo
 
 /// Returns a copy of a `docker compose run` container, relabelled so that it is reachable by its
 /// service's name but not through a service port.
-pub(super) fn relabel_one_off_as_instance(container: &Container) -> Container {
+pub(super) fn relabel_one_off(container: &Container) -> Container {
     let mut instance = container.clone();
     for (label, _) in container.labels() {
         if label == ONE_OFF_LABEL || label.starts_with(SERVICE_PORT_LABEL_PREFIX) {
@@ -78,7 +78,7 @@ pub(super) fn effective_project_name(container: &Container) -> Option<&str> {
 }
 
 /// Returns the `PROJECT/SERVICE` name of a Compose container.
-pub(super) fn project_qualified_service_name(container: &Container) -> Option<String> {
+pub(super) fn qualified_service_name(container: &Container) -> Option<String> {
     Some(format!(
         "{}/{}",
         effective_project_name(container)?,
@@ -88,9 +88,7 @@ pub(super) fn project_qualified_service_name(container: &Container) -> Option<St
 
 /// Returns `PROJECT/SERVICE` for each dependency of the container that has the condition
 /// `service_completed_successfully`.
-pub(super) fn run_to_completion_dependencies(
-    container: &Container,
-) -> impl Iterator<Item = String> {
+pub(super) fn job_dependencies(container: &Container) -> impl Iterator<Item = String> {
     let dependencies = container
         .label(DEPENDS_ON_LABEL)
         .unwrap_or_default()
@@ -104,7 +102,7 @@ pub(super) fn run_to_completion_dependencies(
 /// Returns a warning for each service that has containers in several Compose projects, as when
 /// staging and production run side by side from one file. `containers` holds the service name and
 /// project name of each container.
-pub(super) fn service_in_many_projects_warnings<'a>(
+pub(super) fn shared_service_warnings<'a>(
     containers: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Vec<Problem> {
     let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -114,7 +112,7 @@ pub(super) fn service_in_many_projects_warnings<'a>(
     services.retain(|_, projects| projects.len() > 1);
     let warning = |(service, projects): (&str, BTreeSet<&str>)| {
         let quoted = |project: &&str| {
-            let start: String = project.chars().take(SHOWN_PROJECT_NAME_CHARS_MAX).collect();
+            let start: String = project.chars().take(PROJECT_NAME_CHARS_MAX).collect();
             format!("{start:?}")
         };
         let mut names: Vec<String> = projects
@@ -176,7 +174,7 @@ mod tests {
         assert!(!has_alias(["shop-web-run-1", "0a1b"]));
         assert!(!has_alias(["web", "web.shop.stand-in"]));
         assert!(
-            relabel_one_off_as_instance(&container)
+            relabel_one_off(&container)
                 .labels()
                 .eq([(SERVICE_LABEL, "web")])
         );
@@ -184,7 +182,7 @@ mod tests {
 
     #[test]
     fn only_a_service_of_several_projects_has_a_warning() {
-        let problems = service_in_many_projects_warnings([
+        let problems = shared_service_warnings([
             ("api", "staging"),
             ("api", "production"),
             ("api", "production"),

@@ -38,7 +38,7 @@ fn find_cgroup_ids_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<
         for group in groups.take(VISITED_CGROUPS_MAX - visited) {
             visited += 1;
             let name = group.file_name();
-            let owner = match name.to_str().and_then(container_id_from_cgroup_name) {
+            let owner = match name.to_str().and_then(parse_container_id) {
                 Some(id) => match ids.get(id).or(outer) {
                     None => continue,
                     owner => owner,
@@ -66,7 +66,7 @@ fn find_cgroup_ids_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<
 
 /// Extracts the container ID from a cgroup name. Podman's monitor, `libpod-conmon-<ID>.scope`, is
 /// not a container.
-fn container_id_from_cgroup_name(name: &str) -> Option<&str> {
+fn parse_container_id(name: &str) -> Option<&str> {
     let name = name.strip_suffix(".scope").unwrap_or(name);
     let id = name.split_once('-').map_or(name, |(_, id)| id);
     (id.len() == CONTAINER_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit()))

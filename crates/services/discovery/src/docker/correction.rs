@@ -12,7 +12,7 @@ use problem::shell_quote;
 
 use super::{
     compose,
-    labels::{self, ContainerConversionContext, SWARM_SERVICE_LABEL},
+    labels::{self, ConversionContext, SWARM_SERVICE_LABEL},
 };
 use crate::{ContainerEdit, Diagnostic, DockerHealthResult};
 
@@ -50,7 +50,7 @@ impl ContainerCorrection {
     /// result of its Docker health check.
     pub(super) fn for_container(
         container: &Container,
-        context: ContainerConversionContext<'_>,
+        context: ConversionContext<'_>,
         health: Option<&DockerHealthResult>,
         initial: Vec<ContainerEdit>,
     ) -> Self {
@@ -68,9 +68,9 @@ impl ContainerCorrection {
                     }
                 }
             }
-            let mut mapped = labels::convert_container_to_instance(&copy, context);
+            let mut mapped = labels::to_instance(&copy, context);
             if let Some(mut instance) = mapped.instance {
-                instance.engine_health = health.cloned();
+                instance.docker_health = health.cloned();
                 let rules = context.rules;
                 let diagnostics =
                     (rules.check_diagnostics)(&instance, context.advertise_ip, rules.bind_ip);

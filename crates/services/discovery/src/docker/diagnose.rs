@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use super::{compose, labels, names::ServiceNaming, project};
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, short_id, with_timeout};
+use docker::{Container, DaemonEndpoint, DaemonError, DockerClient, short_id, with_timeout};
 use net::resolver::Resolver;
 use problem::{Problem, shell_quote};
 
 /// A container on this host, with the reason if it is not announced to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ContainerAnnouncementDiagnosis {
+pub struct ContainerDiagnosis {
     /// The container's display name.
     pub name: String,
     /// The container's short ID, which is also the ID of its instance record.
@@ -29,11 +29,11 @@ pub struct ContainerAnnouncementDiagnosis {
 /// # Errors
 /// Fails if the Docker daemon is unreachable or does not respond within `timeout`.
 pub async fn diagnose_containers(
-    endpoint: &EngineEndpoint,
+    endpoint: &DaemonEndpoint,
     naming: &ServiceNaming,
     resolver: &Resolver,
     timeout: Duration,
-) -> Result<Vec<ContainerAnnouncementDiagnosis>, EngineError> {
+) -> Result<Vec<ContainerDiagnosis>, DaemonError> {
     let listing = async {
         let mut client = DockerClient::new(endpoint.clone(), resolver.clone());
         client.negotiate_api_version().await?;
@@ -41,7 +41,7 @@ pub async fn diagnose_containers(
     };
     let listing = with_timeout(timeout, listing).await?;
     let containers = listing.containers.iter();
-    let diagnoses = containers.map(|container| ContainerAnnouncementDiagnosis {
+    let diagnoses = containers.map(|container| ContainerDiagnosis {
         name: container.display_name().to_owned(),
         id: short_id(&container.id).to_owned(),
         service: container

@@ -5,12 +5,12 @@ use std::sync::LazyLock;
 use docker::{Container, parse_listing};
 use serde_json::Value;
 
-use super::{LabelValidationRules, ServiceNaming, labels::ContainerConversionContext};
+use super::{LabelValidationRules, ServiceNaming, labels::ConversionContext};
 
 /// Parses a listing in which all containers are valid.
 pub(super) fn parse_containers(containers: &Value) -> Vec<Container> {
     let listing = parse_listing(containers.to_string().as_bytes()).unwrap();
-    assert!(listing.unreadable.is_empty(), "{:?}", listing.unreadable);
+    assert!(listing.undecodable.is_empty(), "{:?}", listing.undecodable);
     listing.containers
 }
 
@@ -20,10 +20,10 @@ pub(super) fn parse(container: Value) -> Container {
 }
 
 /// Default settings of the host `node-a` at 10.20.0.11, with a gossip key.
-pub(super) fn default_conversion_context() -> ContainerConversionContext<'static> {
+pub(super) fn default_context() -> ConversionContext<'static> {
     static NAMING: LazyLock<ServiceNaming> = LazyLock::new(ServiceNaming::default);
     static RULES: LazyLock<LabelValidationRules> = LazyLock::new(LabelValidationRules::default);
-    ContainerConversionContext {
+    ConversionContext {
         hostname: "node-a",
         advertise_ip: [10, 20, 0, 11].into(),
         naming: &NAMING,

@@ -1,13 +1,13 @@
 //! Lists the images that the services of multi-host projects are running. Service records only hold
 //! the tag, which can stay the same across releases.
 
-use docker::{Container, DockerClient, EngineError, short_id};
+use docker::{Container, DaemonError, DockerClient, short_id};
 use serde::{Deserialize, Serialize};
 
 use super::{compose, labels, project};
 
 /// Maximum number of services whose images are listed. Each image needs an inspection.
-const SERVICE_IMAGES_LISTED_MAX: usize = 128;
+const LISTED_IMAGES_MAX: usize = 128;
 /// Maximum number of digests of an image.
 const DIGESTS_PER_IMAGE_MAX: usize = 4;
 
@@ -32,16 +32,14 @@ pub struct ServiceImage {
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.
-pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, EngineError> {
-    let containers = client
-        .list_containers_with_label(project::SERVICE_NAME_LABEL)
-        .await?;
+pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, DaemonError> {
+    let containers = client.list_with_label(project::SERVICE_NAME_LABEL).await?;
     let mut images = Vec::new();
-    for container in newest_running_container_per_service(&containers) {
+    for container in newest_per_service(&containers) {
         let id = container.image_id.as_deref().unwrap_or_default();
         let image = match client.inspect_image(id).await {
             // The image may no longer exist, because a new build has replaced it.
-            Err(EngineError::NotFound { .. }) => None,
+            Err(DaemonError::NotFound { .. }) => None,
             image => Some(image?),
         };
         let is_built = image
@@ -67,7 +65,7 @@ pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, 
 }
 
 /// Returns the newest running container of each service, sorted by service name.
-fn newest_running_container_per_service(containers: &[Container]) -> Vec<&Container> {
+fn newest_per_service(containers: &[Container]) -> Vec<&Container> {
     let mut newest: Vec<&Container> = Vec::new();
     for container in containers {
         let is_instance = !container.is_stopped()
@@ -87,6 +85,6 @@ fn newest_running_container_per_service(containers: &[Container]) -> Vec<&Contai
             Err(index) => newest.insert(index, container),
         }
     }
-    newest.truncate(SERVICE_IMAGES_LISTED_MAX);
+    newest.truncate(LISTED_IMAGES_MAX);
     newest
 }

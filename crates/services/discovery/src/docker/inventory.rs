@@ -2,7 +2,7 @@
 //! containers started by plain Compose, stopped containers, and volumes left by `down`.
 
 use catalog::Timestamp;
-use docker::{Container, ContainerMount, DockerClient, EngineEndpoint, EngineError, Filter};
+use docker::{Container, ContainerMount, DaemonEndpoint, DaemonError, DockerClient, Filter};
 use net::resolver::Resolver;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,38 +15,34 @@ use super::{
 use crate::parse_bool;
 
 /// Maximum number of containers, and of volumes, in one host's inventory.
-const DATA_INVENTORY_ENTRIES_MAX: usize = 256;
+const ENTRIES_MAX: usize = 256;
 
 /// The containers and volumes of one Compose project, on all hosts of the cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Inventories")]
-pub struct ProjectContainersAndVolumesByHost {
+pub struct ProjectInventory {
     /// The inventory of each host that responded.
-    pub hosts: Vec<HostProjectServicesAndVolumes>,
+    pub hosts: Vec<HostInventory>,
     /// Hosts without an inventory: the host or its Docker daemon is down or did not respond, or its
     /// agent is older than 0.6.0.
     pub unanswered: Vec<String>,
 }
 
-impl ProjectContainersAndVolumesByHost {
+impl ProjectInventory {
     /// Returns the inventory of a host.
-    pub fn for_host(&self, host: &str) -> Option<&HostProjectServicesAndVolumes> {
+    pub fn for_host(&self, host: &str) -> Option<&HostInventory> {
         self.hosts.iter().find(|inventory| inventory.host == host)
     }
 
     /// Adds a host's inventory, or records the host as unanswered if `response` is `None`. The
     /// hosts stay sorted by name, so that a command's output does not depend on the order of the
     /// responses.
-    pub fn add_host_inventory(
-        &mut self,
-        host: String,
-        response: Option<HostProjectServicesAndVolumes>,
-    ) {
+    pub fn add_host_inventory(&mut self, host: String, response: Option<HostInventory>) {
         match response {
             Some(inventory) => {
                 let place = self.hosts.partition_point(|other| other.host < host);
                 self.hosts
-                    .insert(place, HostProjectServicesAndVolumes { host, ..inventory });
+                    .insert(place, HostInventory { host, ..inventory });
             }
             None => self.unanswered.push(host),
         }
@@ -57,7 +53,7 @@ impl ProjectContainersAndVolumesByHost {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Inventory")]
-pub struct HostProjectServicesAndVolumes {
+pub struct HostInventory {
     /// Name of the host.
     pub host: String,
     /// The services that may have stored data: first those found by their containers, then those
@@ -76,20 +72,20 @@ pub struct HostProjectServicesAndVolumes {
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.
-pub async fn take_project_data_inventory(
-    endpoint: &EngineEndpoint,
+pub async fn take_inventory(
+    endpoint: &DaemonEndpoint,
     resolver: &Resolver,
     project: &str,
-) -> Result<HostProjectServicesAndVolumes, EngineError> {
+) -> Result<HostInventory, DaemonError> {
     let client = DockerClient::new(endpoint.clone(), resolver.clone());
     let label = format!("{}={project}", compose::PROJECT_LABEL);
-    let mut inventory = HostProjectServicesAndVolumes::default();
-    let mut containers = client.list_containers_with_label(&label).await?;
+    let mut inventory = HostInventory::default();
+    let mut containers = client.list_with_label(&label).await?;
     containers.retain(may_hold_persistent_data);
-    containers.truncate(DATA_INVENTORY_ENTRIES_MAX);
+    containers.truncate(ENTRIES_MAX);
     for container in &containers {
         let last_run = match client.inspect_container_details(&container.id).await {
-            Err(EngineError::NotFound { .. }) => None,
+            Err(DaemonError::NotFound { .. }) => None,
             inspected => inspected.map(|state| state.running_since.or(state.ended_at))?,
         };
         inventory
@@ -97,20 +93,16 @@ pub async fn take_project_data_inventory(
             .extend(last_run.map(|nanos| to_stateful_service(container, nanos)));
     }
     let choices = client
-        .list_volumes(&[Filter::Label(placement::PROJECT_PLACEMENT_VOLUME_LABEL)])
+        .list_volumes(&[Filter::Label(placement::PLACEMENT_LABEL)])
         .await?;
     if let Some(stored) = StoredProjectPlacement::latest_by_project(&choices).remove(project) {
         let body = stored.body.unwrap_or_default();
         inventory.services.extend(body.data);
-        inventory.chosen = body
-            .local
-            .into_iter()
-            .take(DATA_INVENTORY_ENTRIES_MAX)
-            .collect();
+        inventory.chosen = body.local.into_iter().take(ENTRIES_MAX).collect();
     } else {
         let volumes = client.list_volumes(&[Filter::Label(&label)]).await?;
         let names = volumes.into_iter().map(|volume| volume.name);
-        inventory.volumes = names.take(DATA_INVENTORY_ENTRIES_MAX).collect();
+        inventory.volumes = names.take(ENTRIES_MAX).collect();
     }
     Ok(inventory)
 }
@@ -120,9 +112,9 @@ pub async fn take_project_data_inventory(
 /// # Errors
 /// Fails if the Docker daemon does not respond.
 pub async fn daemon_identity(
-    endpoint: &EngineEndpoint,
+    endpoint: &DaemonEndpoint,
     resolver: &Resolver,
-) -> Result<Vec<String>, EngineError> {
+) -> Result<Vec<String>, DaemonError> {
     let client = DockerClient::new(endpoint.clone(), resolver.clone());
     Ok(client.daemon_info().await?.into_identity_fields())
 }
@@ -157,6 +149,6 @@ fn to_stateful_service(container: &Container, last_run: i64) -> StatefulService 
         is_running: !container.is_stopped(),
         last_run: Some(Timestamp::from_unix_nanos(last_run.into())),
         volume_paths: paths(ContainerMount::is_writable_non_temp_volume),
-        directory_paths: paths(project::is_likely_data_bind_mount),
+        directory_paths: paths(project::is_likely_data_mount),
     }
 }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction};
+use docker::{Container, DaemonEndpoint, DaemonError, DockerClient, EventAction};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -26,7 +26,7 @@ use net::resolver::Resolver;
 const DOCKER_API_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Polling interval while a job is running. Docker may still list a container as running after its
 /// exit event.
-const RUNNING_JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Once more jobs than this are tracked, those that are not running are forgotten.
 const TRACKED_COMPOSE_JOBS_MAX: usize = 1024;
 
@@ -67,7 +67,7 @@ struct JobContainer {
 
 /// Watches the job containers and publishes their state on `jobs_tx`. Never returns.
 pub(crate) async fn watch_jobs(
-    endpoint: EngineEndpoint,
+    endpoint: DaemonEndpoint,
     resolver: Resolver,
     jobs_tx: watch::Sender<LocalComposeJobs>,
 ) {
@@ -83,12 +83,12 @@ pub(crate) async fn watch_jobs(
 async fn update_jobs_from_events(
     client: &mut DockerClient,
     jobs_tx: &watch::Sender<LocalComposeJobs>,
-) -> Result<Infallible, EngineError> {
+) -> Result<Infallible, DaemonError> {
     client.negotiate_api_version().await?;
     let mut events = client.watch_lifecycle_by_label(SERVICE_NAME_LABEL).await?;
     let (mut listed, mut action) = (JobContainers::new(), EventAction::Other);
     loop {
-        let listing = client.list_containers_with_label(SERVICE_NAME_LABEL).await;
+        let listing = client.list_with_label(SERVICE_NAME_LABEL).await;
         // If the listing failed, apply the exit event without one. A daemon that is shutting down
         // stops its containers and then fails all listings.
         if let (
@@ -97,7 +97,7 @@ async fn update_jobs_from_events(
         ) = (&listing, &action)
         {
             listed.remove(id);
-            jobs_tx.send_modify(|jobs| jobs.update_from_container_listing(&listed, None));
+            jobs_tx.send_modify(|jobs| jobs.apply_listing(&listed, None));
         }
         let current = job_containers(&listing?);
         let earlier = std::mem::replace(&mut listed, current);
@@ -105,9 +105,9 @@ async fn update_jobs_from_events(
             EventAction::Started(id) => listed.get(id).or_else(|| earlier.get(id)),
             _ => None,
         };
-        jobs_tx.send_modify(|jobs| jobs.update_from_container_listing(&listed, started));
+        jobs_tx.send_modify(|jobs| jobs.apply_listing(&listed, started));
         action = match listed.values().any(|container| container.is_running) {
-            true => match timeout(RUNNING_JOB_POLL_INTERVAL, events.next()).await {
+            true => match timeout(POLL_INTERVAL, events.next()).await {
                 Ok(event) => event?.action,
                 Err(_) => EventAction::Other,
             },
@@ -120,11 +120,7 @@ async fn update_jobs_from_events(
 /// recognised as hidden containers that another container depends on, according to Compose's
 /// labels.
 fn job_containers(containers: &[Container]) -> JobContainers {
-    let required = BTreeSet::from_iter(
-        containers
-            .iter()
-            .flat_map(compose::run_to_completion_dependencies),
-    );
+    let required = BTreeSet::from_iter(containers.iter().flat_map(compose::job_dependencies));
     let describe = |container: &Container| {
         let (job, label) = (
             project::multi_host_service_name(container)?,
@@ -153,11 +149,7 @@ impl LocalComposeJobs {
     ///
     /// The listing and the start are applied in one step. A reader can therefore conclude that a
     /// job has finished if its start was counted and it is not running.
-    fn update_from_container_listing(
-        &mut self,
-        listed: &JobContainers,
-        started: Option<&JobContainer>,
-    ) {
+    fn apply_listing(&mut self, listed: &JobContainers, started: Option<&JobContainer>) {
         self.is_current = true;
         let job = |container: &JobContainer| container.job.clone();
         self.existing = listed.values().map(job).collect();
@@ -211,7 +203,7 @@ mod tests {
             (&["paused"], true),
             (&["exited", "created"], false),
         ] {
-            jobs.update_from_container_listing(&listed(states), None);
+            jobs.apply_listing(&listed(states), None);
             let job = &jobs.by_name["shop/migrate"];
             assert_eq!(job.is_running, is_running, "{states:?}");
             assert_eq!(job.dependencies, ["shop/db", "shop/redis"]);
@@ -237,19 +229,19 @@ mod tests {
             container("migrate", ""),
         ];
         let mut jobs = LocalComposeJobs::default();
-        jobs.update_from_container_listing(&job_containers(&containers), None);
+        jobs.apply_listing(&job_containers(&containers), None);
         assert!(jobs.existing.iter().eq(["shop/migrate"]));
         assert_eq!(jobs.without_lock, jobs.existing);
         assert!(jobs.by_name["shop/migrate"].is_running);
 
-        jobs.update_from_container_listing(&listed(&["exited"]), None);
+        jobs.apply_listing(&listed(&["exited"]), None);
         assert!(jobs.without_lock.is_empty());
     }
 
     #[test]
     fn start_counts_although_no_listing_shows_the_job_running() {
         let mut jobs = LocalComposeJobs::default();
-        jobs.update_from_container_listing(&JobContainers::new(), listed(&["created"]).get("0"));
+        jobs.apply_listing(&JobContainers::new(), listed(&["created"]).get("0"));
         let job = &jobs.by_name["shop/migrate"];
         assert_eq!((job.starts, job.is_running), (1, false));
     }

@@ -24,7 +24,7 @@ mod tests;
 
 use std::net::IpAddr;
 
-use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp};
+use catalog::{InstanceRecord, LocalityPolicy, Port, Protocol, ProxyMode, Status, Timestamp};
 use docker::{Container, PublishedPort, SERVICE_PORT_LABEL_PREFIX, short_id};
 
 use net::http_client::without_credentials;
@@ -43,7 +43,7 @@ pub(super) const CHECK_KIND_LABEL: &str = "HealthCheck";
 const CHECK_ARGS_LABEL: &str = "HealthCheckArgs";
 /// Prefix of the labels that add an HTTP header to the health check. The header's name follows the
 /// prefix.
-pub(super) const CHECK_HEADER_LABEL_PREFIX: &str = "HealthCheckHeader_";
+pub(super) const CHECK_HEADER_PREFIX: &str = "HealthCheckHeader_";
 const CHECK_INTERVAL_LABEL: &str = "HealthCheckInterval";
 const CHECK_TIMEOUT_LABEL: &str = "HealthCheckTimeout";
 const CHECK_RISE_LABEL: &str = "HealthCheckRise";
@@ -72,7 +72,7 @@ const KNOWN_LABELS: [&str; 22] = [
     NETWORK_LABEL,
     compose::PROJECT_OVERRIDE_LABEL,
     project::SERVICE_NAME_LABEL,
-    project::PROJECT_SERVICE_LIST_LABEL,
+    project::SERVICE_LIST_LABEL,
     project::JOB_LABEL,
     project::STATEFUL_LABEL,
     project::PUBLISHED_BY_STAND_IN_LABEL,
@@ -93,7 +93,7 @@ const NO_NETWORK: &str = "none";
 /// Maximum length of a health check label's value, in bytes.
 pub const CHECK_LABEL_BYTES_MAX: usize = 8 * 1024;
 /// Maximum number of warnings about one container, which may have thousands of labels.
-const WARNINGS_PER_CONTAINER_MAX: usize = 32;
+const WARNINGS_MAX: usize = 32;
 /// Maximum length of a label's value in messages, in characters.
 const SHOWN_VALUE_CHARS_MAX: usize = 200;
 
@@ -121,7 +121,7 @@ impl Default for LabelValidationRules {
 
 /// The host settings and per-container facts needed to convert a container to an instance.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ContainerConversionContext<'a> {
+pub(super) struct ConversionContext<'a> {
     /// This host's name in instance records.
     pub(super) hostname: &'a str,
     /// The address to announce for ports that are published on a wildcard address.
@@ -199,7 +199,7 @@ pub(super) fn is_hidden_from_discovery(container: &Container) -> bool {
 }
 
 /// Whether a container has no service name and none of our labels.
-pub(super) fn lacks_name_and_sidecar_labels(container: &Container, naming: &ServiceNaming) -> bool {
+pub(super) fn is_unconfigured(container: &Container, naming: &ServiceNaming) -> bool {
     naming.service_name(container) == container.image()
         && !container
             .labels()
@@ -208,22 +208,22 @@ pub(super) fn lacks_name_and_sidecar_labels(container: &Container, naming: &Serv
 
 fn is_sidecar_label(label: &str, naming: &ServiceNaming) -> bool {
     is_label_exposed_by_api(label)
-        || label.starts_with(CHECK_HEADER_LABEL_PREFIX)
+        || label.starts_with(CHECK_HEADER_PREFIX)
         || naming.service_name_label() == Some(label)
 }
 
 /// Whether the user gave the instance a service name or a service port. With neither, it may just
 /// be a one-off command.
 pub(super) fn has_service_name_or_port(instance: &Instance) -> bool {
-    let service = &instance.service;
-    let mut ports = service.port_list().iter();
-    service.name != service.image || ports.any(|port| port.service_port != 0)
+    let record = &instance.record;
+    let mut ports = record.port_list().iter();
+    record.name != record.image || ports.any(|port| port.service_port != 0)
 }
 
 /// Converts a container to the instance to announce, with warnings about its configuration.
-pub(super) fn convert_container_to_instance(
+pub(super) fn to_instance(
     container: &Container,
-    context: ContainerConversionContext<'_>,
+    context: ConversionContext<'_>,
 ) -> ContainerConversion {
     let mut warnings = Vec::new();
     // A restarting container has no ports to announce. The Docker watcher announces it as crashed
@@ -236,36 +236,33 @@ pub(super) fn convert_container_to_instance(
     }
     // Collect warnings in the order in which they should be fixed: each fix may resolve later
     // warnings.
-    warnings
-        .extend(misspelt_label_diagnostics(container, context).take(WARNINGS_PER_CONTAINER_MAX));
-    let mut ports =
-        ports::collect_published_or_direct_ports(container, context.advertise_ip, &mut warnings);
+    warnings.extend(diagnose_misspelt_labels(container, context).take(WARNINGS_MAX));
+    let mut ports = ports::collect_ports(container, context.advertise_ip, &mut warnings);
     // Other hosts can only reach a port on a loopback address through a tunnel, and tunnels need a
     // gossip key.
     if context.has_gossip_key {
-        ports.expose_loopback_ports_via_tunnel();
+        ports.tunnel_loopback_ports();
     }
     ports.add_private_ports(container, context);
-    warnings
-        .extend(remedy::diagnose_port_labels(container, context).take(WARNINGS_PER_CONTAINER_MAX));
-    let mut service = build_service(container, context, ports.announced, &mut warnings);
-    warn_about_label_values(container, context, &service.name, &mut warnings);
+    warnings.extend(remedy::diagnose_port_labels(container, context).take(WARNINGS_MAX));
+    let mut record = build_service(container, context, ports.announced, &mut warnings);
+    warn_about_label_values(container, context, &record.name, &mut warnings);
     let check = parse_check_spec(container, &mut warnings);
-    if service.tags.is_in_compose_project() && has_only_docker_healthcheck(container) {
-        service.tags.mark_as_last_resort();
+    if record.tags.is_in_compose_project() && has_only_docker_healthcheck(container) {
+        record.tags.mark_as_last_resort();
     }
-    let listener = event_listener_url(container, &service, &mut warnings);
+    let listener = event_listener_url(container, &record, &mut warnings);
     // Keep the other warnings even if the container's record is rejected, so that a single
     // suggested command can fix all its errors.
-    let refused = rejection_diagnostic(container, context.naming, &service);
+    let refused = rejection_diagnostic(container, context.naming, &record);
     let tcp_ports = container
         .ports()
         .iter()
         .filter(|port| port.protocol_name() == "tcp");
     let instance = refused.is_none().then(|| Instance {
-        service,
+        record,
         check,
-        engine_health: container
+        docker_health: container
             .healthcheck_result()
             .map(|healthy| DockerHealthResult {
                 healthy,
@@ -277,30 +274,30 @@ pub(super) fn convert_container_to_instance(
         sockets: Vec::new(),
         written_ports: None,
         own_network: network_namespace_info(container, context.advertise_ip),
-        is_unlabelled: lacks_name_and_sidecar_labels(container, context.naming),
+        is_unlabelled: is_unconfigured(container, context.naming),
         is_leaving: container.is_paused(),
         crash: None,
         project: compose::effective_project_name(container).map(str::to_owned),
-        compose_service: compose::project_qualified_service_name(container),
+        compose_service: compose::qualified_service_name(container),
         container_name: Some(container.display_name().to_owned()),
-        guidance: TroubleshootingHints::default(),
+        hints: TroubleshootingHints::default(),
     });
     // Put the diagnostic about the rejected record first, so that it is kept when the list is
     // truncated.
     warnings.splice(0..0, refused);
-    warnings.truncate(WARNINGS_PER_CONTAINER_MAX);
+    warnings.truncate(WARNINGS_MAX);
     ContainerConversion { instance, warnings }
 }
 
 /// Builds the container's instance record with these ports. Status and timestamp are left unset.
 fn build_service(
     container: &Container,
-    context: ContainerConversionContext<'_>,
+    context: ConversionContext<'_>,
     ports: Vec<Port>,
     warnings: &mut Vec<Diagnostic>,
-) -> Service {
+) -> InstanceRecord {
     let tags = project::service_record_tags(container, &ports);
-    let mut service = Service {
+    let mut record = InstanceRecord {
         id: short_id(&container.id).to_owned(),
         name: context.naming.service_name(container).to_owned(),
         image: container.image().to_owned(),
@@ -319,22 +316,21 @@ fn build_service(
     // the instance on their own host, unless the user explicitly set `any`. A tag therefore records
     // the explicit label.
     let locality = container.label(LOCALITY_LABEL).unwrap_or_default();
-    let mut announced = service.port_list().iter();
+    let mut announced = record.port_list().iter();
     if locality.trim().eq_ignore_ascii_case("any") && announced.any(Port::is_tunnel_to_loopback) {
-        service.tags.add_any_locality_tag();
+        record.tags.add_any_locality_tag();
     }
-    warnings.extend(balancing::apply_load_balancing_settings(
-        &mut service,
-        |label| container.label(label),
-    ));
-    service
+    warnings.extend(balancing::apply_balancing(&mut record, |label| {
+        container.label(label)
+    }));
+    record
 }
 
 /// Adds a warning if the container has more ports than stand-ins can forward, if its service `name`
 /// is bad, or if its `SidecarDiscover` value is invalid.
 fn warn_about_label_values(
     container: &Container,
-    context: ContainerConversionContext<'_>,
+    context: ConversionContext<'_>,
     name: &str,
     warnings: &mut Vec<Diagnostic>,
 ) {
@@ -346,7 +342,7 @@ fn warn_about_label_values(
             "only {limit} of its ports are forwarded (declared ports first, then the lowest)"
         )));
     }
-    warnings.extend(diagnose_service_name_label(container, context.naming, name));
+    warnings.extend(diagnose_name_label(container, context.naming, name));
     let discover = container.label(DISCOVER_LABEL);
     if let Some(value) = discover.filter(|value| parse_bool(value).is_none()) {
         let reason = "has no effect; the value false hides a container";
@@ -365,18 +361,18 @@ fn has_only_docker_healthcheck(container: &Container) -> bool {
 fn rejection_diagnostic(
     container: &Container,
     naming: &ServiceNaming,
-    service: &Service,
+    record: &InstanceRecord,
 ) -> Option<Diagnostic> {
     let diagnostic = Diagnostic::new(format!(
         "it is ignored, because {}",
-        record_validation_error(service)?
+        record_validation_error(record)?
     ));
     // The suggested fix uses the container's name as the service name. Offer no such fix if the
     // proxy mode is unknown, because a new name would not help.
     Some(
         match naming
             .service_name_label()
-            .filter(|_| service.parsed_proxy_mode().is_some())
+            .filter(|_| record.parsed_proxy_mode().is_some())
         {
             Some(label) => diagnostic.set_label(label, container.display_name()),
             None => diagnostic,
@@ -385,7 +381,7 @@ fn rejection_diagnostic(
 }
 
 /// Returns a diagnostic if the name label is empty or has surrounding whitespace.
-fn diagnose_service_name_label(
+fn diagnose_name_label(
     container: &Container,
     naming: &ServiceNaming,
     name: &str,
@@ -434,11 +430,11 @@ fn network_namespace_info(
 }
 
 /// Returns why an instance record is invalid and must not be announced; `None` if it is valid.
-fn record_validation_error(service: &Service) -> Option<String> {
-    if let Err(error) = service.validate() {
+fn record_validation_error(record: &InstanceRecord) -> Option<String> {
+    if let Err(error) = record.validate() {
         return Some(error.to_string());
     }
-    let (name, unfit) = find_forbidden_char(service)?;
+    let (name, unfit) = find_forbidden_char(record)?;
     Some(format!(
         "its name {name:?} contains the invalid character {unfit:?}"
     ))
@@ -498,7 +494,7 @@ fn parse_locality(container: &Container, warnings: &mut Vec<Diagnostic>) -> Opti
 fn parse_check_spec(container: &Container, warnings: &mut Vec<Diagnostic>) -> CheckSpec {
     let mut headers = Vec::new();
     for (label, value) in container.labels() {
-        let Some(name) = label.strip_prefix(CHECK_HEADER_LABEL_PREFIX) else {
+        let Some(name) = label.strip_prefix(CHECK_HEADER_PREFIX) else {
             continue;
         };
         if let Some(value) = validate_check_value(label, value, warnings) {
@@ -507,10 +503,10 @@ fn parse_check_spec(container: &Container, warnings: &mut Vec<Diagnostic>) -> Ch
     }
     let labelled =
         read_check_label(container, CHECK_KIND_LABEL, warnings).map(normalise_check_kind);
-    let follows_engine = project::multi_host_service_name(container).is_some()
+    let follows_daemon = project::multi_host_service_name(container).is_some()
         && container.healthcheck_result().is_some();
     CheckSpec {
-        kind: labelled.or_else(|| follows_engine.then(|| DOCKER_HEALTH_CHECK_KIND.to_owned())),
+        kind: labelled.or_else(|| follows_daemon.then(|| DOCKER_HEALTH_CHECK_KIND.to_owned())),
         args: read_check_label(container, CHECK_ARGS_LABEL, warnings),
         headers: CheckHeaders(headers.into_iter().collect()),
         interval: read_check_label(container, CHECK_INTERVAL_LABEL, warnings),
@@ -566,11 +562,11 @@ fn parse_port_suffix(suffix: &str) -> Option<u16> {
 /// selects the webhook's TCP port by its service port.
 fn event_listener_url(
     container: &Container,
-    service: &Service,
+    record: &InstanceRecord,
     warnings: &mut Vec<Diagnostic>,
 ) -> Option<String> {
     let value = container.label(WEBHOOK_PORT_LABEL)?;
-    let mut ports = service.port_list().iter();
+    let mut ports = record.port_list().iter();
     let reason = match value.parse::<u16>() {
         Err(_) => "it is not a port from 1 to 65535",
         Ok(port) => {
@@ -587,17 +583,16 @@ fn event_listener_url(
     None
 }
 
-fn misspelt_label_diagnostics(
+fn diagnose_misspelt_labels(
     container: &Container,
-    context: ContainerConversionContext<'_>,
+    context: ConversionContext<'_>,
 ) -> impl Iterator<Item = Diagnostic> {
     let open = remedy::unlabelled_ports(container);
     let labels = container.labels().filter(|(label, _)| {
-        !label.starts_with(CHECK_HEADER_LABEL_PREFIX)
-            && !label.starts_with(SERVICE_PORT_LABEL_PREFIX)
+        !label.starts_with(CHECK_HEADER_PREFIX) && !label.starts_with(SERVICE_PORT_LABEL_PREFIX)
     });
     labels.filter_map(move |(label, value)| {
-        let meant = typos::suggest_correct_label_spelling(
+        let meant = typos::suggest_spelling(
             label,
             context.naming.service_name_label(),
             &KNOWN_LABELS,

@@ -59,7 +59,7 @@ use std::{net::IpAddr, time::Duration};
 
 use catalog::LocalHost;
 use docker::DockerClient;
-pub use docker::{Encryption, EngineEndpoint, EngineError, ping_engine};
+pub use docker::{DaemonEndpoint, DaemonError, Encryption, ping_daemon};
 use net::resolver::Resolver;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -68,7 +68,7 @@ use self::watcher::DockerWatcher;
 pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
     clients::{BridgeOnlyContainer, ProxyAddressReachability, client_containers},
-    diagnose::{ContainerAnnouncementDiagnosis, diagnose_containers},
+    diagnose::{ContainerDiagnosis, diagnose_containers},
     labels::LabelValidationRules,
     names::ServiceNaming,
 };
@@ -78,7 +78,7 @@ use super::{DiscoveryStatus, SourceSender};
 #[derive(Debug, Clone)]
 pub struct DockerConfig {
     /// Address of the Docker daemon.
-    pub endpoint: EngineEndpoint,
+    pub endpoint: DaemonEndpoint,
     /// How a container's service name is derived.
     pub naming: ServiceNaming,
     /// Agent settings against which labels are validated.
@@ -101,8 +101,8 @@ pub struct DockerConfig {
 }
 
 impl DockerConfig {
-    fn conversion_context(&self) -> labels::ContainerConversionContext<'_> {
-        labels::ContainerConversionContext {
+    fn conversion_context(&self) -> labels::ConversionContext<'_> {
+        labels::ConversionContext {
             hostname: &self.hostname,
             advertise_ip: self.advertise_ip,
             naming: &self.naming,

@@ -22,7 +22,7 @@ pub enum ServiceNaming {
 const DEFAULT_NAME_LABEL: &str = "ServiceName";
 /// Maximum size of a compiled name pattern, in bytes. The limit keeps matching cheap, since every
 /// container's name is matched at every listing.
-const COMPILED_NAME_REGEX_BYTES_MAX: usize = 1 << 20;
+const REGEX_BYTES_MAX: usize = 1 << 20;
 
 impl Default for ServiceNaming {
     fn default() -> Self {
@@ -38,7 +38,7 @@ impl ServiceNaming {
     /// Returns the reason why the pattern is invalid.
     pub fn from_pattern(text: &str) -> Result<Self, String> {
         let compiled = regex::RegexBuilder::new(text)
-            .size_limit(COMPILED_NAME_REGEX_BYTES_MAX)
+            .size_limit(REGEX_BYTES_MAX)
             .build();
         // The regex error spans several lines to show the position; the last line has the reason.
         let regex = compiled.map_err(|error| {

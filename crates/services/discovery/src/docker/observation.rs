@@ -3,7 +3,7 @@
 //! No event reports a new port, so the container is polled. A poll reads the container's socket
 //! counters, and only reads the expensive socket tables if the counters changed. The counters stay
 //! equal if one port closes and another opens. Connection tests and
-//! [`UnconditionalSocketReadSchedule`] cover this case.
+//! [`ForcedReadSchedule`] cover this case.
 //!
 //! The number of announced ports is limited. Ports that the container exposes or publishes take
 //! priority over those that were only seen listening.
@@ -20,23 +20,23 @@ use tokio::time::Instant;
 use super::project::STAND_IN_PORTS_MAX;
 
 /// How long a new container is polled at the short interval.
-const FAST_POLLING_PHASE_DURATION: Duration = Duration::from_secs(60);
-/// Polling intervals during and after [`FAST_POLLING_PHASE_DURATION`]. They are chosen so that a
+const FAST_PHASE_DURATION: Duration = Duration::from_secs(60);
+/// Polling intervals during and after [`FAST_PHASE_DURATION`]. They are chosen so that a
 /// newly opened port gets traffic within 1 s and 10 s respectively.
-const FAST_SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SOCKET_POLL_INTERVAL: Duration = Duration::from_secs(8);
 /// Intervals between reads of socket tables that happen even though the socket counters are
-/// unchanged ([`UnconditionalSocketReadSchedule`]). The first applies to new containers, and the
+/// unchanged ([`ForcedReadSchedule`]). The first applies to new containers, and the
 /// second to all others. One read takes up to 7 ms.
-const FAST_FORCED_SOCKET_READ_INTERVAL: Duration = Duration::from_millis(300);
-const FORCED_SOCKET_READ_INTERVAL: Duration = Duration::from_secs(30);
+const FAST_FORCED_READ_INTERVAL: Duration = Duration::from_millis(300);
+const FORCED_READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for Docker's exit event once a container's processes have disappeared.
 const EXIT_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to search for the processes of a container that the agent cannot see.
-const HIDDEN_PROCESS_SEARCH_INTERVAL: Duration = Duration::from_secs(64);
+const PROCESS_SEARCH_INTERVAL: Duration = Duration::from_secs(64);
 /// How long a closed port stays announced, so that a process that restarts inside its container
 /// keeps its route.
-const CLOSED_PORT_ANNOUNCEMENT_TTL: Duration = Duration::from_secs(60);
+const CLOSED_PORT_TTL: Duration = Duration::from_secs(60);
 /// The default ephemeral port range of a new network namespace. A port number in this range is the
 /// only sign that an unconnected UDP socket belongs to a client rather than a server.
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
@@ -50,7 +50,7 @@ pub(super) type ContainerPort = (u16, Protocol);
 
 /// Whether the agent sees the processes of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ContainerProcessVisibility {
+pub(super) enum ProcessVisibility {
     Visible,
     /// The last poll found no process. The container may have exited.
     Lost,
@@ -64,7 +64,7 @@ pub(super) enum ContainerProcessVisibility {
 pub(super) struct SocketObserver {
     /// Full ID of the container.
     pub(super) id: String,
-    pub(super) visibility: ContainerProcessVisibility,
+    pub(super) visibility: ProcessVisibility,
     pub(super) due_at: Instant,
     /// When the socket tables were last read.
     read_at: Option<Instant>,
@@ -88,14 +88,14 @@ pub(super) struct SocketObserver {
 /// unchanged. Containers take turns, so the rate of these forced reads does not grow with the
 /// number of containers.
 #[derive(Debug, Default)]
-pub(super) struct UnconditionalSocketReadSchedule {
+pub(super) struct ForcedReadSchedule {
     /// When socket tables are next read regardless of the socket counters, for new containers and
     /// for all others.
     next_for_new: Option<Instant>,
     next_for_others: Option<Instant>,
 }
 
-impl UnconditionalSocketReadSchedule {
+impl ForcedReadSchedule {
     /// Makes one container's socket tables be read even if its socket counters are unchanged, if
     /// such a forced read is due. Picks the container whose tables were read least recently. New
     /// containers and all others have separate schedules.
@@ -105,20 +105,11 @@ impl UnconditionalSocketReadSchedule {
         now: Instant,
     ) {
         for (next, interval, is_new) in [
-            (
-                &mut self.next_for_new,
-                FAST_FORCED_SOCKET_READ_INTERVAL,
-                true,
-            ),
-            (
-                &mut self.next_for_others,
-                FORCED_SOCKET_READ_INTERVAL,
-                false,
-            ),
+            (&mut self.next_for_new, FAST_FORCED_READ_INTERVAL, true),
+            (&mut self.next_for_others, FORCED_READ_INTERVAL, false),
         ] {
             let candidates = observations.iter_mut().filter(|one| {
-                one.visibility == ContainerProcessVisibility::Visible
-                    && (now < one.starting_until) == is_new
+                one.visibility == ProcessVisibility::Visible && (now < one.starting_until) == is_new
             });
             if next.is_none_or(|at| at <= now)
                 && let Some(oldest) = candidates.min_by_key(|one| one.read_at)
@@ -136,14 +127,14 @@ impl SocketObserver {
     pub(super) fn new(id: &str, process: Option<u32>, is_new: bool, now: Instant) -> Self {
         Self {
             id: id.to_owned(),
-            visibility: ContainerProcessVisibility::Visible,
+            visibility: ProcessVisibility::Visible,
             due_at: now,
             read_at: None,
             listeners: Vec::new(),
             has_listened: false,
             process: process.map(ContainerPid),
             starting_until: if is_new {
-                now + FAST_POLLING_PHASE_DURATION
+                now + FAST_PHASE_DURATION
             } else {
                 now
             },
@@ -160,7 +151,7 @@ impl SocketObserver {
 
     /// Forces an immediate poll that reads the socket tables.
     pub(super) fn force_read_on_next_poll(&mut self, now: Instant) {
-        if self.visibility == ContainerProcessVisibility::Visible {
+        if self.visibility == ProcessVisibility::Visible {
             self.counts = None;
             self.due_at = now;
         }
@@ -169,7 +160,7 @@ impl SocketObserver {
     /// Polls the container's sockets. Blocks. If they cannot be read, the known ports are kept.
     pub(super) fn poll(&mut self, now: Instant) {
         let interval = if now < self.starting_until {
-            FAST_SOCKET_POLL_INTERVAL
+            FAST_POLL_INTERVAL
         } else {
             SOCKET_POLL_INTERVAL
         };
@@ -194,9 +185,8 @@ impl SocketObserver {
     }
 
     fn expire_closed_ports(&mut self, now: Instant) {
-        self.ports.retain(|(_, closed_at)| {
-            closed_at.is_none_or(|at| now < at + CLOSED_PORT_ANNOUNCEMENT_TTL)
-        });
+        self.ports
+            .retain(|(_, closed_at)| closed_at.is_none_or(|at| now < at + CLOSED_PORT_TTL));
     }
 
     fn record_sockets(&mut self, sockets: BoundSockets, now: Instant) {
@@ -210,7 +200,7 @@ impl SocketObserver {
                 || known.contains(port)
                 || self.unconfirmed.contains(port)
         };
-        let (open, unconfirmed): (Vec<_>, Vec<_>) = connectable_listening_ports(&sockets)
+        let (open, unconfirmed): (Vec<_>, Vec<_>) = connectable_ports(&sockets)
             .into_iter()
             .partition(is_confirmed);
         if !unconfirmed.is_empty() {
@@ -219,7 +209,7 @@ impl SocketObserver {
             // busy DNS resolver always has unconfirmed ports, and would cause constant fast
             // polling.
             if self.unconfirmed.is_empty() {
-                self.due_at = now + FAST_SOCKET_POLL_INTERVAL;
+                self.due_at = now + FAST_POLL_INTERVAL;
             }
         }
         let closed = self.ports.iter().filter(|(port, _)| !open.contains(port));
@@ -234,18 +224,16 @@ impl SocketObserver {
         self.unconfirmed = unconfirmed;
         self.listeners = sockets.tcp;
         self.read_at = Some(now);
-        self.visibility = ContainerProcessVisibility::Visible;
+        self.visibility = ProcessVisibility::Visible;
     }
 
     fn record_failure(&mut self, now: Instant) {
         self.counts = None;
         (self.visibility, self.due_at) = match self.visibility {
-            ContainerProcessVisibility::Visible => {
-                (ContainerProcessVisibility::Lost, now + EXIT_EVENT_TIMEOUT)
-            }
-            ContainerProcessVisibility::Lost | ContainerProcessVisibility::Hidden => (
-                ContainerProcessVisibility::Hidden,
-                next_aligned_tick(HIDDEN_PROCESS_SEARCH_INTERVAL, now),
+            ProcessVisibility::Visible => (ProcessVisibility::Lost, now + EXIT_EVENT_TIMEOUT),
+            ProcessVisibility::Lost | ProcessVisibility::Hidden => (
+                ProcessVisibility::Hidden,
+                next_aligned_tick(PROCESS_SEARCH_INTERVAL, now),
             ),
         };
     }
@@ -253,7 +241,7 @@ impl SocketObserver {
 
 /// Returns the ports that other containers can connect to, lowest first. Returns at most one more
 /// than [`STAND_IN_PORTS_MAX`], so that callers can tell when that limit is exceeded.
-fn connectable_listening_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
+fn connectable_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
     let tcp = sockets.tcp.iter().map(|address| (address, Protocol::Tcp));
     let udp = sockets
         .udp
@@ -300,7 +288,7 @@ mod tests {
 
     #[test]
     fn turns_follow_the_clock_and_not_the_number_of_polls() {
-        let (start, mut turns) = (Instant::now(), UnconditionalSocketReadSchedule::default());
+        let (start, mut turns) = (Instant::now(), ForcedReadSchedule::default());
         for (seconds, is_read) in [(1, true), (2, false), (30, false), (31, true)] {
             let mut observations = [observed("", "", start)];
             let now = start + Duration::from_secs(seconds);
@@ -326,7 +314,7 @@ mod tests {
         let mut observation = observed("", "", now);
         observation.record_sockets(sockets("", "0.0.0.0:53 0.0.0.0:2001"), now);
         assert_eq!(observation.observed_listening_ports(), []);
-        assert_eq!(observation.due_at, now + FAST_SOCKET_POLL_INTERVAL);
+        assert_eq!(observation.due_at, now + FAST_POLL_INTERVAL);
         observation.record_sockets(sockets("", "0.0.0.0:53 0.0.0.0:2002"), now);
         assert_eq!(observation.observed_listening_ports(), [(53, Udp)]);
     }
@@ -336,12 +324,12 @@ mod tests {
         let now = Instant::now();
         let mut observation = observed("[::]:80 [::]:81", "", now);
         observation.record_sockets(sockets("[::]:81", ""), now);
-        observation.expire_closed_ports(now + CLOSED_PORT_ANNOUNCEMENT_TTL / 2);
+        observation.expire_closed_ports(now + CLOSED_PORT_TTL / 2);
         assert_eq!(
             observation.observed_listening_ports(),
             [(80, Tcp), (81, Tcp)]
         );
-        observation.expire_closed_ports(now + CLOSED_PORT_ANNOUNCEMENT_TTL);
+        observation.expire_closed_ports(now + CLOSED_PORT_TTL);
         assert_eq!(observation.observed_listening_ports(), [(81, Tcp)]);
         let many = String::from_iter((1000..2000).map(|port| format!("[::]:{port} ")));
         observation.record_sockets(sockets(&many, ""), now);
@@ -356,10 +344,7 @@ mod tests {
     fn unreadable_container_keeps_its_ports_and_is_hidden_at_the_second_poll() {
         let now = Instant::now();
         let mut observation = observed("[::]:80", "", now);
-        for expected in [
-            ContainerProcessVisibility::Lost,
-            ContainerProcessVisibility::Hidden,
-        ] {
+        for expected in [ProcessVisibility::Lost, ProcessVisibility::Hidden] {
             observation.record_failure(now);
             assert_eq!(observation.visibility, expected);
             assert_eq!(observation.observed_listening_ports(), [(80, Tcp)]);

@@ -8,9 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{
-    LocalComposeContainerIssues, ServiceHostAssignment, Tags, Timestamp, UnmanagedComposeContainer,
-};
+use catalog::{ComposeIssues, ServiceHostAssignment, Tags, Timestamp, UnmanagedContainer};
 pub use docker::PLACEMENT_VOLUME_PREFIX as VOLUME_PREFIX;
 use docker::{Container, Volume};
 use schemars::JsonSchema;
@@ -21,7 +19,7 @@ use super::{compose, project};
 use crate::parse_bool;
 
 /// The volume label that holds a [`StoredProjectPlacement`] as JSON.
-pub const PROJECT_PLACEMENT_VOLUME_LABEL: &str = "SidecarComposeChoice";
+pub const PLACEMENT_LABEL: &str = "SidecarComposeChoice";
 /// Version of the label's format. Adding a key that older releases can ignore does not change it.
 pub const PLACEMENT_FORMAT_VERSION: u32 = 1;
 /// Compose's label with the comma-separated Compose files from which a container was created.
@@ -30,7 +28,7 @@ pub const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 /// The fields that all format versions of the placement label share. That volume label records
 /// which of a project's services run on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProjectPlacementLabelHeader {
+pub struct PlacementLabelHeader {
     /// The label's format version; see [`PLACEMENT_FORMAT_VERSION`].
     pub version: u32,
     /// The Compose project name.
@@ -46,16 +44,16 @@ pub struct ProjectPlacementLabelHeader {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredProjectPlacement {
     /// Format version, project and sequence number.
-    pub head: ProjectPlacementLabelHeader,
+    pub head: PlacementLabelHeader,
     /// The placement itself, which says which of the project's services run on this host; `None` if
     /// it was written in a newer format.
-    pub body: Option<ProjectPlacementLabelBody>,
+    pub body: Option<PlacementLabelBody>,
 }
 
 /// The version-specific part of the placement label.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ProjectPlacementLabelBody {
+pub struct PlacementLabelBody {
     /// File name of the project's first Compose file. Other Compose files in the same directory get
     /// the same project name by default.
     pub file: String,
@@ -143,11 +141,11 @@ impl StoredProjectPlacement {
     /// Decodes a project's placement (the record of which of its services run on this host) from a
     /// volume's label; `None` if the volume holds no valid placement.
     pub fn from_volume(volume: &Volume) -> Option<Self> {
-        let label: Value = sys::json::decode(volume.label(PROJECT_PLACEMENT_VOLUME_LABEL)?).ok()?;
-        let head = ProjectPlacementLabelHeader::deserialize(&label).ok()?;
+        let label: Value = sys::json::decode(volume.label(PLACEMENT_LABEL)?).ok()?;
+        let head = PlacementLabelHeader::deserialize(&label).ok()?;
         let body = match head.version {
             ..=PLACEMENT_FORMAT_VERSION => {
-                Some(ProjectPlacementLabelBody::deserialize(&label["choice"]).ok()?)
+                Some(PlacementLabelBody::deserialize(&label["choice"]).ok()?)
             }
             _ => None,
         };
@@ -180,7 +178,7 @@ pub(super) struct ComposeProjects {
 
 impl ComposeProjects {
     /// Applies a complete listing, stopped containers included.
-    pub(super) fn sync_with_container_listing<'a>(
+    pub(super) fn apply_listing<'a>(
         &mut self,
         containers: impl Iterator<Item = &'a Container> + Clone,
     ) {
@@ -197,7 +195,7 @@ impl ComposeProjects {
         let Some(name) = compose::compose_project_name(container) else {
             return;
         };
-        if was_created_with_override_file(container) {
+        if uses_override_file(container) {
             self.known_multi_host.insert(name.to_owned());
         }
         let is_stand_in = container.label(project::STAND_IN_LABEL).is_some();
@@ -221,21 +219,21 @@ impl ComposeProjects {
     /// The list comes from a container label, which is not updated when a service is removed from
     /// the project. With the outdated list, a new host would mistake the project for a different
     /// one.
-    pub(super) fn drop_removed_services_from_tags(&self, container: &Container, tags: &mut Tags) {
+    pub(super) fn drop_removed_services(&self, container: &Container, tags: &mut Tags) {
         if let Some(placement) = self.placement_of(container) {
-            tags.retain_compose_service_names(|name| placement.has_data.contains_key(name));
+            tags.retain_compose_services(|name| placement.has_data.contains_key(name));
         }
     }
 
     /// Whether `sidecar deploy` accepted the container's service although it was not listening on
-    /// any port ([`ProjectPlacementLabelBody::portless`]).
+    /// any port ([`PlacementLabelBody::portless`]).
     pub(super) fn is_deployed_without_ports(&self, container: &Container) -> bool {
         let service = container.label(compose::SERVICE_LABEL).unwrap_or_default();
         self.placement_of(container)
             .is_some_and(|placement| placement.portless.contains(service))
     }
 
-    fn placement_of(&self, container: &Container) -> Option<&ProjectPlacementLabelBody> {
+    fn placement_of(&self, container: &Container) -> Option<&PlacementLabelBody> {
         self.placements
             .get(compose::compose_project_name(container)?)?
             .body
@@ -251,13 +249,13 @@ impl ComposeProjects {
         !self.known_multi_host.is_empty()
     }
 
-    pub(super) fn local_compose_status(&self) -> LocalComposeContainerIssues {
+    pub(super) fn local_compose_status(&self) -> ComposeIssues {
         let mut by_project = BTreeMap::<&str, Vec<&Container>>::new();
         for container in self.containers.values() {
             let name = compose::compose_project_name(container).unwrap_or_default();
             by_project.entry(name).or_default().push(container);
         }
-        let mut facts = LocalComposeContainerIssues::default();
+        let mut facts = ComposeIssues::default();
         for (name, containers) in by_project {
             let placement = self.placements.get(name);
             if placement.is_none() && !self.known_multi_host.contains(name) {
@@ -270,18 +268,16 @@ impl ComposeProjects {
                     containers
                         .iter()
                         .copied()
-                        .filter(|one| was_created_with_override_file(one)),
+                        .filter(|one| uses_override_file(one)),
                 ),
             };
-            facts
-                .absent_stand_ins
-                .extend(project.services_missing_stand_in());
-            facts.direct.extend(project.services_bypassing_stand_ins());
+            facts.absent_stand_ins.extend(project.missing_stand_ins());
+            facts.direct.extend(project.bypassed_stand_ins());
             for container in containers {
                 facts
                     .uncovered
                     .extend(project.find_placement_mismatch(container));
-                if let Some((service, known)) = project.service_awaited_by_stand_in(container) {
+                if let Some((service, known)) = project.pending_service(container) {
                     if container.healthcheck_result().is_some()
                         && !self.without_callers.contains(name)
                     {
@@ -304,7 +300,7 @@ impl ComposeProjects {
 }
 
 struct MultiHostProject<'a> {
-    placement: Option<&'a ProjectPlacementLabelBody>,
+    placement: Option<&'a PlacementLabelBody>,
     /// Whether Docker holds a placement for the project (a record of which of its services run on
     /// this host). A placement in a newer format counts too.
     is_stored: bool,
@@ -315,7 +311,7 @@ impl MultiHostProject<'_> {
     fn find_placement_mismatch(
         &self,
         container: &Container,
-    ) -> Option<(String, UnmanagedComposeContainer)> {
+    ) -> Option<(String, UnmanagedContainer)> {
         let service = container.label(compose::SERVICE_LABEL)?;
         let in_file = self
             .placement
@@ -323,12 +319,11 @@ impl MultiHostProject<'_> {
         let coverage = match self.placement {
             _ if container.label(project::STAND_IN_LABEL).is_some() => return None,
             Some(placement)
-                if was_created_with_override_file(container)
-                    && placement.tools.contains(service) =>
+                if uses_override_file(container) && placement.tools.contains(service) =>
             {
                 ServiceHostAssignment::Tool
             }
-            _ if was_created_with_override_file(container) => return None,
+            _ if uses_override_file(container) => return None,
             Some(placement) if placement.local.contains(service) => {
                 ServiceHostAssignment::PlacedHere
             }
@@ -339,35 +334,28 @@ impl MultiHostProject<'_> {
         };
         let has_mount = || {
             container.has_data_volume()
-                || in_file.unwrap_or_else(|| {
-                    container
-                        .mounts()
-                        .iter()
-                        .any(project::is_likely_data_bind_mount)
-                })
+                || in_file
+                    .unwrap_or_else(|| container.mounts().iter().any(project::is_likely_data_mount))
         };
         let labelled = container
             .label(project::STATEFUL_LABEL)
             .and_then(parse_bool);
-        let uncovered = UnmanagedComposeContainer {
+        let uncovered = UnmanagedContainer {
             container: container.display_name().to_owned(),
             has_data: labelled.unwrap_or_else(has_mount),
             placement_status: coverage,
         };
-        Some((
-            compose::project_qualified_service_name(container)?,
-            uncovered,
-        ))
+        Some((compose::qualified_service_name(container)?, uncovered))
     }
 
     /// Returns the services that lack a stand-in on this host. Either a caller is running but the
     /// service's stand-in is not, or the service is running but the stand-in that publishes its
     /// ports (its ingress) is not.
-    fn services_missing_stand_in(&self) -> Vec<String> {
+    fn missing_stand_ins(&self) -> Vec<String> {
         let is_absent = |service: &String| self.running_containers(service).is_empty();
         let absent = |callee: &ComposeNetworkPeer| {
             callee.stand_in.as_ref().filter(|name| is_absent(name))?;
-            self.qualified_name_if_has_callers(callee)
+            self.qualified_callee_name(callee)
         };
         let closed = |peer: &ComposeNetworkPeer| {
             peer.ingress.as_ref().filter(|name| is_absent(name))?;
@@ -381,12 +369,12 @@ impl MultiHostProject<'_> {
     }
 
     /// Returns the services that local containers call without a stand-in, each with the short IDs
-    /// of its running containers; see [`LocalComposeContainerIssues::direct`].
-    fn services_bypassing_stand_ins(&self) -> Vec<(String, Vec<String>)> {
+    /// of its running containers; see [`ComposeIssues::direct`].
+    fn bypassed_stand_ins(&self) -> Vec<(String, Vec<String>)> {
         let with_ids = |peer: &ComposeNetworkPeer| {
             let running = self.running_containers(&peer.service).into_iter();
             let ids = running.map(|container| docker::short_id(&container.id).to_owned());
-            Some((self.qualified_name_if_has_callers(peer)?, ids.collect()))
+            Some((self.qualified_callee_name(peer)?, ids.collect()))
         };
         let direct = self
             .compose_network_peers()
@@ -398,7 +386,7 @@ impl MultiHostProject<'_> {
     /// Returns the `PROJECT/SERVICE` name of `callee` if some container could call it, and `None`
     /// otherwise. A possible caller is a running container of another service that shares a network
     /// with `callee`.
-    fn qualified_name_if_has_callers(&self, callee: &ComposeNetworkPeer) -> Option<String> {
+    fn qualified_callee_name(&self, callee: &ComposeNetworkPeer) -> Option<String> {
         let mut callers = self.compose_network_peers().iter().filter(|caller| {
             caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
         });
@@ -434,10 +422,7 @@ impl MultiHostProject<'_> {
     /// A stand-in with a health check is `starting` until its service first gets a route. A
     /// stand-in without a check may intentionally have no service behind it, so it only counts as
     /// waiting if the service is stateful.
-    fn service_awaited_by_stand_in(
-        &self,
-        container: &Container,
-    ) -> Option<(String, BTreeSet<String>)> {
+    fn pending_service(&self, container: &Container) -> Option<(String, BTreeSet<String>)> {
         let name = container.label(project::STAND_IN_LABEL)?;
         let service = name.rsplit('/').next()?;
         let has_data = self
@@ -454,8 +439,7 @@ impl MultiHostProject<'_> {
             .iter()
             .flat_map(|placement| placement.has_data.keys());
         let labels = self.with_override.iter().flat_map(|sibling| {
-            [project::PROJECT_SERVICE_LIST_LABEL, compose::SERVICE_LABEL]
-                .map(|label| sibling.label(label))
+            [project::SERVICE_LIST_LABEL, compose::SERVICE_LABEL].map(|label| sibling.label(label))
         });
         let labelled = labels.flatten().flat_map(|names| names.split(','));
         let services = stored.cloned().chain(labelled.map(str::to_owned));
@@ -465,7 +449,7 @@ impl MultiHostProject<'_> {
 
 /// Whether the container was created with the Compose override file that `sidecar compose`
 /// generates.
-pub(super) fn was_created_with_override_file(container: &Container) -> bool {
+pub(super) fn uses_override_file(container: &Container) -> bool {
     project::multi_host_service_name(container).is_some()
         || container.label(project::STAND_IN_LABEL).is_some()
 }

@@ -13,7 +13,7 @@ use crate::parse_bool;
 /// Label with the name of the service, such as `shop/db`.
 pub const SERVICE_NAME_LABEL: &str = "SidecarCompose";
 /// Label that lists all services of the project, comma-separated.
-pub const PROJECT_SERVICE_LIST_LABEL: &str = "SidecarComposeServices";
+pub const SERVICE_LIST_LABEL: &str = "SidecarComposeServices";
 /// Label that says whether the container is stateful. Without it, a container counts as stateful if
 /// it has a writable volume that is not scratch space.
 pub const STATEFUL_LABEL: &str = "SidecarData";
@@ -34,7 +34,7 @@ pub const JOB_LABEL: &str = "SidecarComposeJob";
 pub const ROLLBACK_SNAPSHOT_LABEL: &str = "SidecarPrevious";
 /// Label of a helper container that forwards connections from an IP address that a service had
 /// temporarily during a deploy. The value is the Compose project and service, as in `shop/web`.
-pub const TEMPORARY_ADDRESS_FORWARDER_LABEL: &str = "SidecarForwarder";
+pub const ADDRESS_FORWARDER_LABEL: &str = "SidecarForwarder";
 /// Maximum number of a container's ports that stand-ins forward to. Each port needs a socket in
 /// every stand-in.
 pub const STAND_IN_PORTS_MAX: usize = 128;
@@ -60,7 +60,7 @@ pub fn is_system_path(path: &Path) -> bool {
 
 /// Guesses whether a bind mount is a data directory. Unlike the CLI, the agent may be unable to
 /// inspect the path, so it assumes that configuration files and sockets have an extension.
-pub(super) fn is_likely_data_bind_mount(mount: &ContainerMount) -> bool {
+pub(super) fn is_likely_data_mount(mount: &ContainerMount) -> bool {
     let path = Path::new(&mount.source);
     mount.is_writable_bind() && !is_system_path(path) && path.extension().is_none()
 }
@@ -87,7 +87,7 @@ pub(super) fn stand_in_service(container: &Container) -> Option<&str> {
 pub(super) fn is_reachable_via_stand_ins(container: &Container) -> bool {
     multi_host_service_name(container).is_some()
         && container
-            .network_names_and_addresses()
+            .addresses_by_network()
             .all(|(network, _)| !["host", "none"].contains(&network))
 }
 
@@ -122,7 +122,7 @@ pub(super) fn exposed_and_observed_ports(
 
 /// Returns the ports that stand-ins forward to: [`exposed_and_observed_ports`], capped at
 /// [`STAND_IN_PORTS_MAX`].
-pub(super) fn ports_forwarded_by_stand_ins(
+pub(super) fn forwarded_ports(
     container: &Container,
     observed: &[(u16, Protocol)],
 ) -> impl Iterator<Item = (u16, Protocol)> {
@@ -137,11 +137,7 @@ pub(super) fn service_record_tags(container: &Container, ports: &[Port]) -> Tags
     if multi_host_service_name(container).is_none() {
         return tags;
     }
-    tags.set_compose_service_names(
-        container
-            .label(PROJECT_SERVICE_LIST_LABEL)
-            .unwrap_or_default(),
-    );
+    tags.set_compose_services(container.label(SERVICE_LIST_LABEL).unwrap_or_default());
     let exposed = exposed_ports(container);
     let named = ports
         .iter()
@@ -150,7 +146,7 @@ pub(super) fn service_record_tags(container: &Container, ports: &[Port]) -> Tags
     tags.set_undeclared_port_count(named.filter(|port| !exposed.contains(port)).count());
     let labelled = container.label(STATEFUL_LABEL).and_then(parse_bool);
     if container.label(STATEFUL_LABEL) == Some(STATEFUL_LABEL_COPY_VALUE) {
-        tags.set_allows_separate_data_copies();
+        tags.allow_data_copies();
     } else if labelled.unwrap_or_else(|| container.has_data_volume()) {
         tags.mark_as_storing_data();
     }

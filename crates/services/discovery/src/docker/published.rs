@@ -18,7 +18,7 @@ use std::{
 };
 
 use catalog::{LocalHost, Protocol};
-use docker::{DockerClient, EngineError, EventAction, PortBinding};
+use docker::{DaemonError, DockerClient, EventAction, PortBinding};
 
 use tokio::{sync::watch, time::timeout};
 
@@ -28,7 +28,7 @@ use crate::DiscoveryStatus;
 /// If the inspection of a new container takes longer than this, Docker must be starting the
 /// container. The inspection continues, but the container's service ports are meanwhile marked as
 /// pending, because the container may turn out to publish those port numbers.
-const NEW_CONTAINER_INSPECT_TIMEOUT: Duration = Duration::from_millis(4);
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(4);
 /// Delay before retrying after a Docker API error.
 const DOCKER_API_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -54,7 +54,7 @@ pub(super) async fn watch_published_ports(
     loop {
         let Err(error) = ports.update_ports_from_events(&mut client).await;
         tracing::debug!(%error, "cannot follow the ports of containers");
-        ports.stop_waiting_for_published_ports();
+        ports.stop_waiting();
         tokio::time::sleep(DOCKER_API_RETRY_DELAY).await;
     }
 }
@@ -76,7 +76,7 @@ impl PublishedPortsTracker {
     async fn update_ports_from_events(
         &mut self,
         client: &mut DockerClient,
-    ) -> Result<Infallible, EngineError> {
+    ) -> Result<Infallible, DaemonError> {
         client.negotiate_api_version().await?;
 
         let mut events = client.watch_creations_and_removals().await?;
@@ -88,20 +88,19 @@ impl PublishedPortsTracker {
                 self.add_container(client, id).await;
             }
         }
-        self.publish_ports_and_network_mode(client.is_daemon_on_this_host());
-        self.stop_waiting_for_published_ports();
+        self.publish(client.is_daemon_on_this_host());
+        self.stop_waiting();
         loop {
             match events.next().await?.action {
                 EventAction::Created { id, service_ports } => {
-                    self.record_created_container_ports(client, id, service_ports)
-                        .await;
+                    self.record_created(client, id, service_ports).await;
                 }
                 EventAction::Exited(id) | EventAction::Removed(id) => {
                     drop(self.containers.remove(&id));
                 }
                 _ => continue,
             }
-            self.publish_ports_and_network_mode(client.is_daemon_on_this_host());
+            self.publish(client.is_daemon_on_this_host());
         }
     }
 
@@ -121,30 +120,22 @@ impl PublishedPortsTracker {
     /// If Docker is already starting the container, the inspection blocks until the start is
     /// complete. During that wait, `ports` are marked as pending, because the container may turn
     /// out to publish them.
-    async fn record_created_container_ports(
-        &mut self,
-        client: &DockerClient,
-        id: String,
-        ports: BTreeSet<u16>,
-    ) {
+    async fn record_created(&mut self, client: &DockerClient, id: String, ports: BTreeSet<u16>) {
         let host_tx = self.host_tx.clone();
         let mut adding = std::pin::pin!(self.add_container(client, id));
-        if timeout(NEW_CONTAINER_INSPECT_TIMEOUT, &mut adding)
-            .await
-            .is_err()
-        {
+        if timeout(INSPECT_TIMEOUT, &mut adding).await.is_err() {
             host_tx.send_modify(|host| host.pending_service_ports = ports);
             adding.await;
             host_tx.send_modify(|host| host.pending_service_ports.clear());
         }
     }
 
-    fn stop_waiting_for_published_ports(&self) {
+    fn stop_waiting(&self) {
         self.host_tx
             .send_if_modified(|host| std::mem::take(&mut host.awaits_published_ports));
     }
 
-    fn publish_ports_and_network_mode(&self, is_local: bool) {
+    fn publish(&self, is_local: bool) {
         self.host_tx.send_if_modified(|host| {
             let is_at_bind = |binding: &&PortBinding| {
                 host.bind

@@ -3,13 +3,13 @@
 use serde_json::{Map, Value, json};
 
 use super::{
-    fixtures::{default_conversion_context, parse},
-    labels::convert_container_to_instance,
+    fixtures::{default_context, parse},
+    labels::to_instance,
 };
 
 /// Describes the instance that the agent derives from a container with these labels, ignoring
 /// warnings.
-fn describe_instance_for_labels(labels: &[&str]) -> String {
+fn describe_instance(labels: &[&str]) -> String {
     let pairs = labels.iter().map(|label| label.split_once('=').unwrap());
     let labels = Map::from_iter(pairs.map(|(name, value)| (name.to_owned(), Value::from(value))));
     let container = parse(json!({
@@ -18,7 +18,7 @@ fn describe_instance_for_labels(labels: &[&str]) -> String {
         "Ports": [{ "IP": "0.0.0.0", "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp" }],
         "NetworkSettings": { "Networks": { "lan": { "IPAddress": "172.18.0.2" } } },
     }));
-    let instance = convert_container_to_instance(&container, default_conversion_context()).instance;
+    let instance = to_instance(&container, default_context()).instance;
     format!("{instance:?}")
 }
 
@@ -29,15 +29,15 @@ fn released_labels_have_an_effect() {
     // under test.
     let base = "HealthCheckRise=7";
     assert_eq!(
-        describe_instance_for_labels(&[base, "NoSuchLabel=true"]),
-        describe_instance_for_labels(&[base])
+        describe_instance(&[base, "NoSuchLabel=true"]),
+        describe_instance(&[base])
     );
     for line in sys::release_fixtures::distinct_lines_across_releases("labels") {
         let labels = Vec::from_iter([base].into_iter().chain(line.split(' ')));
         let (_, preconditions) = labels.split_last().unwrap();
         assert_ne!(
-            describe_instance_for_labels(&labels),
-            describe_instance_for_labels(preconditions),
+            describe_instance(&labels),
+            describe_instance(preconditions),
             "{line}"
         );
     }

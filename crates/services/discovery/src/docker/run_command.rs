@@ -50,7 +50,7 @@ const RUN_OPTIONS_BY_SETTING: [(&str, &str); 24] = [
 ];
 /// Space-separated container settings that need no `docker run` option of their own, because they
 /// are handled separately or follow from other settings.
-const SETTINGS_WITHOUT_OWN_RUN_OPTION: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
+const SETTINGS_WITHOUT_OPTION: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
     AttachStdin AttachStdout AttachStderr StdinOnce ArgsEscaped ConsoleSize MaskedPaths ReadonlyPaths";
 /// Docker's default values, which need no option.
 const DOCKER_DEFAULT_SETTINGS: &str = "NetworkMode=default NetworkMode=bridge Name=no Type=json-file ShmSize=67108864 Runtime=runc \
@@ -82,7 +82,7 @@ pub(super) fn recreate_command(
     line.add_labels(correction, name_label)?;
     let input = line.add_environment()?;
     line.add_volumes()?;
-    line.add_entrypoint_image_and_args();
+    line.add_image_and_command();
     let name = shell_quote(str_or_empty(&old["Name"]).trim_start_matches('/'));
     let run = format!(
         "{input}docker run -d --name {name} {}",
@@ -128,15 +128,11 @@ impl<'a> DockerRunCommandBuilder<'a> {
                 return Err("Networks".to_owned());
             }
         }
-        self.add_option_for_container_setting("/HostConfig", &self.old["HostConfig"])?;
-        self.add_option_for_container_setting("/Config", &self.old["Config"])
+        self.add_setting("/HostConfig", &self.old["HostConfig"])?;
+        self.add_setting("/Config", &self.old["Config"])
     }
 
-    fn add_option_for_container_setting(
-        &mut self,
-        pointer: &str,
-        value: &Value,
-    ) -> Result<(), String> {
+    fn add_setting(&mut self, pointer: &str, value: &Value) -> Result<(), String> {
         let (_, key) = pointer.rsplit_once('/').unwrap_or_default();
         let mode = str_or_empty(&self.old["HostConfig"]["NetworkMode"]);
         let has_foreign_name = mode == "host" || mode.starts_with("container:");
@@ -146,7 +142,7 @@ impl<'a> DockerRunCommandBuilder<'a> {
             _ => is_unset(value) || self.image.pointer(pointer) == Some(value),
         };
         let setting = format!("{key}={}", json_to_plain_text(value));
-        let mut ignored = SETTINGS_WITHOUT_OWN_RUN_OPTION
+        let mut ignored = SETTINGS_WITHOUT_OPTION
             .split(' ')
             .chain(DOCKER_DEFAULT_SETTINGS.split(' '));
         if is_implied || ignored.any(|name| name == key || name == setting) {
@@ -162,7 +158,7 @@ impl<'a> DockerRunCommandBuilder<'a> {
             let word = |value| option.replace("{}", &shell_quote(&json_to_plain_text(value)));
             self.words.extend(values.iter().map(word));
         } else if key == "Test" && value[0] == "CMD-SHELL" {
-            let check = self.quote_argument_hiding_secrets(
+            let check = self.quote_hiding_secrets(
                 ".Config.Healthcheck.Test 1",
                 "",
                 str_or_empty(&value[1]),
@@ -176,7 +172,7 @@ impl<'a> DockerRunCommandBuilder<'a> {
                 .as_object()
                 .filter(|_| RUN_OPTIONS_BY_SETTING.iter().any(is_group));
             for (key, value) in settings.ok_or(key)? {
-                self.add_option_for_container_setting(&format!("{pointer}/{key}"), value)?;
+                self.add_setting(&format!("{pointer}/{key}"), value)?;
             }
         }
         Ok(())
@@ -238,7 +234,7 @@ impl<'a> DockerRunCommandBuilder<'a> {
                     let mut labels = object_entries(&self.old["Config"]["Labels"]);
                     let (from, _) = labels.find(|(_, old)| *old == value).ok_or(label)?;
                     let from = format!(".Config.Labels {}", Value::from(from.as_str()));
-                    shell_quote(&format!("{label}=")) + &self.docker_inspect_substitution(&from)
+                    shell_quote(&format!("{label}=")) + &self.inspect_substitution(&from)
                 }
             };
             self.words.push(format!("-l {word}"));
@@ -279,14 +275,14 @@ impl<'a> DockerRunCommandBuilder<'a> {
         Ok(())
     }
 
-    fn add_entrypoint_image_and_args(&mut self) {
+    fn add_image_and_command(&mut self) {
         let (config, defaults) = (&self.old["Config"], &self.image["Config"]);
         let has_entrypoint = config["Entrypoint"] != defaults["Entrypoint"];
         let has_arguments = has_entrypoint || config["Cmd"] != defaults["Cmd"];
         let (mut arguments, mut before) = (Vec::new(), "");
         for (key, is_own) in [("Entrypoint", has_entrypoint), ("Cmd", has_arguments)] {
             for (number, word) in array_elements(&config[key]).enumerate().filter(|_| is_own) {
-                arguments.push(self.quote_argument_hiding_secrets(
+                arguments.push(self.quote_hiding_secrets(
                     &format!(".Config.{key} {number}"),
                     before,
                     str_or_empty(word),
@@ -329,18 +325,18 @@ impl<'a> DockerRunCommandBuilder<'a> {
     /// Returns `value`, an argument of the container's command, as a shell word. If `value` may be
     /// a secret, the word does not contain it, but reads it from `place` in the old container with
     /// `docker inspect`. `before` is the preceding argument, which helps to recognise a secret.
-    fn quote_argument_hiding_secrets(&mut self, place: &str, before: &str, value: &str) -> String {
+    fn quote_hiding_secrets(&mut self, place: &str, before: &str, value: &str) -> String {
         if is_certainly_not_secret(before, value) {
             shell_quote(value)
         } else {
-            self.docker_inspect_substitution(place)
+            self.inspect_substitution(place)
         }
     }
 
     /// Returns a `"$(docker inspect …)"` shell substitution that reads a value from the old
     /// container. `place` holds the arguments of the Go template function `index` that select the
     /// value.
-    fn docker_inspect_substitution(&mut self, place: &str) -> String {
+    fn inspect_substitution(&mut self, place: &str) -> String {
         self.needs_old = true;
         let format = shell_quote(&format!("{{{{index {place}}}}}"));
         format!("\"$(docker inspect -f {format} {})\"", self.id)
@@ -360,7 +356,7 @@ fn is_certainly_not_secret(name: &str, value: &str) -> bool {
     let is_secret = SECRET_INDICATING_WORDS
         .iter()
         .any(|word| context.contains(word));
-    (is_word || is_number) && !is_secret && !name.starts_with(labels::CHECK_HEADER_LABEL_PREFIX)
+    (is_word || is_number) && !is_secret && !name.starts_with(labels::CHECK_HEADER_PREFIX)
 }
 
 fn is_unset(value: &Value) -> bool {

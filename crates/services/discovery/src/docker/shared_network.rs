@@ -106,7 +106,7 @@ mod tests {
         let joined = listed[0].with_network_of(&listed[1]);
         let ports: Vec<_> = joined.ports().iter().map(|port| port.host_port()).collect();
         assert_eq!(ports, [Some(2)]);
-        let networks: Vec<_> = joined.network_names_and_addresses().collect();
+        let networks: Vec<_> = joined.addresses_by_network().collect();
         assert_eq!(networks, [("web", Some("172.18.0.2"))]);
         assert_eq!(joined.id, "a");
     }

@@ -14,7 +14,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use catalog::LocalHost;
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction, short_id};
+use docker::{Container, DaemonEndpoint, DaemonError, DockerClient, EventAction, short_id};
 use net::{container_sockets::command_lines_of_program, resolver::Resolver};
 use tokio::{sync::watch, time::sleep};
 
@@ -29,7 +29,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Tracks this host's running containers, to find the callers of stand-ins. Clones share the state.
 #[derive(Debug, Clone)]
 pub struct StandInCallerTracker {
-    endpoint: EngineEndpoint,
+    endpoint: DaemonEndpoint,
     resolver: Resolver,
     /// The running containers. Empty while there is no event stream, since exits would be missed.
     running_tx: watch::Sender<Vec<RunningContainer>>,
@@ -46,7 +46,7 @@ struct RunningContainer {
 
 impl StandInCallerTracker {
     /// Creates a tracker, which stays empty until [`Self::track_running_containers`] runs.
-    pub fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
+    pub fn new(endpoint: DaemonEndpoint, resolver: Resolver) -> Self {
         Self {
             endpoint,
             resolver,
@@ -57,28 +57,26 @@ impl StandInCallerTracker {
     /// Whether a stand-in of a service has to keep serving after its stop signal.
     pub async fn must_serve_after_stop_signal(&self, service: &str) -> bool {
         let running = self.running_tx.borrow().clone();
-        if !has_callers_on_stand_in_network(&running, service) {
+        if !has_callers(&running, service) {
             return false;
         }
         let commands = sys::task::run_blocking_work(|| command_lines_of_program("docker")).await;
-        has_callers_on_stand_in_network(
-            &containers_stopped_by_commands(&commands, &running),
-            service,
-        ) || self.client().ping(PING_TIMEOUT).await.is_err()
+        has_callers(&containers_stopped_by(&commands, &running), service)
+            || self.client().ping(PING_TIMEOUT).await.is_err()
     }
 
     /// Follows Docker's events, starting once this host has a stand-in.
     pub async fn track_running_containers(self, mut host_rx: watch::Receiver<LocalHost>) {
-        let has_stand_ins = |host: &LocalHost| !host.projects.stand_ins.is_empty();
+        let has_stand_ins = |host: &LocalHost| !host.compose_issues.stand_ins.is_empty();
         while host_rx.wait_for(has_stand_ins).await.is_ok() {
-            let Err(error) = self.update_containers_from_events().await;
+            let Err(error) = self.follow_events().await;
             tracing::debug!(%error, "cannot follow the callers of stand-ins");
             self.running_tx.send_replace(Vec::new());
             sleep(DOCKER_API_RETRY_DELAY).await;
         }
     }
 
-    async fn update_containers_from_events(&self) -> Result<Infallible, EngineError> {
+    async fn follow_events(&self) -> Result<Infallible, DaemonError> {
         let mut client = self.client();
         client.negotiate_api_version().await?;
         let mut events = client.watch_discovery_events(None).await?;
@@ -88,7 +86,7 @@ impl StandInCallerTracker {
                 // Ignore a failed listing instead of closing the event stream: the daemon may be
                 // shutting down, and would not accept a new stream.
                 EventAction::Started(id) => {
-                    if let Ok(listing) = client.list_running_container_by_id(&id).await {
+                    if let Ok(listing) = client.list_running_by_id(&id).await {
                         self.add_containers(&listing.containers);
                     }
                 }
@@ -111,7 +109,7 @@ impl StandInCallerTracker {
             {
                 all.retain(|one| one.id != container.id);
                 let networks = container
-                    .network_names_and_addresses()
+                    .addresses_by_network()
                     .map(|(name, _)| name.to_owned());
                 all.push(RunningContainer {
                     id: container.id.clone(),
@@ -129,7 +127,7 @@ impl StandInCallerTracker {
 }
 
 /// The containers that these `docker` commands stop.
-fn containers_stopped_by_commands(
+fn containers_stopped_by(
     commands: &[Vec<String>],
     all: &[RunningContainer],
 ) -> Vec<RunningContainer> {
@@ -143,7 +141,7 @@ fn containers_stopped_by_commands(
     all.iter().filter(is_named).cloned().collect()
 }
 
-fn has_callers_on_stand_in_network(all: &[RunningContainer], service: &str) -> bool {
+fn has_callers(all: &[RunningContainer], service: &str) -> bool {
     let stand_ins = all
         .iter()
         .filter(|one| one.stands_in_for.as_deref() == Some(service));
@@ -171,11 +169,7 @@ mod tests {
             (running("back", Some("shop/api")), false),
         ] {
             let all = [running("back", Some("shop/db")), other];
-            assert_eq!(
-                has_callers_on_stand_in_network(&all, "shop/db"),
-                expected,
-                "{all:?}"
-            );
+            assert_eq!(has_callers(&all, "shop/db"), expected, "{all:?}");
         }
     }
 }

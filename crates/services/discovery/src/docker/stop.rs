@@ -19,7 +19,7 @@ const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// that.
 const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Extra time for Docker to kill a container after the grace period.
-const KILL_AFTER_GRACE_PERIOD_MARGIN: Duration = Duration::from_secs(5);
+const KILL_MARGIN: Duration = Duration::from_secs(5);
 
 /// Returns how long a container may keep running after its stop signal.
 pub(super) fn grace_period(container: &ContainerDetails) -> Duration {
@@ -31,13 +31,13 @@ pub(super) fn grace_period(container: &ContainerDetails) -> Duration {
         // Docker treats a negative stop timeout as unlimited.
         Some(Err(_)) => STOP_TIMEOUT_MAX,
     };
-    grace + KILL_AFTER_GRACE_PERIOD_MARGIN
+    grace + KILL_MARGIN
 }
 
 /// Returns how long a container may keep running after its stop signal if its own stop timeout is
 /// unknown. See [`grace_period`].
 pub(super) fn default_grace_period() -> Duration {
-    DEFAULT_STOP_TIMEOUT + KILL_AFTER_GRACE_PERIOD_MARGIN
+    DEFAULT_STOP_TIMEOUT + KILL_MARGIN
 }
 
 #[cfg(test)]

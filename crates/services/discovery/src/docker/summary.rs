@@ -11,12 +11,12 @@ use crate::Instance;
 
 /// Maximum number of unreachable containers that the summary lists by name and reason. The others
 /// are only counted.
-const CONTAINERS_IN_SUMMARY_MAX: usize = 6;
+const LISTED_CONTAINERS_MAX: usize = 6;
 /// Maximum length of a container's name in the summary, in characters.
-const SHOWN_CONTAINER_NAME_CHARS_MAX: usize = 40;
+const NAME_CHARS_MAX: usize = 40;
 
 /// Builds the one-line summary. `announced` holds the containers' instances, by short ID.
-pub(super) fn summarize_reachable_containers(
+pub(super) fn summarize_reachability(
     containers: &[Container],
     announced: &BTreeMap<String, Instance>,
 ) -> String {
@@ -24,10 +24,7 @@ pub(super) fn summarize_reachable_containers(
         .iter()
         .filter_map(|container| {
             let why = unreachable_reason(container, announced.get(short_id(&container.id)))?;
-            let name = container
-                .display_name()
-                .chars()
-                .take(SHOWN_CONTAINER_NAME_CHARS_MAX);
+            let name = container.display_name().chars().take(NAME_CHARS_MAX);
             Some(format!("{}: {why}", name.collect::<String>()))
         })
         .collect();
@@ -36,11 +33,11 @@ pub(super) fn summarize_reachable_containers(
         "{}, {reached} with a reachable ServicePort",
         pluralize(containers.len(), "container")
     );
-    for reason in truncate_list(&unreached, CONTAINERS_IN_SUMMARY_MAX) {
+    for reason in truncate_list(&unreached, LISTED_CONTAINERS_MAX) {
         summary.push_str("; ");
         summary.push_str(&reason);
     }
-    if unreached.len() > CONTAINERS_IN_SUMMARY_MAX {
+    if unreached.len() > LISTED_CONTAINERS_MAX {
         summary.push_str(", see `sidecar explain NAME`");
     }
     summary
@@ -55,8 +52,8 @@ fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Opt
     let Some(instance) = instance else {
         return Some("it is ignored".to_owned());
     };
-    let mut ports = instance.service.port_list().iter();
-    if instance.service.tags.is_in_compose_project() || ports.any(|port| port.service_port != 0) {
+    let mut ports = instance.record.port_list().iter();
+    if instance.record.tags.is_in_compose_project() || ports.any(|port| port.service_port != 0) {
         return None;
     }
     if container.has_service_port_labels() {
@@ -77,18 +74,16 @@ mod tests {
 
     use super::*;
     use crate::docker::{
-        fixtures::{default_conversion_context, parse_containers},
-        labels::convert_container_to_instance,
+        fixtures::{default_context, parse_containers},
+        labels::to_instance,
     };
 
     fn summarize(containers: &Value) -> String {
         let containers = parse_containers(containers);
-        let instance = |container| {
-            convert_container_to_instance(container, default_conversion_context()).instance
-        };
-        let by_id = |instance: Instance| (instance.service.id.clone(), instance);
+        let instance = |container| to_instance(container, default_context()).instance;
+        let by_id = |instance: Instance| (instance.record.id.clone(), instance);
         let announced = containers.iter().filter_map(instance).map(by_id).collect();
-        summarize_reachable_containers(&containers, &announced)
+        summarize_reachability(&containers, &announced)
     }
 
     fn container(name: &str, labels: &Value, published: Option<u16>) -> Value {

@@ -2,7 +2,7 @@
 //! event.
 
 mod callers;
-mod fake_engine;
+mod fake_daemon;
 mod networks;
 mod outages;
 mod states;
@@ -11,7 +11,7 @@ use docker::short_id;
 use serde_json::json;
 use tokio::time::timeout;
 
-use self::fake_engine::*;
+use self::fake_daemon::*;
 use super::*;
 
 const WEB_LEAVING: &str = "apply aaaaaaaaaaaa web [32768] leaving";
@@ -22,25 +22,25 @@ async fn lists_containers_then_follows_events() {
     assert_eq!(session.listed, ["listed aaaaaaaaaaaa web [32768]"]);
 
     let db = container(B, "db", 32769);
-    session.engine.containers.lock().await.push(db);
+    session.daemon.containers.lock().await.push(db);
     let events = [event("create", B), event("start", B)];
     session.send(&[&events.concat()]).await;
     session.expect("apply bbbbbbbbbbbb db [32769]").await;
 
-    session.engine.containers.lock().await.remove(0);
+    session.daemon.containers.lock().await.remove(0);
     // `stop` and `destroy` repeat `die`; the exit of an unknown container changes nothing.
     let ends = ["die", "stop", "destroy"].map(|action| event(action, A));
     session.send(&[&event("die", "cc"), &ends.concat()]).await;
     session.expect("delete aaaaaaaaaaaa").await;
 
     // A restart with another port, and a start of a container that is gone before it is refreshed.
-    session.engine.set(0, container(B, "db", 40000)).await;
+    session.daemon.set(0, container(B, "db", 40000)).await;
     let events = [event("start", A), event("die", B), event("start", B)];
     session.send(&[&events.concat()]).await;
     session.expect("delete bbbbbbbbbbbb").await;
     session.expect("apply bbbbbbbbbbbb db [40000]").await;
 
-    let requests = session.engine.requests.lock().await.clone();
+    let requests = session.daemon.requests.lock().await.clone();
     let place = |path| requests.iter().position(|line| line.contains(path));
     let (events, listing) = (place("/events"), place("/containers/json"));
     assert!(events.unwrap() < listing.unwrap(), "{requests:?}");
@@ -63,7 +63,7 @@ async fn malformed_container_keeps_its_last_instance() {
     let bad = |id: &str| json!({"Id": id, "Names": ["/odd"], "Created": "yesterday"});
     let mut session = Session::start([bad(B), container(A, "web", 32768)]).await;
     assert_eq!(session.listed, ["listed aaaaaaaaaaaa web [32768]"]);
-    *session.engine.containers.lock().await = vec![bad(A), container(B, "db", 1)];
+    *session.daemon.containers.lock().await = vec![bad(A), container(B, "db", 1)];
     assert_eq!(
         session.relist().await,
         [
@@ -86,10 +86,10 @@ async fn service_keeps_its_image_name_when_the_tag_moves() {
     let mut session = Session::start([old("acme/web:1")]).await;
     assert_eq!(session.listed, listed);
     for id in [&format!("sha256:{A}"), short_id(A)] {
-        session.engine.set(0, old(id)).await;
+        session.daemon.set(0, old(id)).await;
         assert_eq!(session.relist().await, listed);
     }
-    let requests = session.engine.requests.lock().await;
+    let requests = session.daemon.requests.lock().await;
     let inspection = format!("GET /v1.41/containers/{A}/json ");
     let inspections = requests.iter().filter(|line| line.starts_with(&inspection));
     // The other inspections read the container's published ports and its environment variables.
@@ -107,7 +107,7 @@ async fn diagnosis_explains_unannounced_containers() {
         container["Status"] = json!(status);
         container
     };
-    let engine = FakeEngine::start(vec![
+    let daemon = FakeDaemon::start(vec![
         hidden,
         with("running", "Up 3 minutes"),
         with("exited", "Exited (1) 3 minutes ago"),
@@ -116,7 +116,7 @@ async fn diagnosis_explains_unannounced_containers() {
     ]);
     let (naming, resolver) = (ServiceNaming::default(), Resolver::default());
     let diagnoses =
-        diagnose_containers(&engine.endpoint(), &naming, &resolver, EVENT_TIMEOUT).await;
+        diagnose_containers(&daemon.endpoint(), &naming, &resolver, EVENT_TIMEOUT).await;
     let diagnoses = diagnoses.unwrap();
     let absence = |number: usize| {
         let problem = diagnoses[number].absence.as_ref().unwrap();
@@ -130,17 +130,17 @@ async fn diagnosis_explains_unannounced_containers() {
     assert_eq!(absence(2), exited);
     assert_eq!(absence(3), "it is paused: docker unpause db-1");
     assert!(absence(4).ends_with("docker logs db-1"));
-    let requests = engine.requests.lock().await;
+    let requests = daemon.requests.lock().await;
     assert!(requests[1].starts_with("GET /v1.41/containers/json?all=1 "));
 }
 
 #[tokio::test]
 async fn stops_on_shutdown_or_closed_receiver() {
-    let engine = FakeEngine::start(vec![container(A, "web", 32768)]);
-    let source = Source::start(engine.endpoint());
+    let daemon = FakeDaemon::start(vec![container(A, "web", 32768)]);
+    let source = Source::start(daemon.endpoint());
     source.shutdown.cancel();
     timeout(EVENT_TIMEOUT, source.task).await.unwrap().unwrap();
-    let source = Source::start(engine.endpoint());
+    let source = Source::start(daemon.endpoint());
     drop(source.events_rx);
     timeout(EVENT_TIMEOUT, source.task).await.unwrap().unwrap();
 }

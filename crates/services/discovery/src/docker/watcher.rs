@@ -23,7 +23,7 @@ use std::{
 };
 
 use docker::{
-    Container, ContainerListing, DockerClient, EngineError, EngineEvent, EventAction, Network,
+    Container, ContainerListing, DaemonError, DaemonEvent, DockerClient, EventAction, Network,
     SIGKILL, UndecodableContainer, is_stop_signal, short_id,
 };
 use net::resolver::Resolver;
@@ -39,25 +39,25 @@ use self::{
     crash::mark_as_crashed,
     instance::has_docker_check,
     isolation::ReachabilityTests,
-    placements::StoredPlacementsReadState,
+    placements::PlacementsReadState,
     restart::DaemonRestartState,
     tracked::{
         LastKnownDockerHealth, ListedContainerState, ListingEventMismatch, TrackedContainers,
     },
 };
 use super::{
-    DockerConfig, observation::UnconditionalSocketReadSchedule, placement::ComposeProjects,
-    rechecks::ScheduledContainerRefreshes, stop, summary,
+    DockerConfig, observation::ForcedReadSchedule, placement::ComposeProjects,
+    rechecks::RefreshSchedule, stop, summary,
 };
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 
 /// Interval between full container listings, and thus the longest that a lost event goes unnoticed.
-const CONTAINER_RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before the full listing that an undecodable event triggers, so that one listing covers a
 /// burst of such events.
 const RESYNC_DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// Delay before listing the containers again when a listing contradicts an earlier event.
-const STALE_LISTING_RESYNC_DELAY: Duration = Duration::from_secs(2);
+const STALE_RESYNC_DELAY: Duration = Duration::from_secs(2);
 /// Idle time after which the Docker daemon is pinged.
 const PING_AFTER_IDLE: Duration = Duration::from_secs(5);
 /// Ping timeout, after which the daemon counts as unresponsive.
@@ -67,19 +67,19 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 const EVENT_REPLAY_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum time that one container listing may spend on inspecting containers in order to suggest
 /// fix commands.
-const LISTING_INSPECTION_TIME_LIMIT: Duration = Duration::from_secs(2);
+const INSPECTION_TIME_LIMIT: Duration = Duration::from_secs(2);
 /// Minimum and maximum delay between attempts to reach the Docker daemon.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The reconnect backoff starts again from its minimum if the connection to the daemon had lasted
 /// at least this long.
-const SESSION_UPTIME_TO_RESET_BACKOFF: Duration = Duration::from_secs(5);
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(5);
 
 /// Why a session with the Docker daemon ended.
 #[derive(Debug, thiserror::Error)]
 enum DockerSessionEndReason {
     #[error(transparent)]
-    Client(#[from] EngineError),
+    Client(#[from] DaemonError),
     #[error("the receiver is closed")]
     ReceiverClosed,
 }
@@ -97,7 +97,7 @@ pub(super) struct DockerWatcher {
     /// The Compose containers, and the records in which `sidecar compose` stored which services of
     /// each project run on this host.
     compose_projects: ComposeProjects,
-    placements_state: StoredPlacementsReadState,
+    placements_state: PlacementsReadState,
     /// The time after which the watcher stops inspecting containers in order to suggest fixes for
     /// them.
     inspect_deadline: Instant,
@@ -105,11 +105,11 @@ pub(super) struct DockerWatcher {
     announced: BTreeMap<String, Instance>,
     tracked: TrackedContainers,
     /// Containers to fetch again shortly, because Docker's API may lag behind their events.
-    rechecks: ScheduledContainerRefreshes,
+    refreshes: RefreshSchedule,
     reachability_tests: ReachabilityTests,
     /// When the containers' listening sockets are polled next.
     poll_at: Option<Instant>,
-    forced_reads: UnconditionalSocketReadSchedule,
+    forced_reads: ForcedReadSchedule,
     /// Networks that were inspected since the latest listing, by name.
     networks: HashMap<String, Network>,
     /// Timestamp of the latest event in any session, in Unix nanoseconds by the daemon's clock.
@@ -141,16 +141,16 @@ impl DockerWatcher {
             exits: ProblemReporter::default(),
             projects: ProblemReporter::default(),
             compose_projects: ComposeProjects::default(),
-            placements_state: StoredPlacementsReadState::Due,
+            placements_state: PlacementsReadState::Due,
             inspect_deadline: now,
             config,
             events_tx,
             announced: BTreeMap::new(),
             tracked: TrackedContainers::default(),
-            rechecks: ScheduledContainerRefreshes::default(),
+            refreshes: RefreshSchedule::default(),
             reachability_tests: ReachabilityTests::default(),
             poll_at: None,
-            forced_reads: UnconditionalSocketReadSchedule::default(),
+            forced_reads: ForcedReadSchedule::default(),
             networks: HashMap::new(),
             latest_event: None,
             replay_until: None,
@@ -184,22 +184,22 @@ impl DockerWatcher {
     /// longer stay announced. Returns the delay before reconnecting.
     async fn handle_session_end(
         &mut self,
-        error: &EngineError,
+        error: &DaemonError,
         backoff: &mut Backoff,
     ) -> Result<Duration, DockerSessionEndReason> {
-        self.handle_possible_daemon_exit(error).await?;
-        self.withdraw_exited_containers().await?;
+        self.detect_daemon_exit(error).await?;
+        self.withdraw_exited().await?;
         let now = Instant::now();
         let listed_at = self.listed_at.take();
-        if listed_at.is_some_and(|at| at.elapsed() >= SESSION_UPTIME_TO_RESET_BACKOFF) {
+        if listed_at.is_some_and(|at| at.elapsed() >= BACKOFF_RESET_UPTIME) {
             backoff.reset();
         }
         let lost_at = *self.lost_at.get_or_insert(now);
         // A stale bind mount of the Docker socket does not mean that the daemon or its containers
         // have stopped. In that case, keep the containers announced without a time limit.
-        let is_old_mount = matches!(error, EngineError::StaleMount);
+        let is_old_mount = matches!(error, DaemonError::StaleMount);
         let hold = self.config.hold.filter(|_| !is_old_mount);
-        let is_hanging = matches!(error, EngineError::Timeout(_));
+        let is_hanging = matches!(error, DaemonError::Timeout(_));
         // When an established stream closes, try to reconnect before warning: daemons restart, and
         // socket proxies cut idle streams.
         if listed_at.is_some() && !is_hanging {
@@ -211,11 +211,11 @@ impl DockerWatcher {
                 .mark_source_unavailable("unreachable", problem, self.announced.len(), left);
         }
         if hold.is_some_and(|hold| now - lost_at >= hold) {
-            self.withdraw_instances_after_outage().await?;
+            self.withdraw_after_outage().await?;
         }
         let running_hold = hold.filter(|_| !self.is_expired);
         let left = running_hold.map(|hold| hold.saturating_sub(lost_at.elapsed()));
-        if self.should_retry_without_backoff(error) {
+        if self.should_skip_backoff(error) {
             backoff.reset();
         }
         // The instances only stay announced for a limited time while the daemon is unreachable.
@@ -227,7 +227,7 @@ impl DockerWatcher {
     }
 
     /// Removes the instances of a Docker daemon that was unreachable for too long.
-    async fn withdraw_instances_after_outage(&mut self) -> Result<(), DockerSessionEndReason> {
+    async fn withdraw_after_outage(&mut self) -> Result<(), DockerSessionEndReason> {
         if self.is_expired {
             return Ok(());
         }
@@ -236,7 +236,7 @@ impl DockerWatcher {
         self.compose_projects = ComposeProjects::default();
         self.report
             .report_instances_expired(instances, "SIDECAR_DOCKER_HOLD");
-        self.publish_status_and_host_state();
+        self.publish_state();
         // Send an empty listing. This also withdraws the instances that the previous agent
         // announced, which the cluster may still have.
         self.send(SourceEvent::Init).await?;
@@ -246,7 +246,7 @@ impl DockerWatcher {
     /// Runs one session with the Docker daemon: subscribes to its events, lists the containers, and
     /// handles events until an error occurs.
     async fn run_docker_event_session(&mut self) -> Result<Infallible, DockerSessionEndReason> {
-        self.withdraw_instances_if_daemon_starting().await?;
+        self.withdraw_if_daemon_starting().await?;
         self.client.negotiate_api_version().await?;
 
         // Subscribe to events before listing the containers, so that no change falls between the
@@ -266,16 +266,16 @@ impl DockerWatcher {
             tokio::select! {
                 event = stream.next() => self.handle_event(event?).await?,
                 () = sleep_until(self.next_resync_at()) => self.resync().await?,
-                () = sleep_until_or_forever(self.rechecks.next_refresh_at()) => self.run_due_container_refreshes().await?,
+                () = sleep_until_or_forever(self.refreshes.next_refresh_at()) => self.run_due_refreshes().await?,
                 () = sleep_until(seen_at + PING_AFTER_IDLE) => self.client.ping(PING_TIMEOUT).await?,
                 // Socket polls and connection tests do not show that the daemon is alive, so they
                 // do not postpone the ping.
                 () = sleep_until_or_forever(self.poll_at) => {
-                    self.poll_due_container_sockets().await?;
+                    self.poll_due_sockets().await?;
                     continue;
                 }
                 step = self.reachability_tests.next_event() => {
-                    self.handle_reachability_test_event(step);
+                    self.on_reachability_event(step);
                     continue;
                 }
             }
@@ -295,21 +295,21 @@ impl DockerWatcher {
         self.resync_at = self.resync_at.min(Instant::now() + RESYNC_DEBOUNCE_DELAY);
     }
 
-    async fn handle_event(&mut self, event: EngineEvent) -> Result<(), DockerSessionEndReason> {
+    async fn handle_event(&mut self, event: DaemonEvent) -> Result<(), DockerSessionEndReason> {
         self.latest_event = self.latest_event.max(event.at);
         self.record_ip_lease_times(&event);
         let now = Instant::now();
         match event.action {
-            // Call `record_restart_by_restart_policy` first: it reads how the previous run exited,
+            // Call `record_policy_restart` first: it reads how the previous run exited,
             // which `on_start` resets.
             EventAction::Started(id) => {
-                self.record_restart_by_restart_policy(&id).await;
+                self.record_policy_restart(&id).await;
                 self.tracked.entry(&id).on_start();
                 self.refresh_container(&id).await?;
-                self.refresh_containers_sharing_network(&id).await?;
-                self.withdraw_outdated_crashed_instances().await?;
+                self.refresh_network_sharers(&id).await?;
+                self.withdraw_stale_crashes().await?;
             }
-            EventAction::Removed(id) if self.is_auto_removed_crashed_instance(short_id(&id)) => {}
+            EventAction::Removed(id) if self.is_kept_crash(short_id(&id)) => {}
             EventAction::Exited(id) | EventAction::Removed(id) => {
                 self.tracked.entry(&id).is_stopped = true;
                 self.handle_exit(&id, None, event.at).await?;
@@ -319,7 +319,7 @@ impl DockerWatcher {
                 exit_code,
                 name,
             } => {
-                let is_stop = self.was_stopped_by_unreported_signal(&id, exit_code).await;
+                let is_stop = self.had_unreported_signal(&id, exit_code).await;
                 let tracked = self.tracked.entry(&id);
                 tracked.is_stopped |= is_stop;
                 tracked.exit_code = exit_code;
@@ -355,7 +355,7 @@ impl DockerWatcher {
                 self.refresh_container(&id).await?;
                 let announced = self.announced.get(short_id(&id));
                 if announced.is_some_and(has_docker_check) {
-                    self.rechecks.schedule(&id, now);
+                    self.refreshes.schedule(&id, now);
                 }
             }
             // Skip unknown containers: Docker connects a container to its networks before starting
@@ -364,8 +364,8 @@ impl DockerWatcher {
                 if self.is_announced_or_network_shared(&id) || self.is_in_caller_index(&id) =>
             {
                 self.refresh_container(&id).await?;
-                self.refresh_containers_sharing_network(&id).await?;
-                self.rechecks.schedule(&id, now);
+                self.refresh_network_sharers(&id).await?;
+                self.refreshes.schedule(&id, now);
             }
             EventAction::OutOfMemory(id) => self.handle_oom_event(&id).await?,
             // A deploy has changed which services run on this host, and is waiting for that to take
@@ -407,12 +407,12 @@ impl DockerWatcher {
         // logged again at each restart.
         if !self.is_still_in_restart_loop(id).await {
             self.tracked.entry(id).restart = None;
-            if self.announced_crashed_instance(short).is_none() {
+            if self.announced_crash(short).is_none() {
                 self.report.retain_diagnostics(|other| other != short);
             }
         }
-        self.publish_status_and_host_state();
-        self.refresh_containers_sharing_network(id).await
+        self.publish_state();
+        self.refresh_network_sharers(id).await
     }
 
     fn may_be_replaying_events(&self) -> bool {
@@ -458,7 +458,7 @@ impl DockerWatcher {
                 .entry(id)
                 .record_sigkill(now + stop::default_grace_period());
             self.delete_instance(short).await?;
-            return self.refresh_containers_sharing_network(id).await;
+            return self.refresh_network_sharers(id).await;
         }
         // The container may have a custom stop signal and grace period, which only an inspection
         // shows. An inspection is slow, so the common signals were handled above without one.
@@ -474,19 +474,19 @@ impl DockerWatcher {
         self.announce_stopping_or_paused(short).await?;
         // Refresh the container, so that its diagnostics show that it is stopping.
         self.refresh_container(id).await?;
-        self.refresh_containers_sharing_network(id).await
+        self.refresh_network_sharers(id).await
     }
 
     /// Whether a container is announced, or other containers share its network.
     fn is_announced_or_network_shared(&self, id: &str) -> bool {
-        self.announced.contains_key(short_id(id)) || self.is_network_shared_by_others(id)
+        self.announced.contains_key(short_id(id)) || self.is_network_shared(id)
     }
 
-    async fn run_due_container_refreshes(&mut self) -> Result<(), DockerSessionEndReason> {
-        for id in self.rechecks.take_due(Instant::now()) {
+    async fn run_due_refreshes(&mut self) -> Result<(), DockerSessionEndReason> {
+        for id in self.refreshes.take_due(Instant::now()) {
             self.tracked.entry(&id).health = LastKnownDockerHealth::Unknown;
             self.refresh_container(&id).await?;
-            self.refresh_containers_sharing_network(&id).await?;
+            self.refresh_network_sharers(&id).await?;
         }
         Ok(())
     }
@@ -495,22 +495,22 @@ impl DockerWatcher {
     /// until Docker's whole response has arrived.
     async fn resync(&mut self) -> Result<(), DockerSessionEndReason> {
         // Reset the deadline first, so that a resync requested during this listing is not lost.
-        self.resync_at = Instant::now() + CONTAINER_RESYNC_INTERVAL;
+        self.resync_at = Instant::now() + RESYNC_INTERVAL;
         let ContainerListing {
             containers,
-            unreadable,
+            undecodable: unreadable,
         } = self.client.list_containers().await?;
         self.latest_listing = Instant::now();
         let (stopped, containers): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(Container::is_stopped);
-        self.record_container_ips_and_cgroups(&containers, ContainerListingScope::AllContainers)
+        self.record_callers(&containers, ContainerListingScope::AllContainers)
             .await;
-        self.update_tracked_from_listing(&containers, &stopped, &unreadable);
+        self.update_tracked(&containers, &stopped, &unreadable);
         self.compose_projects
-            .sync_with_container_listing(containers.iter().chain(&stopped));
-        self.placements_state = StoredPlacementsReadState::Due;
+            .apply_listing(containers.iter().chain(&stopped));
+        self.placements_state = PlacementsReadState::Due;
         self.load_placements_if_due().await;
-        self.inspect_deadline = self.latest_listing + LISTING_INSPECTION_TIME_LIMIT;
+        self.inspect_deadline = self.latest_listing + INSPECTION_TIME_LIMIT;
         self.networks.clear();
         let mut instances = Vec::new();
         for container in &containers {
@@ -522,21 +522,21 @@ impl DockerWatcher {
         for skipped in &unreadable {
             // A container that cannot be decoded still exists, so keep announcing its last known
             // instance.
-            instances.extend(self.handle_undecodable_container(skipped));
+            instances.extend(self.handle_undecodable(skipped));
         }
-        instances.extend(self.crashed_autoremoved_instances(&instances));
+        instances.extend(self.kept_crashes(&instances));
         let instances: BTreeMap<_, _> = instances
             .into_iter()
-            .map(|instance| (instance.service.id.clone(), instance))
+            .map(|instance| (instance.record.id.clone(), instance))
             .collect();
         if !self.is_summary_logged {
             self.is_summary_logged = true;
             let software = self.client.daemon_name_and_version();
-            let summary = summary::summarize_reachable_containers(&containers, &instances);
+            let summary = summary::summarize_reachability(&containers, &instances);
             tracing::info!(endpoint = %self.config.endpoint, "{software} runs {summary}");
         }
         self.announced = instances;
-        self.publish_status_and_host_state();
+        self.publish_state();
         self.send(SourceEvent::Init).await?;
         for instance in self.announced.values() {
             self.send(SourceEvent::InitApply(instance.clone())).await?;
@@ -546,7 +546,7 @@ impl DockerWatcher {
 
     /// Updates the tracked state of the containers from the latest listing, and drops the
     /// diagnostics of those that are no longer running.
-    fn update_tracked_from_listing(
+    fn update_tracked(
         &mut self,
         running: &[Container],
         stopped: &[Container],
@@ -575,14 +575,11 @@ impl DockerWatcher {
         for container in stopped {
             listing.insert(short_id(&container.id), ListedContainerState::Stopped);
         }
-        for (id, contradiction) in self
-            .tracked
-            .reconcile_with_docker_listing(&listing, self.latest_listing)
-        {
+        for (id, contradiction) in self.tracked.reconcile(&listing, self.latest_listing) {
             match contradiction {
                 // On a busy host, Docker still lists a container for seconds after it exited.
                 ListingEventMismatch::StillListed => {
-                    self.resync_at = self.latest_listing + STALE_LISTING_RESYNC_DELAY;
+                    self.resync_at = self.latest_listing + STALE_RESYNC_DELAY;
                 }
                 ListingEventMismatch::Survived => tracing::warn!(
                     instance = %id.as_str(),
@@ -605,7 +602,7 @@ impl DockerWatcher {
     /// Fetches one container and announces its current state, or schedules a full listing if that
     /// fails.
     async fn announce_container(&mut self, id: &str) -> Result<(), DockerSessionEndReason> {
-        let listing = match self.client.list_running_container_by_id(id).await {
+        let listing = match self.client.list_running_by_id(id).await {
             Ok(listing) => listing,
             Err(error) => {
                 tracing::debug!(container = short_id(id), %error, "cannot inspect a container");
@@ -613,8 +610,8 @@ impl DockerWatcher {
                 return Ok(());
             }
         };
-        if let Some(skipped) = listing.unreadable.first() {
-            self.handle_undecodable_container(skipped);
+        if let Some(skipped) = listing.undecodable.first() {
+            self.handle_undecodable(skipped);
             return Ok(());
         }
         let container = listing.containers.first();
@@ -623,22 +620,19 @@ impl DockerWatcher {
             // that other container. A full listing is therefore needed.
             return self.resync().await;
         }
-        self.record_container_ips_and_cgroups(
-            &listing.containers,
-            ContainerListingScope::OneContainer,
-        )
-        .await;
+        self.record_callers(&listing.containers, ContainerListingScope::OneContainer)
+            .await;
         if let Some(container) = container {
             self.record_compose_container(container).await;
         }
-        self.inspect_deadline = Instant::now() + LISTING_INSPECTION_TIME_LIMIT;
+        self.inspect_deadline = Instant::now() + INSPECTION_TIME_LIMIT;
         let instance = match container {
             Some(container) => self.container_to_instance(container, &[]).await,
             None => None,
         };
         let Some(instance) = instance else {
             let short = short_id(id);
-            if self.announced_crashed_instance(short).is_some() {
+            if self.announced_crash(short).is_some() {
                 return Ok(());
             }
             if container.is_none() && self.announced.contains_key(short) {
@@ -651,10 +645,10 @@ impl DockerWatcher {
         };
         let before = self
             .announced
-            .insert(instance.service.id.clone(), instance.clone());
+            .insert(instance.record.id.clone(), instance.clone());
         // Publish before the early return: the owner of the IP address may have changed even if the
         // instance has not.
-        self.publish_status_and_host_state();
+        self.publish_state();
         if before.as_ref() == Some(&instance) {
             return Ok(());
         }
@@ -681,19 +675,19 @@ impl DockerWatcher {
         if self.announced.remove(id).is_none() {
             return Ok(());
         }
-        self.publish_status_and_host_state();
+        self.publish_state();
         self.send(SourceEvent::Delete { id: id.to_owned() }).await
     }
 
     /// Publishes all state derived from the announced instances. Call this before sending their
     /// events, so that routing knows which container owns an IP address before it has a route to
     /// that address.
-    fn publish_status_and_host_state(&mut self) {
+    fn publish_state(&mut self) {
         self.report.set_instance_count(self.announced.len());
         self.report.record_container_names(self.announced.values());
         self.publish_exit_problems();
         self.publish_compose_projects();
-        self.publish_container_ip_ownership();
+        self.publish_ip_ownership();
     }
 
     async fn send(&self, event: SourceEvent) -> Result<(), DockerSessionEndReason> {

@@ -19,9 +19,7 @@ use tokio::{sync::Mutex, time::Instant};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    credentials::{
-        CREDENTIAL_FILE_BYTES_MAX, ClusterCredentials, bearer_header, build_tls_settings,
-    },
+    credentials::{ClusterCredentials, FILE_BYTES_MAX, bearer_header, build_tls_settings},
     exec_auth::CredentialPluginRunner,
     kubeconfig,
 };
@@ -29,7 +27,7 @@ use net::{connector::Address, pem, trusted_certs};
 use sys::files::{secret_file, user_file};
 
 /// How long credentials read from files are cached.
-const CREDENTIALS_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Where the API server's address and credentials come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +90,7 @@ impl CredentialCache {
     pub(super) async fn current(&self) -> Result<Arc<ClusterCredentials>, String> {
         let mut cached = self.cached.lock().await;
         if let Some((read_at, credentials)) = &cached.current
-            && read_at.elapsed() < CREDENTIALS_RELOAD_INTERVAL
+            && read_at.elapsed() < RELOAD_INTERVAL
         {
             return Ok(credentials.clone());
         }
@@ -118,7 +116,7 @@ impl CredentialCache {
 
     /// Discards credentials that led to an error, so that the files are reread before the next
     /// request. If `is_rejected`, the credential plug-in is also run again.
-    pub(super) async fn discard_failed_credentials(
+    pub(super) async fn discard_failed(
         &self,
         credentials: &Arc<ClusterCredentials>,
         is_rejected: bool,
@@ -180,7 +178,7 @@ async fn service_account_credentials(
 fn load_trusted_certificates(authority: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let mut certificates = trusted_certs::load_system_roots().unwrap_or_default();
     let fail = |error: &dyn fmt::Display| format!("{}: {error}", authority.display());
-    match user_file::read_pem(authority, CREDENTIAL_FILE_BYTES_MAX) {
+    match user_file::read_pem(authority, FILE_BYTES_MAX) {
         Ok(text) => {
             let parsed = pem::parse_ca_bundle(text.as_bytes());
             certificates.extend(parsed.map_err(|error| fail(&error))?);

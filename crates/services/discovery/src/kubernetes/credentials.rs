@@ -16,7 +16,7 @@ use net::{
 };
 
 /// Maximum size of a kubeconfig or a certificate file, in bytes.
-pub(super) const CREDENTIAL_FILE_BYTES_MAX: u64 = 4 << 20;
+pub(super) const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The connection settings and credentials for a cluster, as last read from the files.
 pub(super) struct ClusterCredentials {
@@ -49,12 +49,12 @@ pub(super) fn bearer_header(source: &dyn fmt::Display, token: &str) -> Result<He
 }
 
 /// A client's certificates and key.
-pub(super) type ClientCertificateAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+pub(super) type ClientIdentity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// TLS settings for a server with this name.
 pub(super) fn build_tls_settings(
     trusted: Vec<CertificateDer<'static>>,
-    identity: Option<ClientCertificateAndKey>,
+    identity: Option<ClientIdentity>,
     name: &str,
 ) -> Result<TlsSettings, String> {
     let config = trusted_certs::client_config(trusted, ServerNameCheck::Alternative);

@@ -23,7 +23,7 @@ const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of bytes read from a plug-in's output.
 const PLUGIN_OUTPUT_BYTES_MAX: u64 = 64 << 10;
 /// Time before its expiry at which a credential is replaced.
-const CREDENTIAL_RENEWAL_MARGIN: Duration = Duration::from_secs(60);
+const RENEWAL_MARGIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -63,7 +63,7 @@ impl ExecPluginCredential {
         let Some(end) = text.and_then(|time| time.parse::<jiff::Timestamp>().ok()) else {
             return true;
         };
-        SystemTime::now() + CREDENTIAL_RENEWAL_MARGIN < SystemTime::from(end)
+        SystemTime::now() + RENEWAL_MARGIN < SystemTime::from(end)
     }
 }
 

@@ -15,8 +15,7 @@ use zeroize::Zeroizing;
 
 use super::{
     credentials::{
-        CREDENTIAL_FILE_BYTES_MAX, ClientCertificateAndKey, ClusterCredentials, bearer_header,
-        build_tls_settings,
+        ClientIdentity, ClusterCredentials, FILE_BYTES_MAX, bearer_header, build_tls_settings,
     },
     exec_auth::{CredentialPlugin, CredentialPluginRunner},
     yaml::parse,
@@ -102,7 +101,7 @@ async fn parse_kubeconfig_file(
     path: &Path,
     plugins: &mut CredentialPluginRunner,
 ) -> Result<ClusterCredentials, String> {
-    let text = user_file::read_async(path, CREDENTIAL_FILE_BYTES_MAX).await;
+    let text = user_file::read_async(path, FILE_BYTES_MAX).await;
     let text = text.map_err(|error| error.to_string())?;
     // Reject invisible characters: YAML would treat them as part of a key, which would then be
     // silently ignored.
@@ -124,7 +123,7 @@ async fn parse_kubeconfig_file(
     };
     let nobody = User::default();
     let user = user.unwrap_or(&nobody);
-    reject_unsupported_settings(cluster, user)?;
+    reject_unsupported(cluster, user)?;
 
     let directory = path.parent().unwrap_or(path);
     let (data, file) = (
@@ -182,7 +181,7 @@ fn server_url(cluster: &Cluster, has_tls_settings: bool) -> Result<Uri, &'static
         .ok_or("server: it is not an https or http URL")
 }
 
-fn reject_unsupported_settings(cluster: &Cluster, user: &User) -> Result<(), &'static str> {
+fn reject_unsupported(cluster: &Cluster, user: &User) -> Result<(), &'static str> {
     if cluster.insecure_skip_tls_verify == Some(true) {
         return Err(
             "insecure-skip-tls-verify is not supported; set the cluster's certificate-authority",
@@ -207,7 +206,7 @@ async fn client_credentials(
     user: &User,
     cluster: &Value,
     plugins: &mut CredentialPluginRunner,
-) -> Result<(HeaderMap, Option<ClientCertificateAndKey>), String> {
+) -> Result<(HeaderMap, Option<ClientIdentity>), String> {
     let (data, file) = (&user.client_certificate_data, &user.client_certificate);
     let mut certificate = read_data_or_file(directory, "client-certificate", data, file).await?;
     let (data, file) = (&user.client_key_data, &user.client_key);
@@ -276,10 +275,7 @@ impl Cluster {
     }
 }
 
-fn parse_client_certificate(
-    certificate: &[u8],
-    key: &[u8],
-) -> Result<ClientCertificateAndKey, String> {
+fn parse_client_certificate(certificate: &[u8], key: &[u8]) -> Result<ClientIdentity, String> {
     let chain = pem::parse_certificates(certificate);
     let chain = chain.map_err(|error| format!("client-certificate: {error}"))?;
     let key = pem::parse_private_key(key).map_err(|error| format!("client-key: {error}"))?;
@@ -323,8 +319,7 @@ async fn read_data_or_file(
         return Ok(None);
     };
     let path = directory.join(file);
-    let reading =
-        sys::task::spawn_blocking(move || user_file::read_pem(&path, CREDENTIAL_FILE_BYTES_MAX));
+    let reading = sys::task::spawn_blocking(move || user_file::read_pem(&path, FILE_BYTES_MAX));
     let content = reading.await.map_err(|error| error.to_string())?;
     // Leave the path out of the error: the user may have put the secret itself there.
     let content = content.map_err(|error| format!("{key}: {error}"))?;

@@ -205,7 +205,7 @@ impl KubernetesSource {
                 event = reflectors.nodes.next() => {
                     self.handle_reflector_event(event, KubernetesStore::apply_node).await
                 }
-                () = sleep_until_or_forever(self.instances_expire_at()) => self.withdraw_instances_after_outage().await,
+                () = sleep_until_or_forever(self.instances_expire_at()) => self.withdraw_after_outage().await,
             };
             if let Err(ReceiverClosed) = taken {
                 return;
@@ -311,7 +311,7 @@ impl KubernetesSource {
             .checked_add(self.hold?)
     }
 
-    async fn withdraw_instances_after_outage(&mut self) -> Result<(), ReceiverClosed> {
+    async fn withdraw_after_outage(&mut self) -> Result<(), ReceiverClosed> {
         self.is_expired = true;
         self.report
             .report_instances_expired(self.store.instance_count(), "SIDECAR_KUBERNETES_HOLD");

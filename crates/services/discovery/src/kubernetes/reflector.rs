@@ -21,9 +21,9 @@ use sys::backoff::{Backoff, jittered};
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
 /// The retry backoff starts again from its minimum if the failed watch had been open for at least
 /// this long.
-const WATCH_UPTIME_TO_RESET_BACKOFF: Duration = Duration::from_secs(1);
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(1);
 /// Transient failures are only reported once they have lasted this long.
-const TRANSIENT_ERROR_REPORT_DELAY: Duration = Duration::from_secs(3);
+const ERROR_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// When a watch ends, relist if the listing is older than this. A watch does not reveal that the
 /// cluster was restored from a backup: the server just waits until its resource version reaches the
 /// requested one.
@@ -53,8 +53,8 @@ pub(super) struct Reflector<T> {
 }
 
 impl<T: KubernetesObject> Reflector<T> {
-    pub(super) fn new(connector: &ApiConnector, selection: ObjectListFilter) -> Self {
-        let task = ReflectorTask::new(connector.clone(), selection);
+    pub(super) fn new(connector: &ApiConnector, filter: ObjectListFilter) -> Self {
+        let task = ReflectorTask::new(connector.clone(), filter);
         Self {
             next: Box::pin(task.next()),
         }
@@ -110,7 +110,7 @@ struct ReflectorTask<T> {
 }
 
 impl<T: KubernetesObject> ReflectorTask<T> {
-    fn new(connector: ApiConnector, selection: ObjectListFilter) -> Self {
+    fn new(connector: ApiConnector, filter: ObjectListFilter) -> Self {
         Self {
             outage: Problem::failed(
                 "pods",
@@ -120,7 +120,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                 ),
             ),
             transport: Transport::new(connector),
-            list_watch: ListWatch::new(selection),
+            list_watch: ListWatch::new(filter),
             watch: None,
             opened_at: None,
             failing_since: None,
@@ -156,7 +156,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             self.next_at = now;
             return Some(ReflectorEvent::Listing);
         }
-        if opened_at.is_some_and(|at| now - at >= WATCH_UPTIME_TO_RESET_BACKOFF) {
+        if opened_at.is_some_and(|at| now - at >= BACKOFF_RESET_UPTIME) {
             self.backoff.reset();
         }
         let retry_after = self.retry_after.take().unwrap_or_default();
@@ -178,13 +178,13 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                     ..
                 })
             );
-        if is_brief && now + retry_after < failing_since + TRANSIENT_ERROR_REPORT_DELAY {
+        if is_brief && now + retry_after < failing_since + ERROR_REPORT_DELAY {
             return None;
         }
         if matches!(error, ReflectorError::Api(_)) {
             // List all objects again after the outage: the cluster may come back with different
             // data, for example from a backup.
-            self.list_watch.restart_with_full_listing();
+            self.list_watch.relist();
         }
         Some(ReflectorEvent::Lost(self.outage_problem(error)))
     }
@@ -201,7 +201,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                 "renew the token or certificate; without TLS, credentials are sent only to a server on this host",
             ),
             403 => {
-                let namespace = self.list_watch.selection.namespace.as_deref();
+                let namespace = self.list_watch.filter.namespace.as_deref();
                 let problem = problem
                     .with_remedy("grant the permission, using the manifests in the sidecar repository");
                 problem.with_command(rbac_grant_command(T::PLURAL_RESOURCE_NAME, namespace))
@@ -225,7 +225,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                     // ends watches early when it stops, or when its data store was replaced.
                     let lasted = self.opened_at.map(|at| at.elapsed().as_secs());
                     if lasted.is_some_and(|seconds| seconds + 1 < WATCH_TIMEOUT_SECONDS) {
-                        self.list_watch.restart_with_full_listing();
+                        self.list_watch.relist();
                     }
                 }
             }
@@ -234,7 +234,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         sleep_until(self.next_at).await;
         if self.relist_at <= Instant::now() {
             self.relist_at = Instant::now() + jittered(RELIST_INTERVAL);
-            self.list_watch.restart_with_full_listing();
+            self.list_watch.relist();
         }
         let api_request = self.list_watch.next_request();
         let response = self.transport.send_request(&api_request).await?;
@@ -302,13 +302,13 @@ mod tests {
             dialer: Dialer::new(Resolver::default()),
             timeout: Duration::from_secs(10),
         };
-        let selection = ObjectListFilter {
+        let filter = ObjectListFilter {
             namespace: None,
             labels: None,
             fields: None,
             from_cache: false,
         };
-        ReflectorTask::new(connector, selection)
+        ReflectorTask::new(connector, filter)
     }
 
     fn refused(code: u16) -> ReflectorError {
@@ -325,7 +325,7 @@ mod tests {
             advance(Duration::from_secs(1)).await;
         }
         assert!(task.handle_error(&refused(403)).is_none());
-        advance(TRANSIENT_ERROR_REPORT_DELAY).await;
+        advance(ERROR_REPORT_DELAY).await;
         assert!(task.handle_error(&refused(403)).is_some());
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{Port, ProxyMode, Service, Status, Timestamp};
+use catalog::{InstanceRecord, Port, ProxyMode, Status, Timestamp};
 use problem::shell_quote;
 
 use super::{
@@ -23,7 +23,7 @@ use crate::{
 /// largest clusters have.
 pub const OBJECTS_PER_KIND_MAX: usize = 300_000;
 /// Maximum number of characters shown of the status message that Kubernetes reports for a pod.
-const POD_STATUS_REASON_CHARS_MAX: usize = 300;
+const REASON_CHARS_MAX: usize = 300;
 /// The health check type that uses the pod's readiness.
 const READINESS_CHECK_KIND: &str = "Kubernetes";
 /// Notice for a terminating pod. Pods terminate in every rollout, so this is not reported as a
@@ -118,7 +118,7 @@ impl KubernetesStore {
         let mut services = BTreeMap::<_, Vec<_>>::new();
         for service in self.services.current.values() {
             services
-                .entry(service.namespace_and_service_name())
+                .entry(service.service_key())
                 .or_default()
                 .push(service);
         }
@@ -126,7 +126,7 @@ impl KubernetesStore {
         update.events.push(SourceEvent::Init);
         for (key, pod) in &self.pods.current {
             let services = services
-                .get(&pod.namespace_and_service_name())
+                .get(&pod.service_key())
                 .map_or(&[][..], Vec::as_slice);
             let (instance, diagnostics) = self.pod_to_instance(key, pod, services);
             if let Some(instance) = instance {
@@ -174,9 +174,7 @@ impl KubernetesStore {
         let (instance, diagnostics) = pod.map_or_else(Default::default, |pod| {
             let services = self.services.current.values();
             let services: Vec<_> = services
-                .filter(|service| {
-                    service.namespace_and_service_name() == pod.namespace_and_service_name()
-                })
+                .filter(|service| service.service_key() == pod.service_key())
                 .collect();
             self.pod_to_instance(key, pod, &services)
         });
@@ -226,7 +224,7 @@ impl KubernetesStore {
                 pod.label(MODE_LABEL)
             ));
         }
-        let mut service = Service {
+        let mut record = InstanceRecord {
             id: key.to_owned(),
             name: name.to_owned(),
             image: pod.image.clone(),
@@ -241,41 +239,37 @@ impl KubernetesStore {
             locality: None,
             tags: catalog::Tags::default(),
         };
-        let setting_errors =
-            crate::balancing::apply_load_balancing_settings(&mut service, |name| {
-                pod.settings.get(name).map(String::as_str)
-            });
+        let setting_errors = crate::balancing::apply_balancing(&mut record, |name| {
+            pod.settings.get(name).map(String::as_str)
+        });
         diagnostics.extend(
             setting_errors
                 .iter()
                 .map(|setting_error| format!("annotation {}", setting_error.text)),
         );
-        if let Err(reason) = service.validate() {
+        if let Err(reason) = record.validate() {
             diagnostics.push(format!("it is ignored: {reason}"));
             return (None, diagnostics);
         }
-        if let Some((text, unfit)) = find_forbidden_char(&service) {
+        if let Some((text, unfit)) = find_forbidden_char(&record) {
             diagnostics.push(format!(
                 "it is ignored: {text:?} contains the invalid character {unfit:?}"
             ));
             return (None, diagnostics);
         }
         let (healthy, output) = match &pod.state {
-            PodState::NotReady(reason) => (
-                false,
-                reason.chars().take(POD_STATUS_REASON_CHARS_MAX).collect(),
-            ),
+            PodState::NotReady(reason) => (false, reason.chars().take(REASON_CHARS_MAX).collect()),
             _ => (true, String::new()),
         };
         let check = CheckSpec {
             kind: Some(READINESS_CHECK_KIND.to_owned()),
             ..CheckSpec::default()
         };
-        let mut instance = Instance::new(service, check);
+        let mut instance = Instance::new(record, check);
         let healthy = Some(healthy);
-        instance.engine_health = Some(DockerHealthResult { healthy, output });
+        instance.docker_health = Some(DockerHealthResult { healthy, output });
         let (namespace, name) = (shell_quote(&pod.namespace), shell_quote(&pod.name));
-        instance.guidance.inspect_command = format!("kubectl describe pod -n {namespace} {name}");
+        instance.hints.inspect_command = format!("kubectl describe pod -n {namespace} {name}");
         (Some(instance), diagnostics)
     }
 }
@@ -287,13 +281,13 @@ impl Pod {
     }
 
     /// The namespace and service name, by which pods are matched to Services.
-    fn namespace_and_service_name(&self) -> (&str, &str) {
+    fn service_key(&self) -> (&str, &str) {
         (&self.namespace, self.label(NAME_LABEL))
     }
 }
 
 impl KubeService {
-    fn namespace_and_service_name(&self) -> (&str, &str) {
+    fn service_key(&self) -> (&str, &str) {
         (&self.namespace, &self.service)
     }
 }
@@ -346,7 +340,7 @@ fn node_ports_for_pod(
                     port: port.node_port,
                     service_port: port.port,
                     ip: ip.to_string(),
-                    access: catalog::PortReachability::Public,
+                    reachability: catalog::PortReachability::Public,
                     claim_state: catalog::ServicePortOwnership::Holding,
                 });
             }

@@ -30,7 +30,7 @@ use net::{
 const LIST_PAGE_BYTES_MAX: usize = 64 << 20;
 /// Minimum time between the starts of two watches. It prevents a busy loop if the server ends every
 /// watch immediately.
-const WATCH_RESTART_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// How long a watch may deliver no data before it is abandoned. This exceeds the server's own
 /// timeout, so it only expires if the server ended the watch without this host noticing.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS + 5);
@@ -91,7 +91,7 @@ impl Transport {
     ) -> Result<ApiResponse, ApiError> {
         if api_request.is_watch {
             sleep_until(self.next_watch).await;
-            self.next_watch = Instant::now() + WATCH_RESTART_INTERVAL_MIN;
+            self.next_watch = Instant::now() + WATCH_INTERVAL_MIN;
         }
         let credential_cache = self.connector.credential_cache.clone();
         let mut is_first = true;
@@ -106,7 +106,7 @@ impl Transport {
             let is_rejected = is_unknown && is_first;
             if is_rejected || response.is_err() {
                 credential_cache
-                    .discard_failed_credentials(&credentials, is_rejected)
+                    .discard_failed(&credentials, is_rejected)
                     .await;
             }
             if !is_rejected {
@@ -124,11 +124,7 @@ impl Transport {
         let limit = self.connector.timeout;
         let request =
             build_http_request(api_request, credentials).map_err(ApiError::Credentials)?;
-        let sent = timeout(
-            limit,
-            self.send_reusing_idle_connection(request, credentials),
-        )
-        .await;
+        let sent = timeout(limit, self.send_pooled(request, credentials)).await;
         let (head, body, connection) = sent.map_err(|_| ApiError::TimedOut(limit))??;
         let status = head.status;
         let is_stream = api_request.is_watch && status.is_success();
@@ -144,7 +140,7 @@ impl Transport {
     }
 
     /// Sends a request over the idle connection, or over a new one.
-    async fn send_reusing_idle_connection(
+    async fn send_pooled(
         &mut self,
         request: Request<Full<Bytes>>,
         credentials: &Arc<ClusterCredentials>,

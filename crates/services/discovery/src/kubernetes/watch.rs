@@ -18,7 +18,7 @@ use net::lines::{Line, LineBuffer};
 use net::percent_encoded;
 
 /// Maximum number of objects to request per page of a listing. A full page is a few megabytes.
-const OBJECTS_PER_LIST_PAGE_MAX: u32 = 250;
+const PAGE_OBJECTS_MAX: u32 = 250;
 /// Time for which the server keeps a watch open, in seconds.
 pub(super) const WATCH_TIMEOUT_SECONDS: u64 = 290;
 /// Maximum size of one object in a watch response, in bytes. etcd stores no object larger than 3
@@ -99,7 +99,7 @@ enum ListWatchPosition {
 
 /// Watch state for the objects of one kind.
 pub(super) struct ListWatch<T> {
-    pub(super) selection: ObjectListFilter,
+    pub(super) filter: ObjectListFilter,
     position: ListWatchPosition,
     /// Splits the current watch's response into lines.
     lines: LineBuffer,
@@ -107,13 +107,13 @@ pub(super) struct ListWatch<T> {
 }
 
 impl<T: KubernetesObject> ListWatch<T> {
-    pub(super) fn new(selection: ObjectListFilter) -> Self {
+    pub(super) fn new(filter: ObjectListFilter) -> Self {
         Self {
-            position: match selection.from_cache {
+            position: match filter.from_cache {
                 true => ListWatchPosition::Cached,
                 false => ListWatchPosition::Start,
             },
-            selection,
+            filter,
             lines: LineBuffer::new(WATCHED_OBJECT_BYTES_MAX),
             events: VecDeque::new(),
         }
@@ -125,7 +125,7 @@ impl<T: KubernetesObject> ListWatch<T> {
     }
 
     /// Lists all objects again instead of continuing the watch.
-    pub(super) fn restart_with_full_listing(&mut self) {
+    pub(super) fn relist(&mut self) {
         if matches!(
             self.position,
             ListWatchPosition::After(_) | ListWatchPosition::Whole
@@ -138,12 +138,12 @@ impl<T: KubernetesObject> ListWatch<T> {
     pub(super) fn next_request(&self) -> ApiRequest {
         let query = match &self.position {
             ListWatchPosition::Cached => "resourceVersion=0".to_owned(),
-            ListWatchPosition::Start if !self.selection.from_cache => {
-                format!("limit={OBJECTS_PER_LIST_PAGE_MAX}")
+            ListWatchPosition::Start if !self.filter.from_cache => {
+                format!("limit={PAGE_OBJECTS_MAX}")
             }
             ListWatchPosition::Start | ListWatchPosition::Whole => "limit=0".to_owned(),
             ListWatchPosition::Page(token) => format!(
-                "limit={OBJECTS_PER_LIST_PAGE_MAX}&continue={}",
+                "limit={PAGE_OBJECTS_MAX}&continue={}",
                 percent_encoded(token)
             ),
             ListWatchPosition::After(version) => format!(
@@ -155,9 +155,9 @@ impl<T: KubernetesObject> ListWatch<T> {
             let value = value.as_deref().map(percent_encoded);
             value.map_or_else(String::new, |value| format!("{before}{value}{after}"))
         };
-        let namespace = part("namespaces/", &self.selection.namespace, "/");
-        let labels = part("&labelSelector=", &self.selection.labels, "");
-        let fields = part("&fieldSelector=", &self.selection.fields, "");
+        let namespace = part("namespaces/", &self.filter.namespace, "/");
+        let labels = part("&labelSelector=", &self.filter.labels, "");
+        let fields = part("&fieldSelector=", &self.filter.fields, "");
         ApiRequest {
             path: format!(
                 "/api/v1/{namespace}{}?{query}{labels}{fields}",
@@ -229,7 +229,7 @@ impl<T: KubernetesObject> ListWatch<T> {
                         .as_u64()
                         .and_then(|code| u16::try_from(code).ok());
                     let message = object["message"].as_str().unwrap_or_default();
-                    return Err(self.rewind_position_after_error(code.unwrap_or_default(), message));
+                    return Err(self.rewind_after_error(code.unwrap_or_default(), message));
                 }
                 // Ignore other events, such as `BOOKMARK`, which only carries the resource version
                 // stored above.
@@ -243,12 +243,12 @@ impl<T: KubernetesObject> ListWatch<T> {
     pub(super) fn handle_error_response(&mut self, code: u16, body: &[u8]) -> WatchError {
         let status: Value = serde_json::from_slice(body).unwrap_or_default();
         match status["message"].as_str() {
-            Some(message) => self.rewind_position_after_error(code, message),
-            None => self.rewind_position_after_error(code, String::from_utf8_lossy(body).trim()),
+            Some(message) => self.rewind_after_error(code, message),
+            None => self.rewind_after_error(code, String::from_utf8_lossy(body).trim()),
         }
     }
 
-    fn rewind_position_after_error(&mut self, code: u16, message: &str) -> WatchError {
+    fn rewind_after_error(&mut self, code: u16, message: &str) -> WatchError {
         match self.position {
             ListWatchPosition::After(_) if code == HTTP_GONE => {
                 self.position = ListWatchPosition::Start;

@@ -12,7 +12,7 @@ use sys::files::user_file;
 /// Returns the position and kind of the error.
 pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
     yaml_serde::from_slice(text).map_err(|error| {
-        let message = user_file::redact_value_in_serde_error(&error.to_string());
+        let message = user_file::redact_serde_error(&error.to_string());
         // The parser gives no position for errors at the start of the text, and only a byte offset
         // for a character that YAML forbids.
         let (problem, offset) = match message.rsplit_once(" at position ") {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{
-    failover::{AnnouncedDnsAddressHealth, DnsNameInstancesHealth, DnsNameOutage},
+    failover::{AddressHealth, DnsNameInstancesHealth, DnsNameOutage},
     former_addresses::FormerDnsAddresses,
     own_hostname::ServerListenAddresses,
     port_tests::{PortKey, PortTests},
@@ -100,11 +100,7 @@ impl DnsName {
 
     /// If this DNS name is the host's own name, records from the port `tests` which addresses each
     /// server listens on. Returns whether that changed.
-    pub(super) fn record_server_listen_addresses(
-        &mut self,
-        tests: &PortTests,
-        local_ip: IpAddr,
-    ) -> bool {
+    pub(super) fn record_listen_addresses(&mut self, tests: &PortTests, local_ip: IpAddr) -> bool {
         let (Some(own_ports), Some(address)) = (&mut self.own_ports, self.address) else {
             return false;
         };
@@ -142,7 +138,7 @@ impl DnsName {
             Some(addresses) if addresses.contains(&old) => DnsNameInstancesHealth::Failed,
             Some(_) => DnsNameInstancesHealth::Pending,
         });
-        let current = AnnouncedDnsAddressHealth {
+        let current = AddressHealth {
             address: old,
             checks: checks.min()?,
             ports: self.tcp_ports().count(),

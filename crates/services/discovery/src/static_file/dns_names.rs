@@ -36,7 +36,7 @@ use crate::Instance;
 const DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of former IP addresses that one instance record lists. The limit exists because a
 /// record has to fit into one gossip datagram.
-const FORMER_ADDRESSES_PER_RECORD_MAX: usize = 8;
+const FORMER_ADDRESSES_MAX: usize = 8;
 
 /// The DNS names of a static file, and their addresses.
 #[derive(Debug)]
@@ -90,25 +90,25 @@ impl DnsNames {
     /// Starts tracking the DNS names that `instances` use, and waits up to `timeout` for new names
     /// to resolve.
     pub async fn track_names(&mut self, instances: &[Instance], timeout: Duration) {
-        self.rebuild_names_from_instances(instances);
+        self.rebuild_names(instances);
         self.tracker.wait_for_first_results(timeout).await;
         self.apply_dns_lookup_results();
         // Test the host's own name first, so that its ports are never announced at the wrong
         // address. These tests are local and fast.
         let tests = PortTests::run(self.ports_to_test(|name| name.own_ports.is_some())).await;
-        self.apply_port_connect_results(&tests);
-        self.publish_resolved_addresses();
+        self.apply_port_tests(&tests);
+        self.publish_addresses();
     }
 
-    fn rebuild_names_from_instances(&mut self, instances: &[Instance]) {
+    fn rebuild_names(&mut self, instances: &[Instance]) {
         for name in self.names.values_mut() {
             name.instances.clear();
             name.ports.clear();
         }
-        for service in instances.iter().map(|instance| &instance.service) {
-            for (text, port) in service.port_list().iter().filter_map(dns_name_and_port) {
+        for record in instances.iter().map(|instance| &instance.record) {
+            for (text, port) in record.port_list().iter().filter_map(dns_name_and_port) {
                 let name = self.names.entry(text).or_default();
-                name.instances.insert(service.id.clone());
+                name.instances.insert(record.id.clone());
                 name.ports.insert(port);
             }
         }
@@ -117,15 +117,15 @@ impl DnsNames {
             .set_names(&self.names.keys().map(String::as_str).collect());
         let closing = instances
             .iter()
-            .filter(|instance| instance.service.tags.closes_connections_on_failure());
+            .filter(|instance| instance.record.tags.closes_on_failure());
         self.closing_services = closing
-            .map(|instance| instance.service.name.clone())
+            .map(|instance| instance.record.name.clone())
             .collect();
         self.tests = JoinSet::new();
     }
 
     /// Waits until an address or a problem changes. Cancel safe.
-    pub(super) async fn wait_for_address_or_problem_change(&mut self) {
+    pub(super) async fn wait_for_change(&mut self) {
         loop {
             let has_changed = tokio::select! {
                 () = self.tracker.wait_for_lookup_change() => {
@@ -138,17 +138,17 @@ impl DnsNames {
                     self.tests_due = None;
                     false
                 }
-                Some(Ok(tests)) = self.tests.join_next() => self.apply_port_connect_results(&tests),
+                Some(Ok(tests)) = self.tests.join_next() => self.apply_port_tests(&tests),
             };
             if has_changed {
-                return self.publish_resolved_addresses();
+                return self.publish_addresses();
             }
         }
     }
 
     /// Applies the results of the DNS lookups.
     fn apply_dns_lookup_results(&mut self) {
-        for (text, address) in self.tracker.selected_address_per_name() {
+        for (text, address) in self.tracker.selected_addresses() {
             let Some(name) = self.names.get_mut(&text) else {
                 continue;
             };
@@ -170,7 +170,7 @@ impl DnsNames {
         let local_ip = self.local_ip();
         let names = self.names.iter().filter(|(_, name)| is_wanted(name));
         Vec::from_iter(names.flat_map(|(text, name)| {
-            name.ports_to_test(&self.tracker.other_addresses_of_same_family(text), local_ip)
+            name.ports_to_test(&self.tracker.alternate_addresses(text), local_ip)
         }))
     }
 
@@ -181,13 +181,13 @@ impl DnsNames {
 
     /// Applies the results of port tests and any expired timeouts, and schedules the next tests.
     /// Returns whether an instance record may have to change.
-    fn apply_port_connect_results(&mut self, tests: &PortTests) -> bool {
+    fn apply_port_tests(&mut self, tests: &PortTests) -> bool {
         let (now, local_ip) = (Instant::now(), self.local_ip());
         let failing = self.host_tx.borrow().failing_targets.clone();
         let mut has_changed = false;
         for (text, name) in &mut self.names {
-            has_changed |= name.record_server_listen_addresses(tests, local_ip);
-            let alternatives = self.tracker.other_addresses_of_same_family(text);
+            has_changed |= name.record_listen_addresses(tests, local_ip);
+            let alternatives = self.tracker.alternate_addresses(text);
             if let Some(address) =
                 name.switch_address_if_failed(&alternatives, tests, &failing, now)
             {
@@ -204,8 +204,8 @@ impl DnsNames {
         has_changed
     }
 
-    fn publish_resolved_addresses(&self) {
-        let addresses = BTreeMap::from_iter(self.tracker.selected_address_per_name());
+    fn publish_addresses(&self) {
+        let addresses = BTreeMap::from_iter(self.tracker.selected_addresses());
         let (mut own_names, mut loopback_ports) = (BTreeSet::new(), BTreeMap::new());
         for (text, name) in self
             .names
@@ -233,13 +233,13 @@ impl DnsNames {
     /// Writes the current and former addresses of the instance's DNS names into its record. Returns
     /// whether the record has changed.
     pub fn write_resolved_addresses(&self, instance: &mut Instance) -> bool {
-        let service = &mut instance.service;
+        let record = &mut instance.record;
         let written = instance
             .written_ports
             .as_deref()
-            .unwrap_or_else(|| service.port_list());
+            .unwrap_or_else(|| record.port_list());
         let (mut ports, mut former) = (written.to_vec(), BTreeSet::new());
-        let mut locality = service.locality;
+        let mut locality = record.locality;
         for port in &mut ports {
             let named =
                 dns_name_and_port(port).and_then(|(text, key)| Some((self.names.get(&text)?, key)));
@@ -266,19 +266,19 @@ impl DnsNames {
                 locality = locality.or(Some(LocalityPolicy::Host));
             }
         }
-        let mut tags = service.tags.clone();
+        let mut tags = record.tags.clone();
         // Only list the former addresses in a tag if the service closes connections to them.
         // Needless tags do harm: Go Sidecar drops an instance if only some instances of its service
         // have tags.
-        if self.closing_services.contains(&service.name) {
-            let former = former.into_iter().take(FORMER_ADDRESSES_PER_RECORD_MAX);
+        if self.closing_services.contains(&record.name) {
+            let former = former.into_iter().take(FORMER_ADDRESSES_MAX);
             tags.set_former_dns_addresses(&Vec::from_iter(former));
         }
-        if ports == service.port_list() && tags == service.tags && locality == service.locality {
+        if ports == record.port_list() && tags == record.tags && locality == record.locality {
             return false;
         }
         instance.written_ports = Some(written.to_vec());
-        (service.ports, service.tags, service.locality) = (Some(ports), tags, locality);
+        (record.ports, record.tags, record.locality) = (Some(ports), tags, locality);
         true
     }
 

@@ -31,7 +31,7 @@ pub(super) enum DnsNameInstancesHealth {
 
 /// The health of the address that is currently announced for a DNS name.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct AnnouncedDnsAddressHealth {
+pub(super) struct AddressHealth {
     pub(super) address: IpAddr,
     pub(super) checks: DnsNameInstancesHealth,
     /// Number of the name's TCP ports.
@@ -52,7 +52,7 @@ pub(super) struct DnsNameOutage {
     next_trial: Instant,
 }
 
-impl AnnouncedDnsAddressHealth {
+impl AddressHealth {
     fn are_all_ports_closed(self) -> bool {
         self.ports > 0 && self.open_ports == 0
     }
@@ -76,7 +76,7 @@ impl DnsNameOutage {
     /// their number of open ports, in the order in which to try them.
     pub(super) fn next_failover_address(
         &mut self,
-        current: AnnouncedDnsAddressHealth,
+        current: AddressHealth,
         alternatives: &[(IpAddr, usize)],
         now: Instant,
     ) -> Option<IpAddr> {
@@ -84,7 +84,7 @@ impl DnsNameOutage {
             .are_all_ports_closed()
             .then(|| self.closed_since.unwrap_or(now));
         let mut candidates = alternatives.iter().filter_map(|&(address, open_ports)| {
-            let is_closed = AnnouncedDnsAddressHealth {
+            let is_closed = AddressHealth {
                 open_ports,
                 ..current
             }
@@ -130,7 +130,7 @@ mod tests {
         let (mut server, mut switches) = (0, Vec::new());
         for second in 0..180 {
             let is_new = switches.last().is_some_and(|(at, _)| at + 1 == second);
-            let current = AnnouncedDnsAddressHealth {
+            let current = AddressHealth {
                 address: address(server),
                 checks: if is_new {
                     checks.min(DnsNameInstancesHealth::Pending)

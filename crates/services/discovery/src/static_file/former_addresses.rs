@@ -13,33 +13,33 @@ use std::{net::IpAddr, time::Duration};
 use tokio::time::Instant;
 
 /// Address changes that are at least this far apart count as unrelated.
-const RELATED_ADDRESS_CHANGES_GAP_MAX: Duration = Duration::from_secs(300);
+const BURST_GAP_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of closely spaced address changes that still count as failovers: one failover,
 /// and the switch back. A DNS name with more changes counts as round-robin.
-const ADDRESS_CHANGES_AS_FAILOVER_MAX: u32 = 2;
+const FAILOVER_CHANGES_MAX: u32 = 2;
 /// A DNS name stops counting as round-robin once its address has been stable for this multiple of
 /// the longest gap between its changes.
-const ROTATION_QUIET_TIME_GAP_MULTIPLE: u32 = 3;
+const STABLE_GAP_MULTIPLE: u32 = 3;
 /// Minimum time for which a DNS name's address must be stable before the name stops counting as
 /// round-robin. After a failover, name servers with inconsistent caches briefly make a name look
 /// like a round-robin one.
-const ROUND_ROBIN_STABLE_TIME_MIN: Duration = Duration::from_secs(15);
+const STABLE_TIME_MIN: Duration = Duration::from_secs(15);
 /// Maximum number of former addresses to remember per DNS name. They are gossiped, and a name may
 /// keep resolving to new ones indefinitely.
-const FORMER_ADDRESSES_PER_NAME_MAX: usize = 4;
+const ADDRESSES_PER_NAME_MAX: usize = 4;
 
 /// The recent addresses of one name.
 #[derive(Debug, Default)]
 pub(super) struct FormerDnsAddresses {
     /// The name's previous addresses, oldest first. Excludes the current one.
     addresses: Vec<IpAddr>,
-    series: Option<DnsAddressChangeBurst>,
+    burst: Option<DnsAddressChangeBurst>,
     /// When the DNS name stops counting as round-robin, unless its address changes again before
     /// then.
     rotates_until: Option<Instant>,
 }
 
-/// A series of address changes, each less than [`RELATED_ADDRESS_CHANGES_GAP_MAX`] after the
+/// A series of address changes, each less than [`BURST_GAP_MAX`] after the
 /// previous one.
 #[derive(Debug, Clone, Copy)]
 struct DnsAddressChangeBurst {
@@ -54,32 +54,29 @@ impl FormerDnsAddresses {
         self.addresses
             .retain(|address| ![old, new].contains(address));
         self.addresses.push(old);
-        if self.addresses.len() > FORMER_ADDRESSES_PER_NAME_MAX {
+        if self.addresses.len() > ADDRESSES_PER_NAME_MAX {
             self.addresses.remove(0);
         }
     }
 
     /// Records that DNS has stopped listing the address in use.
     pub(super) fn count_dns_address_change(&mut self, now: Instant) {
-        let series = match self.series {
-            Some(series) if now - series.last_change < RELATED_ADDRESS_CHANGES_GAP_MAX => {
-                DnsAddressChangeBurst {
-                    changes: series.changes.saturating_add(1),
-                    last_change: now,
-                    longest_gap: series.longest_gap.max(now - series.last_change),
-                }
-            }
+        let burst = match self.burst {
+            Some(burst) if now - burst.last_change < BURST_GAP_MAX => DnsAddressChangeBurst {
+                changes: burst.changes.saturating_add(1),
+                last_change: now,
+                longest_gap: burst.longest_gap.max(now - burst.last_change),
+            },
             _ => DnsAddressChangeBurst {
                 changes: 1,
                 last_change: now,
                 longest_gap: Duration::ZERO,
             },
         };
-        let quiet_time = (series.longest_gap * ROTATION_QUIET_TIME_GAP_MULTIPLE)
-            .clamp(ROUND_ROBIN_STABLE_TIME_MIN, RELATED_ADDRESS_CHANGES_GAP_MAX);
-        self.rotates_until =
-            (series.changes > ADDRESS_CHANGES_AS_FAILOVER_MAX).then(|| now + quiet_time);
-        self.series = Some(series);
+        let quiet_time =
+            (burst.longest_gap * STABLE_GAP_MULTIPLE).clamp(STABLE_TIME_MIN, BURST_GAP_MAX);
+        self.rotates_until = (burst.changes > FAILOVER_CHANGES_MAX).then(|| now + quiet_time);
+        self.burst = Some(burst);
     }
 
     /// Stops treating the DNS name as round-robin if its address has stayed the same for long
@@ -124,7 +121,7 @@ mod tests {
             }
             former.end_rotation_if_overdue(now);
             assert!(!former.addresses_to_disconnect().contains(&address(current)));
-            assert!(former.addresses.len() <= FORMER_ADDRESSES_PER_NAME_MAX);
+            assert!(former.addresses.len() <= ADDRESSES_PER_NAME_MAX);
             if former
                 .addresses_to_disconnect()
                 .contains(&address(connected))

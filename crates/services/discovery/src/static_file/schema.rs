@@ -12,7 +12,7 @@ use std::{
 
 use super::misspelt_keys::WrittenKeys;
 use crate::{Diagnostic, balancing};
-use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp};
+use catalog::{InstanceRecord, LocalityPolicy, Port, Protocol, ProxyMode, Status, Timestamp};
 use serde::de::{
     Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
@@ -43,10 +43,10 @@ pub(super) struct RawService {
     pub(super) proxy_mode: String,
     pub(super) weight: Weight,
     pub(super) locality: LocalitySetting,
-    sticky: LoadBalancingSettingValue,
-    backup: LoadBalancingSettingValue,
-    plain_backup: LenientLoadBalancingSettingValue,
-    on_unhealthy: LoadBalancingSettingValue,
+    sticky: BalancingValue,
+    backup: BalancingValue,
+    plain_backup: LenientBalancingValue,
+    on_unhealthy: BalancingValue,
     pub(super) ports: Option<ListWithIndexedErrors<RawPort>>,
     keys: WrittenKeys,
 }
@@ -138,15 +138,20 @@ impl StaticFileEntry {
 
 impl RawService {
     /// The instance's record; `hostname` and `ip` are the defaults for missing values.
-    pub(super) fn to_record(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
-        let mut record = self.record_without_load_balancing_tags(hostname, ip, created);
+    pub(super) fn to_record(
+        &self,
+        hostname: &str,
+        ip: IpAddr,
+        created: Timestamp,
+    ) -> InstanceRecord {
+        let mut record = self.base_record(hostname, ip, created);
         // Ignore the diagnostics: `check` has already validated these settings.
-        self.apply_load_balancing_settings(&mut record);
+        self.apply_balancing(&mut record);
         record
     }
 
-    fn apply_load_balancing_settings(&self, record: &mut Service) -> Vec<Diagnostic> {
-        balancing::apply_load_balancing_settings(record, |name| match name {
+    fn apply_balancing(&self, record: &mut InstanceRecord) -> Vec<Diagnostic> {
+        balancing::apply_balancing(record, |name| match name {
             balancing::STICKY_LABEL => Some(&self.sticky.0),
             balancing::BACKUP_LABEL => Some(&self.backup.0),
             balancing::LEGACY_BACKUP_LABEL => Some(&self.plain_backup.0),
@@ -154,12 +159,7 @@ impl RawService {
         })
     }
 
-    fn record_without_load_balancing_tags(
-        &self,
-        hostname: &str,
-        ip: IpAddr,
-        created: Timestamp,
-    ) -> Service {
+    fn base_record(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> InstanceRecord {
         let or = |text: &str, default: &str| {
             let text = text.trim_matches(is_invisible);
             if text.is_empty() {
@@ -173,11 +173,11 @@ impl RawService {
             port: raw.port.0,
             service_port: raw.service_port.0,
             ip: or(&raw.ip, &ip.to_string()),
-            access: catalog::PortReachability::Public,
+            reachability: catalog::PortReachability::Public,
             claim_state: catalog::ServicePortOwnership::Holding,
         };
         let proxy_mode = self.proxy_mode.trim_matches(is_invisible);
-        Service {
+        InstanceRecord {
             id: String::new(),
             name: invisible::trim(&self.name).to_owned(),
             image: self.image.clone(),
@@ -201,13 +201,9 @@ impl RawService {
 
     fn validate(&self) -> Result<(), String> {
         self.keys.reject_misspelt("Name")?;
-        let mut record = self.record_without_load_balancing_tags(
-            "any",
-            IpAddr::from([0, 0, 0, 0]),
-            Timestamp::EPOCH,
-        );
+        let mut record = self.base_record("any", IpAddr::from([0, 0, 0, 0]), Timestamp::EPOCH);
         record.id.push_str("any");
-        if let Some(diagnostic) = self.apply_load_balancing_settings(&mut record).pop() {
+        if let Some(diagnostic) = self.apply_balancing(&mut record).pop() {
             return Err(diagnostic.text);
         }
         record.validate().map_err(|error| error.to_string())?;
@@ -349,22 +345,22 @@ impl<'de> Deserialize<'de> for Headers {
 
 /// The value of a load-balancing setting, written as a string or a boolean; empty when not given.
 #[derive(Debug, Default)]
-struct LoadBalancingSettingValue(String);
+struct BalancingValue(String);
 
-scalar!(LoadBalancingSettingValue, "a text, true or false",
-    visit_bool(Bool: bool) => |value| Some(LoadBalancingSettingValue(value.to_string())),
-    visit_str(Str: &str) => |text| Some(LoadBalancingSettingValue(text.to_owned()))
+scalar!(BalancingValue, "a text, true or false",
+    visit_bool(Bool: bool) => |value| Some(BalancingValue(value.to_string())),
+    visit_str(Str: &str) => |text| Some(BalancingValue(text.to_owned()))
 );
 
-/// Like [`LoadBalancingSettingValue`], but a value that is neither a string nor a boolean is
+/// Like [`BalancingValue`], but a value that is neither a string nor a boolean is
 /// ignored instead of rejected. Used for a key that other tools also put in the file.
 #[derive(Debug, Default)]
-struct LenientLoadBalancingSettingValue(String);
+struct LenientBalancingValue(String);
 
-impl<'de> Deserialize<'de> for LenientLoadBalancingSettingValue {
+impl<'de> Deserialize<'de> for LenientBalancingValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = serde_json::Value::deserialize(deserializer)?;
-        let setting = LoadBalancingSettingValue::deserialize(value).unwrap_or_default();
+        let setting = BalancingValue::deserialize(value).unwrap_or_default();
         Ok(Self(setting.0))
     }
 }

@@ -35,7 +35,7 @@ fn content(text: &str) -> StaticServices {
 
 fn ids(value: &Value) -> Vec<String> {
     let instances = parsed(value).into_iter();
-    instances.map(|instance| instance.service.id).collect()
+    instances.map(|instance| instance.record.id).collect()
 }
 
 /// The error for this content, without the name of the file.
@@ -54,7 +54,12 @@ fn errors(contents: &[&str]) -> String {
 
 fn described(instances: &[Instance]) -> String {
     let mut lines = String::new();
-    for Instance { service, check, .. } in instances {
+    for Instance {
+        record: service,
+        check,
+        ..
+    } in instances
+    {
         let (id, host, name) = (&service.id, &service.hostname, &service.name);
         let (image, mode) = (&service.image, &service.proxy_mode);
         let (kind, args) = (&check.kind, &check.args);
@@ -108,9 +113,12 @@ fn missing_fields_get_defaults() {
         92b0a5550450 web-01 d "" http Some("External") Some("/bin/true") ::1:1/udp<-0
     "#]]
     .assert_eq(&described(&instances));
-    assert_eq!(instances[0].service.ports, None);
-    assert_eq!(instances[2].service.ports, Some(vec![]));
-    for Instance { service, .. } in instances {
+    assert_eq!(instances[0].record.ports, None);
+    assert_eq!(instances[2].record.ports, Some(vec![]));
+    for Instance {
+        record: service, ..
+    } in instances
+    {
         assert_eq!(service.updated, Timestamp::EPOCH);
         assert_eq!(service.status, catalog::Status::Unknown);
     }
@@ -120,8 +128,8 @@ fn missing_fields_get_defaults() {
 fn unroutable_entries_are_kept_like_in_go() {
     let instances = parsed(&json!([{"Service": {"Name": "a", "ProxyMode": "quic",
                              "Ports": [{"Port": 1, "IP": "db.internal"}]}}]));
-    assert_eq!(instances[0].service.proxy_mode, "quic");
-    assert_eq!(instances[0].service.port_list()[0].ip, "db.internal");
+    assert_eq!(instances[0].record.proxy_mode, "quic");
+    assert_eq!(instances[0].record.port_list()[0].ip, "db.internal");
 }
 
 #[test]
@@ -136,7 +144,7 @@ fn untidy_entries_are_accepted_with_remarks() {
         instances,
         problems,
     } = content(&text.to_string());
-    let services = instances.iter().map(|instance| &instance.service);
+    let services = instances.iter().map(|instance| &instance.record);
     let modes = services.map(|service| (&*service.name, &*service.proxy_mode));
     assert_eq!(Vec::from_iter(modes), [("a", "tcp"), ("b", "http")]);
 
@@ -185,8 +193,8 @@ fn yaml_is_recognised() {
 #[test]
 fn weight_is_a_number_from_1_to_255() {
     let weighed = |weight| json!([{"Service": {"Name": "a", "Weight": weight}}]);
-    assert_eq!(parsed(&weighed(json!(30)))[0].service.weight, Some(30));
-    assert_eq!(parsed(&weighed(json!(null)))[0].service.weight, None);
+    assert_eq!(parsed(&weighed(json!(30)))[0].record.weight, Some(30));
+    assert_eq!(parsed(&weighed(json!(null)))[0].record.weight, None);
     for wrong in [json!(0), json!(256), json!("x")] {
         let error = error(&weighed(wrong).to_string());
         assert!(error.contains("a weight from 1 to 255"), "{error}");
@@ -202,7 +210,7 @@ fn backup_of_another_tool_is_ignored() {
     ] {
         let ports = json!([{"Port": 80, "ServicePort": 9000}]);
         let file = json!([{"Service": {"Name": "a", "Backup": value, "Ports": ports}}]);
-        assert_eq!(parsed(&file)[0].service.tags.is_backup(), is_ours);
+        assert_eq!(parsed(&file)[0].record.tags.is_backup(), is_ours);
     }
 }
 
@@ -242,7 +250,11 @@ fn ids_differ_by_host_name_image_and_ports() {
 fn invisible_characters_are_trimmed_or_rejected() {
     let text = json!([{"Service": {"\u{feff}Name": "web\u{200b}", "ProxyMode\u{a0}": "tcp\u{a0}"},
                        "Check": {"Type": "Tcp\u{200b}"}}]);
-    let Instance { service, check, .. } = &parsed(&text)[0];
+    let Instance {
+        record: service,
+        check,
+        ..
+    } = &parsed(&text)[0];
     assert_eq!((&*service.name, &*service.proxy_mode), ("web", "tcp"));
     assert_eq!(check.kind.as_deref(), Some("Tcp"));
     let errors = errors(&[
@@ -431,7 +443,7 @@ impl Watched {
 
     async fn names(&mut self) -> Vec<String> {
         let instances = self.listing().await.into_iter();
-        let mut names: Vec<_> = instances.map(|instance| instance.service.name).collect();
+        let mut names: Vec<_> = instances.map(|instance| instance.record.name).collect();
         names.sort();
         names
     }
@@ -570,7 +582,7 @@ async fn errors_have_kinds_and_invalid_content_is_a_problem_while_it_lasts() {
     std::fs::write(&path, "[7]").unwrap();
     let error = read_static_services(&watcher.config).await.unwrap_err();
     let problem = error.to_problem(&path);
-    assert_eq!(error.discovery_source_state_name(), "invalid");
+    assert_eq!(error.source_state(), "invalid");
     assert!(
         problem
             .what
@@ -583,7 +595,7 @@ async fn errors_have_kinds_and_invalid_content_is_a_problem_while_it_lasts() {
     );
     watcher
         .reporter
-        .mark_source_unavailable(error.discovery_source_state_name(), problem, 0, None);
+        .mark_source_unavailable(error.source_state(), problem, 0, None);
     assert_eq!(watcher.reporter.outage.problems().len(), 1);
     std::fs::write(&path, "[]").unwrap();
     let instances = read_static_services(&watcher.config).await.unwrap();
@@ -637,23 +649,17 @@ async fn routed_name_has_its_stored_address_until_the_first_answer() {
         ..LocalHost::default()
     });
     let mut instance = written[0].clone();
-    let ips = |instance: &Instance| [0, 1].map(|at| instance.service.port_list()[at].ip.clone());
+    let ips = |instance: &Instance| [0, 1].map(|at| instance.record.port_list()[at].ip.clone());
     names.track_names(&written, FIRST_DNS_LOOKUP_TIMEOUT).await;
     assert!(names.write_resolved_addresses(&mut instance));
     assert_eq!(ips(&instance), ["10.0.0.7", "DB.localhost"]);
 
-    names.wait_for_address_or_problem_change().await;
+    names.wait_for_change().await;
     assert!(names.write_resolved_addresses(&mut instance));
     assert_eq!(ips(&instance), ["127.0.0.1", "DB.localhost"]);
     assert!(!names.write_resolved_addresses(&mut instance));
-    assert_eq!(
-        instance.with_dns_names_instead_of_ips().as_ref(),
-        written.first()
-    );
-    assert_eq!(
-        instance.names_kept_across_replacement()[0],
-        "DB.localhost:1"
-    );
+    assert_eq!(instance.with_dns_names().as_ref(), written.first());
+    assert_eq!(instance.stable_names()[0], "DB.localhost:1");
 }
 
 #[tokio::test]
@@ -669,14 +675,8 @@ async fn address_of_the_previous_agent_is_a_former_one_even_if_dns_answers_befor
         static_addresses: [("db.localhost".to_owned(), previous)].into(),
         ..LocalHost::default()
     });
-    names.wait_for_address_or_problem_change().await;
+    names.wait_for_change().await;
     names.track_names(&written, FIRST_DNS_LOOKUP_TIMEOUT).await;
     names.write_resolved_addresses(&mut written[0]);
-    assert!(
-        written[0]
-            .service
-            .tags
-            .former_dns_addresses()
-            .eq([previous])
-    );
+    assert!(written[0].record.tags.former_dns_addresses().eq([previous]));
 }

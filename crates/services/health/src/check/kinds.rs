@@ -5,8 +5,8 @@ use discovery::{Diagnostic, Instance};
 use net::{
     connector::Address,
     http_client::{
-        HeaderMap, HeaderName, HeaderValue, HttpError, redact_reason_if_url_has_secret,
-        validate_url, without_credentials,
+        HeaderMap, HeaderName, HeaderValue, HttpError, redact_reason, validate_url,
+        without_credentials,
     },
 };
 use sys::subprocess::shell_words;
@@ -29,14 +29,14 @@ pub(super) fn http_get_check(url: String, headers: HeaderMap) -> Result<Check, S
 
 /// HTTP headers that describe the connection or the request body. The HTTP client sets them, so
 /// users cannot.
-const HEADERS_SET_BY_HTTP_CLIENT: [&str; 4] = [
+const RESERVED_HEADERS: [&str; 4] = [
     "connection",
     "content-length",
     "transfer-encoding",
     "upgrade",
 ];
 /// Maximum number of configured header fields.
-pub const CONFIGURED_HTTP_HEADERS_MAX: usize = 64;
+pub const HEADERS_MAX: usize = 64;
 
 /// Header fields of an HTTP check. Invalid ones are left out, with a notice.
 pub(super) fn parse_headers(instance: &Instance, notices: &mut Vec<Diagnostic>) -> HeaderMap {
@@ -44,10 +44,10 @@ pub(super) fn parse_headers(instance: &Instance, notices: &mut Vec<Diagnostic>) 
     for (name, value) in &instance.check.headers.0 {
         let field = (name.parse::<HeaderName>(), value.parse::<HeaderValue>());
         let reason = match field {
-            (Ok(name), _) if HEADERS_SET_BY_HTTP_CLIENT.contains(&name.as_str()) => {
+            (Ok(name), _) if RESERVED_HEADERS.contains(&name.as_str()) => {
                 "the agent sets this field"
             }
-            _ if headers.len() == CONFIGURED_HTTP_HEADERS_MAX => "there are more than 64",
+            _ if headers.len() == HEADERS_MAX => "there are more than 64",
             (Ok(name), Ok(mut value)) => {
                 value.set_sensitive(true);
                 headers.insert(name, value);
@@ -82,7 +82,7 @@ pub(super) fn external_check(line: &str) -> Result<Check, String> {
 pub(super) fn tcp_check(text: &str, instance: &Instance) -> Result<Check, String> {
     let authority = text.strip_prefix("tcp://").unwrap_or(text);
     let address = Address::parse(authority).map_err(|error| {
-        let error = redact_reason_if_url_has_secret(text, error);
+        let error = redact_reason(text, error);
         let text = without_credentials(text);
         format!("Tcp needs host:port as its argument, not {text:?} ({error})")
     })?;
@@ -101,7 +101,7 @@ pub(super) fn tcp_check(text: &str, instance: &Instance) -> Result<Check, String
 /// listening are not enough: a worker may open a port briefly, and has not failed when it closes
 /// it.
 pub(super) fn any_open_port_check(instance: &Instance) -> Option<Check> {
-    let ports = instance.service.port_list().iter();
+    let ports = instance.record.port_list().iter();
     let ports =
         ports.filter(|port| port.has_host_only_address() && port.protocol() == Some(Protocol::Tcp));
     ports
@@ -120,7 +120,7 @@ pub(super) fn any_open_port_check(instance: &Instance) -> Option<Check> {
 /// `grpcs` or `https` for TLS.
 pub(super) fn grpc_check(text: &str) -> Result<Check, String> {
     let fail = |error: String| {
-        let error = redact_reason_if_url_has_secret(text, error);
+        let error = redact_reason(text, error);
         let text = without_credentials(text);
         format!("Grpc needs host:port or host:port/service as its argument, not {text:?} ({error})")
     };
@@ -146,7 +146,7 @@ pub(super) fn grpc_check(text: &str) -> Result<Check, String> {
 
 /// Builds a check that uses the result of Docker's own health check.
 pub(super) fn docker_check(instance: &Instance) -> Result<Check, String> {
-    let health = instance.engine_health.clone().ok_or(
+    let health = instance.docker_health.clone().ok_or(
         "Docker uses the HEALTHCHECK of the container's image, but this instance has none",
     )?;
     Ok(Check::Docker { health })
@@ -155,7 +155,7 @@ pub(super) fn docker_check(instance: &Instance) -> Result<Check, String> {
 /// Builds a check that uses a pod's readiness.
 pub(super) fn kubernetes_check(instance: &Instance) -> Result<Check, String> {
     let readiness = instance
-        .engine_health
+        .docker_health
         .clone()
         .ok_or("Kubernetes uses the readiness of a pod, but this instance is not a pod")?;
     Ok(Check::Kubernetes { readiness })

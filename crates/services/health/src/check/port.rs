@@ -7,7 +7,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use catalog::{Port, Protocol, Service};
+use catalog::{InstanceRecord, Port, Protocol};
 
 use super::ARGS_LABEL;
 use crate::arguments::TemplatePortFunctionCall;
@@ -56,10 +56,10 @@ pub(super) fn default_check_host_port(instance: &Instance, advertise_ip: IpAddr)
 /// TCP port. A container's ports are ordered by container port, since Docker lists them in any
 /// order. Ports that only this host can reach come last.
 pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
-    let ports = instance.service.port_list().iter();
+    let ports = instance.record.port_list().iter();
     let tcp = ports.filter(|port| port.protocol() == Some(Protocol::Tcp));
     let order = |port: &&Port| {
-        let binding = published_binding_of_port(instance, port)?;
+        let binding = published_binding(instance, port)?;
         Some((binding.container_port, binding.host, binding.port))
     };
     tcp.min_by_key(|port| {
@@ -75,7 +75,7 @@ pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
 /// Such an instance gets no default check. That check would have to test an unpublished TCP port,
 /// and its failure would take the UDP ports out of service.
 pub(super) fn are_public_ports_all_udp(instance: &Instance) -> bool {
-    let ports = instance.service.port_list();
+    let ports = instance.record.port_list();
     ports.iter().any(|port| !port.has_host_only_address())
         && instance.bindings.is_empty()
         && default_port(instance).is_none_or(Port::has_host_only_address)
@@ -98,14 +98,12 @@ pub(super) fn has_known_non_http_port(instance: &Instance) -> bool {
 
 /// The number of a port inside its container.
 pub(super) fn container_port_of(instance: &Instance, port: &Port) -> u16 {
-    published_binding_of_port(instance, port).map_or(port.port, |binding| binding.container_port)
+    published_binding(instance, port).map_or(port.port, |binding| binding.container_port)
 }
 
-fn published_binding_of_port<'a>(
-    instance: &'a Instance,
-    port: &Port,
-) -> Option<&'a PublishedTcpPort> {
-    let address = Service::port_ip_address(port).filter(|_| !port.has_host_only_address())?;
+fn published_binding<'a>(instance: &'a Instance, port: &Port) -> Option<&'a PublishedTcpPort> {
+    let address =
+        InstanceRecord::port_ip_address(port).filter(|_| !port.has_host_only_address())?;
     let mut bindings = instance.bindings.iter();
     bindings.find(|binding| binding.accepts(address, port.port))
 }
@@ -124,7 +122,7 @@ pub(super) fn container_endpoints(
     let is_private = |port: &Port| {
         port.has_host_only_address() && port.port == address.port && port.ip == address.host
     };
-    if instance.service.port_list().iter().any(is_private) {
+    if instance.record.port_list().iter().any(is_private) {
         return None;
     }
     let mut bindings = instance.bindings.iter();
@@ -144,12 +142,11 @@ pub(super) fn container_endpoints(
 /// service port. Otherwise it is the instance's service ports for `protocol`, up to
 /// [`SUGGESTED_PORTS_MAX`].
 fn suggest_service_ports(instance: &Instance, number: i64, protocol: Protocol) -> Vec<u16> {
-    let ports = instance.service.port_list().iter();
+    let ports = instance.record.port_list().iter();
     let offered = ports.filter(|port| port.service_port != 0 && port.protocol() == Some(protocol));
     let mut ranked: Vec<(bool, u16)> = offered
         .map(|port| {
-            let inside =
-                published_binding_of_port(instance, port).map(|binding| binding.container_port);
+            let inside = published_binding(instance, port).map(|binding| binding.container_port);
             let numbers = [Some(port.port), inside];
             let is_meant = numbers
                 .into_iter()
@@ -178,7 +175,7 @@ fn bracket_if_ipv6(address: IpAddr) -> String {
 
 /// Builds the notice for a `tcp` or `udp` call in a check template that matches none of the
 /// instance's ports. The notice suggests a call that would work, if there is one.
-pub(super) fn unmatched_template_port_notice(
+pub(super) fn unmatched_port_notice(
     call: TemplatePortFunctionCall,
     instance: &Instance,
 ) -> Diagnostic {

@@ -36,7 +36,7 @@ pub(super) enum WrongCheckAddress {
 
 /// Returns a diagnostic if the address in a check's arguments does not seem to lead to its
 /// instance.
-pub(super) fn diagnose_wrong_check_address(
+pub(super) fn diagnose_wrong_address(
     kind: CheckKind,
     instance: &Instance,
     defaults: &CheckDefaults,
@@ -45,7 +45,7 @@ pub(super) fn diagnose_wrong_check_address(
     let (span, default_port) = find_host_port_range(kind, args)?;
     let written = &args[span.clone()];
     let evaluated =
-        arguments::evaluate_template(written, &instance.service, defaults.advertise_ip).ok()?;
+        arguments::evaluate_template(written, &instance.record, defaults.advertise_ip).ok()?;
     let address = Address::parse(&evaluated.text)
         .or_else(|_| Address::parse(&format!("{}:{default_port}", evaluated.text)))
         .ok()?;
@@ -56,7 +56,7 @@ pub(super) fn diagnose_wrong_check_address(
         Some(_) => Diagnostic::new(text.clone()),
         None => Diagnostic::new(format!("{text}; {fix}")),
     };
-    let diagnostic = match suggest_host_port_template(&error, address.port, instance, defaults) {
+    let diagnostic = match suggest_template(&error, address.port, instance, defaults) {
         Some(right) => {
             let corrected = [&args[..span.start], &right, &args[span.end..]].concat();
             with_fix(format!("write {right}")).set_label(ARGS_LABEL, corrected)
@@ -100,7 +100,7 @@ fn find_check_address_error<'a>(
     let is_in_zone = SERVICE_DNS_ZONES.iter().any(|zone| name.ends_with(zone));
     let is_data_plane = is_in_zone || (!is_host && ip == Some(defaults.bind_ip));
 
-    let ports = instance.service.port_list().iter();
+    let ports = instance.record.port_list().iter();
     let ports = ports.filter(|port| port.protocol() == Some(Protocol::Tcp));
     let by_service_port = ports.clone().find(|port| port.service_port == number);
     let by_real_port = ports.clone().find(|port| port.port == number);
@@ -153,13 +153,13 @@ fn find_check_address_error<'a>(
 
 /// Returns the correct `host:port` template for the instance, if there is one. `number` is the port
 /// that the check currently uses.
-fn suggest_host_port_template(
+fn suggest_template(
     error: &WrongCheckAddressReason<'_>,
     number: u16,
     instance: &Instance,
     defaults: &CheckDefaults,
 ) -> Option<String> {
-    let ports = instance.service.port_list();
+    let ports = instance.record.port_list();
     let (port, number) = match error.meant.filter(|port| port.service_port != 0) {
         Some(port) => (port, format!("{{{{ tcp {} }}}}", port.service_port)),
         // If only this host can reach the instance's ports, `{{ host }}` is the container's own
@@ -261,8 +261,8 @@ mod tests {
                 });
             }
             Place::Private => {
-                let port = &mut instance.service.ports.as_mut().unwrap()[0];
-                (port.ip, port.port, port.access) =
+                let port = &mut instance.record.ports.as_mut().unwrap()[0];
+                (port.ip, port.port, port.reachability) =
                     ("172.17.0.2".into(), 80, PortReachability::Tunnel);
             }
         }
@@ -276,7 +276,7 @@ mod tests {
         let (host, bind) = ([10, 0, 0, 1].into(), [192, 168, 168, 168].into());
         let defaults = CheckDefaults::new(host, bind, "", Duration::ZERO, Duration::ZERO);
         let kind = CheckKind::parse(instance.check.kind.as_deref().unwrap()).unwrap();
-        let (word, diagnostic) = match diagnose_wrong_check_address(kind, instance, &defaults) {
+        let (word, diagnostic) = match diagnose_wrong_address(kind, instance, &defaults) {
             None => return String::new(),
             Some(WrongCheckAddress::Certain(diagnostic)) => ("certain", diagnostic),
             Some(WrongCheckAddress::Possible(diagnostic)) => ("possible", diagnostic),

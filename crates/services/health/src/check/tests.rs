@@ -162,7 +162,7 @@ fn default_check_uses_the_first_tcp_port() {
         port: 32768,
         service_port: 0,
         ip: ip.to_owned(),
-        access: catalog::PortReachability::Public,
+        reachability: catalog::PortReachability::Public,
         claim_state: catalog::ServicePortOwnership::Holding,
     };
     let tcp = |ip| port("tcp", ip);
@@ -179,7 +179,7 @@ fn default_check_uses_the_first_tcp_port() {
         (vec![], None),
     ] {
         let mut instance = tests::instance("a", None, None);
-        instance.service.ports = Some(ports);
+        instance.record.ports = Some(ports);
         let (kind, check) = match host {
             Some(host) => ("HttpGet", http(&format!("http://{host}:32768/version"))),
             None => ("AlwaysSuccessful", Check::AlwaysSuccessful),
@@ -232,7 +232,7 @@ fn tcp_takes_an_address_or_the_first_tcp_port() {
         );
     }
     let mut portless = instance("Tcp", "");
-    portless.service.ports = None;
+    portless.record.ports = None;
     let (check, _) = planned(&portless);
     assert!(unusable_reason(&check).contains("an instance with a TCP port"));
 }
@@ -268,10 +268,10 @@ fn docker_check_needs_a_healthcheck() {
         output: "fine".to_owned(),
     };
     let mut instance = instance("Docker", "");
-    instance.engine_health = Some(health.clone());
+    instance.docker_health = Some(health.clone());
     assert_eq!(planned(&instance), (Check::Docker { health }, vec![]));
 
-    instance.engine_health = None;
+    instance.docker_health = None;
     let (check, notices) = planned(&instance);
     assert!(matches!(check, Check::Unusable { .. }), "{check:?}");
     let notice = &notices[0];
@@ -284,7 +284,7 @@ fn docker_check_needs_a_healthcheck() {
 #[test]
 fn unused_settings_have_notices() {
     let mut instance = instance("Docker", "/bin/true");
-    instance.engine_health = Some(DockerHealthResult::default());
+    instance.docker_health = Some(DockerHealthResult::default());
     instance.check.interval = Some("5s".to_owned());
     instance.check.fall = Some("3".to_owned());
     let (_, notices) = planned(&instance);
@@ -386,17 +386,14 @@ fn headers_are_sent_by_http_checks_and_never_displayed() {
 #[test]
 fn instance_with_an_unreachable_port_is_checked_at_another_or_fails() {
     let mut standalone = tests::instance("a", None, None);
-    standalone.guidance.is_unreachable = true;
+    standalone.hints.is_unreachable = true;
     let mut member = standalone.clone();
-    member.service.tags.set_compose_service_names("web");
+    member.record.tags.set_compose_services("web");
     assert!(matches!(planned(&member).0, Check::Tcp { .. }));
     for mut instance in [standalone, member] {
-        instance.service.ports = None;
-        assert_eq!(
-            planned(&instance).0,
-            Check::failing_for_unreachable_container()
-        );
-        instance.guidance.is_unreachable = false;
+        instance.record.ports = None;
+        assert_eq!(planned(&instance).0, Check::failing_as_unreachable());
+        instance.hints.is_unreachable = false;
         assert_eq!(planned(&instance).0, Check::AlwaysSuccessful);
     }
 }

@@ -32,20 +32,18 @@ use std::{
 };
 
 use catalog::{
-    CatalogInstanceChange, LocalHost, Port, PortReachability, Service, ServicePortClaim,
-    ServicePortOwnership, Status, Timestamp, WallAndMonotonicTime,
+    CatalogInstanceChange, InstanceRecord, LocalHost, Moment, Port, PortReachability,
+    ServicePortClaim, ServicePortOwnership, Status, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClaimRank, highest_ranked_port_claim,
+    ClaimRank, highest_ranked_claim,
     reservations::{RESERVATION_TTL, ServicePortReservation, ServicePortReservations},
     waiting_claims::{PortClaimWait, WaitingPortClaims},
     workload_identity::RenameStableWorkload,
 };
-use crate::instance_address::{
-    is_loopback, is_reachable_only_from_own_host, port_target_from_record,
-};
+use crate::instance_address::{is_host_local, is_loopback, port_target_from_record};
 
 /// The state of a claim: a request by a service on this host to use a service port. Its serialised
 /// form is part of a state file.
@@ -87,7 +85,7 @@ impl LocalPortClaimState {
 #[derive(Debug)]
 pub struct LocalPortClaimant<'a> {
     /// The instance's record.
-    pub service: &'a Service,
+    pub record: &'a InstanceRecord,
     /// What identifies the instance apart from its service name, so that it can be recognised after
     /// the service is renamed.
     pub workload: RenameStableWorkload<'a>,
@@ -95,9 +93,9 @@ pub struct LocalPortClaimant<'a> {
     pub created: Timestamp,
     /// The instance's live record in the catalog, if there is one. A previous agent may have
     /// written it.
-    pub announced: Option<&'a Service>,
+    pub announced: Option<&'a InstanceRecord>,
     /// Result of this agent's health check of the instance.
-    pub check: PortClaimantHealth,
+    pub health: PortClaimantHealth,
     /// Whether the instance already existed when this agent started.
     pub is_found_at_start: bool,
 }
@@ -137,7 +135,7 @@ struct LocalPortClaimEntry {
     /// agent's file.
     is_decided: bool,
     /// Whether no instance was making this claim when
-    /// [`LocalPortClaims::prune_unused_claims_and_reservations`] last looked for unused claims.
+    /// [`LocalPortClaims::prune_unused`] last looked for unused claims.
     is_unused: bool,
 }
 
@@ -147,10 +145,10 @@ struct LocalPortClaimEntry {
 struct CompetingPortClaims<'a> {
     has_conflict: bool,
     /// The strongest conflicting claim that is not waiting.
-    holder: Option<(ServicePortOwnership, &'a Service)>,
+    holder: Option<(ServicePortOwnership, &'a InstanceRecord)>,
     /// Among the records that ask for the same service port for the same service and are not
     /// waiting for it, the one that ranks highest.
-    sibling: Option<(ServicePortOwnership, &'a Service)>,
+    sibling: Option<(ServicePortOwnership, &'a InstanceRecord)>,
     /// The strongest claim state among the other instances that make the same claim, hold the port,
     /// and are alive or draining.
     proven: Option<ServicePortOwnership>,
@@ -158,7 +156,7 @@ struct CompetingPortClaims<'a> {
 
 /// The port reservations that affect whether one claim may take its service port.
 #[derive(Debug)]
-struct ReservationsAffectingPortClaim {
+struct ClaimReservations {
     /// If the port is still reserved for the claim's own service, the claim state that the service
     /// last had.
     own: Option<ServicePortOwnership>,
@@ -214,7 +212,7 @@ impl LocalPortClaims {
     /// Returns a record's claims (its requests to use service ports), each with the port that makes
     /// it. Ports that cannot receive traffic are skipped.
     pub fn service_port_claims_of(
-        record: &Service,
+        record: &InstanceRecord,
     ) -> impl Iterator<Item = (ServicePortClaim, &Port)> {
         let ports = record.port_list().iter();
         ports.filter_map(move |port| service_port_claim_of(record, port))
@@ -222,7 +220,7 @@ impl LocalPortClaims {
 
     /// Whether a claim is waiting, or its port is reserved for another service. Such a claim
     /// depends on other instances even if no live record conflicts with it.
-    pub fn is_waiting_or_reserved_by_other(&self, claim: &ServicePortClaim, now: Instant) -> bool {
+    pub fn is_blocked(&self, claim: &ServicePortClaim, now: Instant) -> bool {
         self.local_port_claim_state(claim) == Some(LocalPortClaimState::Waiting)
             || self
                 .reservations
@@ -234,7 +232,7 @@ impl LocalPortClaims {
     /// Whether `record` conflicts with `claim`: it asks for the same service port for another
     /// service, or for another proxy mode for the same service. Ports that only another host can
     /// route to are ignored.
-    pub fn record_has_conflicting_claim(&self, record: &Service, claim: &ServicePortClaim) -> bool {
+    pub fn has_conflicting_claim(&self, record: &InstanceRecord, claim: &ServicePortClaim) -> bool {
         let mut claims = self.routable_port_claims(record);
         claims.any(|(other, _)| other.conflicts_with(claim))
     }
@@ -242,16 +240,15 @@ impl LocalPortClaims {
     /// Records that an instance is going away and gives up its claims. This lets its `workload` be
     /// recognised if it returns under another service name. Call this before the affected claims
     /// are decided again.
-    pub fn record_port_claims_released(
+    pub fn release_claims(
         &mut self,
-        record: &Service,
+        record: &InstanceRecord,
         workload: RenameStableWorkload<'_>,
         now: Instant,
     ) {
         for (claim, _) in Self::service_port_claims_of(record) {
             for identity in workload.identifying_attributes(record, &claim) {
-                self.reservations
-                    .record_port_claim_release(&claim, identity, now);
+                self.reservations.record_release(&claim, identity, now);
             }
         }
     }
@@ -260,29 +257,26 @@ impl LocalPortClaims {
     /// have to hold or wait differently. `is_own` means that this host announces the changed
     /// instance. `has_conflicting_claim` tells whether the catalog has a claim that conflicts with
     /// a given one.
-    pub fn port_claims_affected_by_change(
+    pub fn claims_affected_by(
         &mut self,
         change: &CatalogInstanceChange,
         is_own: bool,
         has_conflicting_claim: impl Fn(&ServicePortClaim) -> bool,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> Vec<ServicePortClaim> {
-        let record = &*change.service;
-        let mut due = self.waits.claims_waiting_for_holder(record);
+        let record = &*change.record;
+        let mut due = self.waits.waiting_for(record);
         for claim in &due {
             self.waits.modify_port_claim_wait(claim, |wait| {
-                wait.extend_if_holder_lost_port(claim, change, now.monotonic);
+                wait.extend_if_port_lost(claim, change, now.monotonic);
             });
         }
         for (claim, claim_state) in Vec::from_iter(self.routable_port_claims(record)) {
             if claim_state != ServicePortOwnership::Waiting {
                 let is_reserved = record.is_tombstone()
-                    && self.reservations.reserve_port_of_ended_instance(
-                        &claim,
-                        claim_state,
-                        change,
-                        now,
-                    );
+                    && self
+                        .reservations
+                        .reserve_after_exit(&claim, claim_state, change, now);
                 let is_proven = is_reserved || !is_own && is_alive_or_draining(record);
                 if is_proven
                     && self.local_port_claim_state(&claim) == Some(LocalPortClaimState::Untried)
@@ -317,7 +311,7 @@ impl LocalPortClaims {
 
     /// Returns the claims whose wait for a service port has ended by now. The caller must decide
     /// again whether each gets its port.
-    pub fn take_claims_with_expired_wait(&mut self, now: Instant) -> Vec<ServicePortClaim> {
+    pub fn take_expired_waits(&mut self, now: Instant) -> Vec<ServicePortClaim> {
         let ended = self
             .waits
             .wait_deadlines()
@@ -330,7 +324,7 @@ impl LocalPortClaims {
         due
     }
 
-    /// Returns when the next wait ends, so that [`LocalPortClaims::take_claims_with_expired_wait`]
+    /// Returns when the next wait ends, so that [`LocalPortClaims::take_expired_waits`]
     /// has a claim to return.
     pub fn next_wait_expiry(&self) -> Option<Instant> {
         self.waits.wait_deadlines().next().map(|(until, _)| *until)
@@ -344,12 +338,12 @@ impl LocalPortClaims {
     /// if the previous agent left no record of that. Such an instance does not wait like a new one.
     /// If `may_be_newer` returns true for the instance that currently holds the port, the two
     /// instances are ranked by age instead.
-    pub fn decide_hold_or_wait_for_port(
+    pub fn decide_claim(
         &mut self,
         claim: &ServicePortClaim,
         contenders: &[LocalPortClaimant<'_>],
-        records: &[&Service],
-        may_be_newer: impl Fn(&Service) -> bool,
+        records: &[&InstanceRecord],
+        may_be_newer: impl Fn(&InstanceRecord) -> bool,
         now: Instant,
     ) -> bool {
         let before = self
@@ -360,22 +354,22 @@ impl LocalPortClaims {
             .get(claim)
             .is_some_and(|entry| entry.is_decided);
         let current = match is_first {
-            true => self.port_claim_state_after_agent_restart(claim, contenders, now),
+            true => self.restored_state(claim, contenders, now),
             false => self
                 .local_port_claim_state(claim)
                 .unwrap_or(LocalPortClaimState::Untried),
         };
-        let related = self.find_competing_port_claims(claim, contenders, records);
-        let reserved = self.port_reservations_affecting_claim(claim, contenders, now);
+        let related = self.competing_claims(claim, contenders, records);
+        let reservations = self.reservations_affecting(claim, contenders, now);
         let wait = self.waits.remove(claim).unwrap_or_default();
 
         // First determine the state that the claim would get if nothing blocked it. Then check
         // whether a conflicting claim blocks it.
         let check = best_claimant_health(contenders);
-        let wanted = port_claim_state_if_unblocked(current, check, &related, &reserved, &wait, now);
+        let wanted = state_if_unblocked(current, check, &related, &reservations, &wait, now);
         // A claim is not new if its service holds the port, or did a moment ago. Unlike a new
         // claim, it does not automatically wait when a conflicting claim holds the port too.
-        let is_established = related.sibling.is_some() || reserved.own.is_some();
+        let is_established = related.sibling.is_some() || reservations.own.is_some();
         let is_unknown =
             |own: &LocalPortClaimant<'_>| own.is_found_at_start && own.announced.is_none();
         let has_unknown_past = is_first && contenders.iter().any(is_unknown);
@@ -386,11 +380,11 @@ impl LocalPortClaims {
             // claim always waits, whatever its rank. Rank depends on the instance's age, so an old
             // container that starts again would otherwise take the port.
             Some((_, holder)) => {
-                !may_contend(holder) || related.holder_outranks_all_claimants(wanted, contenders)
+                !may_contend(holder) || related.holder_outranks_all(wanted, contenders)
             }
             // No conflicting claim holds the port. A new claim then only waits if the port is still
             // reserved for another service.
-            None => !is_established && reserved.conflicting.is_some(),
+            None => !is_established && reservations.conflicting.is_some(),
         };
         let decided = match is_blocked {
             true => LocalPortClaimState::Waiting,
@@ -400,7 +394,7 @@ impl LocalPortClaims {
         match decided {
             LocalPortClaimState::Holding => self
                 .reservations
-                .transfer_to_renamed_service(claim, &reserved.former_claims),
+                .rename_service(claim, &reservations.former_claims),
             LocalPortClaimState::Waiting => {
                 let holder = related.holder.map(|(_, holder)| holder);
                 if holder.is_some() {
@@ -409,10 +403,8 @@ impl LocalPortClaims {
                     // never marked claims as waiting.
                     self.reservations.remove(claim);
                 }
-                self.waits.insert(
-                    claim,
-                    wait.waiting_for_holder_or_reservation(holder, reserved.conflicting),
-                );
+                self.waits
+                    .insert(claim, wait.with_blocker(holder, reservations.conflicting));
             }
             LocalPortClaimState::Untried | LocalPortClaimState::Acting => {}
         }
@@ -428,7 +420,7 @@ impl LocalPortClaims {
     ///
     /// A claim survives the first sweep so that it keeps its state while its container is replaced,
     /// and while the host shuts down or starts its containers.
-    pub fn prune_unused_claims_and_reservations(
+    pub fn prune_unused(
         &mut self,
         in_use: impl FnOnce() -> BTreeSet<ServicePortClaim>,
         now: Instant,
@@ -453,7 +445,7 @@ impl LocalPortClaims {
 
     /// Returns a claim's initial state after the agent starts, from the previous agent's catalog
     /// record and state file. The record is more reliable than the file, but less detailed.
-    fn port_claim_state_after_agent_restart(
+    fn restored_state(
         &mut self,
         claim: &ServicePortClaim,
         contenders: &[LocalPortClaimant<'_>],
@@ -473,9 +465,8 @@ impl LocalPortClaims {
             // let it keep the port. Do not assume that if the instance is not serving and only its
             // own host can reach the port. Other hosts have never routed to such an instance, so it
             // must not start to block the service that they route the port to.
-            let is_doubtful = |port| {
-                self.is_routable_only_from_own_host(record, port) && !is_alive_or_draining(record)
-            };
+            let is_doubtful =
+                |port| self.is_host_local_port(record, port) && !is_alive_or_draining(record);
             same.map(move |(_, port)| (port.claim_state, is_doubtful(port)))
         });
         let state = match (announced.min(), self.local_port_claim_state(claim)) {
@@ -498,15 +489,15 @@ impl LocalPortClaims {
         state
     }
 
-    fn find_competing_port_claims<'a>(
+    fn competing_claims<'a>(
         &self,
         claim: &ServicePortClaim,
         contenders: &[LocalPortClaimant<'_>],
-        records: &[&'a Service],
+        records: &[&'a InstanceRecord],
     ) -> CompetingPortClaims<'a> {
         let own = contenders
             .iter()
-            .map(|own| (&own.service.hostname, &own.service.id));
+            .map(|own| (&own.record.hostname, &own.record.id));
         let own: BTreeSet<_> = own.collect();
         let mut related = CompetingPortClaims::default();
         for &record in records {
@@ -518,32 +509,32 @@ impl LocalPortClaims {
                     (claim_state != ServicePortOwnership::Waiting).then_some((claim_state, record));
                 if other == *claim {
                     related.sibling =
-                        highest_ranked_port_claim(related.sibling.into_iter().chain(holding));
+                        highest_ranked_claim(related.sibling.into_iter().chain(holding));
                     if holding.is_some() && !is_own && is_alive_or_draining(record) {
                         related.proven = related.proven.into_iter().chain([claim_state]).min();
                     }
                 } else if !is_own && other.conflicts_with(claim) {
                     related.has_conflict = true;
                     related.holder =
-                        highest_ranked_port_claim(related.holder.into_iter().chain(holding));
+                        highest_ranked_claim(related.holder.into_iter().chain(holding));
                 }
             }
         }
         related
     }
 
-    fn port_reservations_affecting_claim(
+    fn reservations_affecting(
         &self,
         claim: &ServicePortClaim,
         contenders: &[LocalPortClaimant<'_>],
         now: Instant,
-    ) -> ReservationsAffectingPortClaim {
+    ) -> ClaimReservations {
         let conflicting = self.reservations.held_by_other_services(claim, now);
-        let (of_former_names, of_others): (Vec<_>, Vec<_>) = conflicting
-            .partition(|(other, _)| self.is_claim_from_before_rename(other, contenders, now));
+        let (of_former_names, of_others): (Vec<_>, Vec<_>) =
+            conflicting.partition(|(other, _)| self.predates_rename(other, contenders, now));
         let former_claims = of_former_names.into_iter().map(|(claim, _)| claim.clone());
         let of_others = of_others.into_iter().map(|(_, reservation)| *reservation);
-        ReservationsAffectingPortClaim {
+        ClaimReservations {
             own: self.reservations.reserved_claim_state(claim, now),
             former_claims: former_claims.collect(),
             conflicting: of_others.max_by_key(|reservation| reservation.until),
@@ -554,31 +545,30 @@ impl LocalPortClaims {
     /// If the record belongs to another host, ports that only that host can reach are left out.
     fn routable_port_claims(
         &self,
-        record: &Service,
+        record: &InstanceRecord,
     ) -> impl Iterator<Item = (ServicePortClaim, ServicePortOwnership)> {
         let is_here = record.hostname == self.hostname;
         let claims = Self::service_port_claims_of(record);
-        let claims = claims
-            .filter(move |(_, port)| is_here || !self.is_routable_only_from_own_host(record, port));
+        let claims =
+            claims.filter(move |(_, port)| is_here || !self.is_host_local_port(record, port));
         claims.map(|(claim, port)| (claim, port.claim_state))
     }
 
     /// Whether the port is at a host-local address, such as loopback, so that only the instance's
     /// own host can route to it.
-    fn is_routable_only_from_own_host(&self, record: &Service, port: &Port) -> bool {
+    fn is_host_local_port(&self, record: &InstanceRecord, port: &Port) -> bool {
         let is_loopback_shared = self.host.address.as_ref().is_some_and(is_loopback);
         let target = port
             .protocol()
             .and_then(|protocol| port_target_from_record(record, port, protocol).ok());
-        port.access == PortReachability::Local
-            || target.is_some_and(|target| {
-                is_reachable_only_from_own_host(port, target, &self.host, is_loopback_shared)
-            })
+        port.reachability == PortReachability::Local
+            || target
+                .is_some_and(|target| is_host_local(port, target, &self.host, is_loopback_shared))
     }
 
     /// Whether `claim` was recently made by the same workload as one of the `contenders`, before
     /// its service was renamed.
-    fn is_claim_from_before_rename(
+    fn predates_rename(
         &self,
         claim: &ServicePortClaim,
         contenders: &[LocalPortClaimant<'_>],
@@ -586,7 +576,7 @@ impl LocalPortClaims {
     ) -> bool {
         let contenders = contenders.iter();
         let mut identities =
-            contenders.flat_map(|own| own.workload.identifying_attributes(own.service, claim));
+            contenders.flat_map(|own| own.workload.identifying_attributes(own.record, claim));
         identities.any(|identity| {
             self.reservations
                 .was_recently_released_by(claim, identity, now)
@@ -613,18 +603,18 @@ impl LocalPortClaims {
 
 /// Returns the state that a claim on a service port gets if nothing blocks it. The caller then
 /// checks whether another service holds the port or has reserved it.
-fn port_claim_state_if_unblocked(
+fn state_if_unblocked(
     current: LocalPortClaimState,
     check: PortClaimantHealth,
     related: &CompetingPortClaims<'_>,
-    reserved: &ReservationsAffectingPortClaim,
+    reservations: &ClaimReservations,
     wait: &PortClaimWait,
     now: Instant,
 ) -> LocalPortClaimState {
     use LocalPortClaimState::{Acting, Holding, Untried, Waiting};
-    let is_renamed = !reserved.former_claims.is_empty();
+    let is_renamed = !reservations.former_claims.is_empty();
     let is_free = related.holder.is_none() && (is_renamed || wait.has_expired(now));
-    match (current, related.proven.or(reserved.own), check) {
+    match (current, related.proven.or(reservations.own), check) {
         // A claim that holds the port keeps it even if its check fails. Otherwise its clients would
         // reach another service.
         (Holding | Acting, ..) => current,
@@ -637,7 +627,7 @@ fn port_claim_state_if_unblocked(
         (Untried, None, PortClaimantHealth::Failed) if related.has_conflict => Waiting,
         // Only a healthy instance takes a free port. A failing instance gives the port up to a
         // competitor, so two failing instances would otherwise pass it back and forth.
-        (Waiting, None, PortClaimantHealth::Passed) if is_free => wait.claim_state_on_taking_port(),
+        (Waiting, None, PortClaimantHealth::Passed) if is_free => wait.state_on_taking_port(),
         (Untried | Waiting, None, _) => current,
     }
 }
@@ -645,14 +635,14 @@ fn port_claim_state_if_unblocked(
 impl CompetingPortClaims<'_> {
     /// Whether the port's current holder outranks every instance that makes this claim. The local
     /// instances, `contenders`, are ranked as if their claim were in `state`.
-    fn holder_outranks_all_claimants(
+    fn holder_outranks_all(
         &self,
         state: LocalPortClaimState,
         contenders: &[LocalPortClaimant<'_>],
     ) -> bool {
         let own = contenders.iter().map(|own| ClaimRank {
             created: own.created,
-            ..ClaimRank::new(state.to_announced_claim_state(), own.service)
+            ..ClaimRank::new(state.to_announced_claim_state(), own.record)
         });
         let rank = |(claim_state, record)| ClaimRank::new(claim_state, record);
         let mut own = own.chain(self.sibling.map(rank));
@@ -664,7 +654,7 @@ impl CompetingPortClaims<'_> {
 /// Returns the claim that `port` makes, that is, its service's request to use the port's
 /// service port. Returns `None` if the port has no service port or cannot receive traffic.
 fn service_port_claim_of<'a>(
-    record: &Service,
+    record: &InstanceRecord,
     port: &'a Port,
 ) -> Option<(ServicePortClaim, &'a Port)> {
     let claim = ServicePortClaim::from_port(record, port)?;
@@ -673,7 +663,7 @@ fn service_port_claim_of<'a>(
 }
 
 impl PortClaimWait {
-    fn is_waiting_for_port_holder(&self, record: &Service) -> bool {
+    fn is_waiting_for_holder(&self, record: &InstanceRecord) -> bool {
         let holder = self.holder.as_ref();
         holder.is_some_and(|(host, id)| *host == record.hostname && *id == record.id)
     }
@@ -685,13 +675,13 @@ impl PortClaimWait {
     /// Extends the wait if the instance that held the port still exists but its record no longer
     /// lists the port, as for a container in a restart loop. A reservation would not cover this
     /// case, since a tombstone only reserves the ports that it still lists.
-    fn extend_if_holder_lost_port(
+    fn extend_if_port_lost(
         &mut self,
         claim: &ServicePortClaim,
         change: &CatalogInstanceChange,
         now: Instant,
     ) {
-        let record = &*change.service;
+        let record = &*change.record;
         let claims =
             Vec::from_iter(LocalPortClaims::service_port_claims_of(record).map(|(claim, _)| claim));
         let has_port = claims.iter().any(|other| other.has_same_port(claim));
@@ -704,7 +694,7 @@ impl PortClaimWait {
     }
 
     /// Returns the local state of a claim that takes the port after this wait.
-    fn claim_state_on_taking_port(&self) -> LocalPortClaimState {
+    fn state_on_taking_port(&self) -> LocalPortClaimState {
         match self.is_holder_lost {
             true => LocalPortClaimState::Acting,
             false => LocalPortClaimState::Holding,
@@ -714,16 +704,16 @@ impl PortClaimWait {
     /// Returns this wait, updated with what the claim now has to wait for. That is `holder`, the
     /// instance that holds the port, if there is one. Otherwise it is the end of `reservation`.
     /// With neither, the wait keeps its deadline.
-    fn waiting_for_holder_or_reservation(
+    fn with_blocker(
         self,
-        holder: Option<&Service>,
+        holder: Option<&InstanceRecord>,
         reservation: Option<ServicePortReservation>,
     ) -> Self {
         match (holder, reservation) {
             (Some(holder), _) => Self {
                 holder: Some((holder.hostname.clone(), holder.id.clone())),
                 has_holder_served: is_alive_or_draining(holder)
-                    || self.has_holder_served && self.is_waiting_for_port_holder(holder),
+                    || self.has_holder_served && self.is_waiting_for_holder(holder),
                 ..Self::default()
             },
             (None, _) if self.is_holder_portless => self,
@@ -743,11 +733,11 @@ impl PortClaimWait {
 }
 
 fn best_claimant_health(contenders: &[LocalPortClaimant<'_>]) -> PortClaimantHealth {
-    let results = contenders.iter().map(|own| own.check);
+    let results = contenders.iter().map(|own| own.health);
     results.min().unwrap_or(PortClaimantHealth::Pending)
 }
 
 /// Whether the status of an instance shows that it serves or has served.
-fn is_alive_or_draining(record: &Service) -> bool {
+fn is_alive_or_draining(record: &InstanceRecord) -> bool {
     matches!(record.status, Status::Alive | Status::Draining)
 }

@@ -6,11 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{
-    CatalogInstanceChange, ServicePortClaim, ServicePortOwnership, Status, WallAndMonotonicTime,
-};
+use catalog::{CatalogInstanceChange, Moment, ServicePortClaim, ServicePortOwnership, Status};
 
-use super::workload_identity::WorkloadNameOrAddress;
+use super::workload_identity::WorkloadIdentifier;
 
 /// How long a service port stays reserved for a service that has lost its last instance. This is
 /// long enough to replace a container or to restart an agent.
@@ -38,7 +36,7 @@ pub(super) struct ServicePortReservations {
     by_claim: BTreeMap<ServicePortClaim, ServicePortReservation>,
     /// The containers and static entries that recently stopped asking for a service port, each with
     /// the time at which any resulting reservation expires.
-    ended: BTreeMap<(ServicePortClaim, WorkloadNameOrAddress), Instant>,
+    ended: BTreeMap<(ServicePortClaim, WorkloadIdentifier), Instant>,
 }
 
 impl ServicePortReservations {
@@ -55,12 +53,12 @@ impl ServicePortReservations {
 
     /// Handles the end of an instance that held a service port. Returns whether the port is now
     /// reserved for the instance's service.
-    pub(super) fn reserve_port_of_ended_instance(
+    pub(super) fn reserve_after_exit(
         &mut self,
         claim: &ServicePortClaim,
         claim_state: ServicePortOwnership,
         change: &CatalogInstanceChange,
-        now: WallAndMonotonicTime,
+        now: Moment,
     ) -> bool {
         let passed = match change.previous {
             Status::Tombstone => return false,
@@ -74,7 +72,7 @@ impl ServicePortReservations {
             }
             // This host may never have seen the instance, so only the record's timestamp tells when
             // it went away.
-            Status::Unknown if !change.derived => now.wall.since(change.service.updated),
+            Status::Unknown if !change.derived => now.wall.since(change.record.updated),
             _ => Duration::ZERO,
         };
         if passed >= RESERVATION_TTL || self.by_claim.len() >= RESERVATIONS_MAX {
@@ -84,7 +82,7 @@ impl ServicePortReservations {
             claim_state,
             until: now.monotonic + (RESERVATION_TTL - passed),
             is_holder_lost: change.derived,
-            is_named_after_image: change.service.name == change.service.image,
+            is_named_after_image: change.record.name == change.record.image,
         };
         let stored = self.by_claim.entry(claim.clone()).or_insert(reservation);
         if stored.until < reservation.until {
@@ -99,7 +97,7 @@ impl ServicePortReservations {
         claim: &ServicePortClaim,
         now: Instant,
     ) -> impl Iterator<Item = (&ServicePortClaim, &ServicePortReservation)> {
-        let of_port = self.by_claim.range(claim.lowest_claim_for_same_port()..);
+        let of_port = self.by_claim.range(claim.lowest_for_port()..);
         let of_port = of_port.take_while(|(other, _)| other.has_same_port(claim));
         let current = of_port.filter(move |(_, reservation)| reservation.until > now);
         current.filter(
@@ -114,7 +112,7 @@ impl ServicePortReservations {
     ///
     /// Dropping the reservations instead would leave a gap: this host may decide its waiting claims
     /// before the renamed service's record shows that the service holds the port.
-    pub(super) fn transfer_to_renamed_service(
+    pub(super) fn rename_service(
         &mut self,
         claim: &ServicePortClaim,
         former_claims: &[ServicePortClaim],
@@ -132,10 +130,10 @@ impl ServicePortReservations {
     }
 
     /// Records that a container or static entry on this host no longer asks for a service port.
-    pub(super) fn record_port_claim_release(
+    pub(super) fn record_release(
         &mut self,
         claim: &ServicePortClaim,
-        identity: WorkloadNameOrAddress,
+        identity: WorkloadIdentifier,
         now: Instant,
     ) {
         if self.ended.len() < RESERVATIONS_MAX {
@@ -148,7 +146,7 @@ impl ServicePortReservations {
     pub(super) fn was_recently_released_by(
         &self,
         claim: &ServicePortClaim,
-        identity: WorkloadNameOrAddress,
+        identity: WorkloadIdentifier,
         now: Instant,
     ) -> bool {
         let until = self.ended.get(&(claim.clone(), identity));

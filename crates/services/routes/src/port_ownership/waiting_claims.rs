@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use catalog::{Service, ServicePortClaim};
+use catalog::{InstanceRecord, ServicePortClaim};
 
 /// Host and ID of an instance.
 type InstanceKey = (String, String);
@@ -82,7 +82,7 @@ impl WaitingPortClaims {
     }
 
     /// Returns the claims that wait for this instance.
-    pub(super) fn claims_waiting_for_holder(&self, record: &Service) -> Vec<ServicePortClaim> {
+    pub(super) fn waiting_for(&self, record: &InstanceRecord) -> Vec<ServicePortClaim> {
         let claims = self
             .by_holder
             .get(&(record.hostname.clone(), record.id.clone()));

@@ -4,7 +4,7 @@
 //! The image is no evidence, since two projects may use the same database image. Nor is a
 //! container's published port, which Docker may give to any other container.
 
-use catalog::{Service, ServicePortClaim};
+use catalog::{InstanceRecord, ServicePortClaim};
 
 /// What identifies an instance on this host across a rename of its service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub enum RenameStableWorkload<'a> {
 
 /// One identifying attribute of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum WorkloadNameOrAddress {
+pub(super) enum WorkloadIdentifier {
     Target { host: String, ip: String, port: u16 },
     Name(String),
 }
@@ -27,20 +27,20 @@ impl RenameStableWorkload<'_> {
     /// its service is renamed.
     pub(super) fn identifying_attributes(
         self,
-        record: &Service,
+        record: &InstanceRecord,
         claim: &ServicePortClaim,
-    ) -> Vec<WorkloadNameOrAddress> {
+    ) -> Vec<WorkloadIdentifier> {
         match self {
             Self::Named(names) => names
                 .iter()
                 .cloned()
-                .map(WorkloadNameOrAddress::Name)
+                .map(WorkloadIdentifier::Name)
                 .collect(),
             Self::Static => {
                 let ports = record.port_list().iter().filter(|port| {
                     port.service_port == claim.port && port.protocol() == Some(claim.protocol)
                 });
-                let targets = ports.map(|port| WorkloadNameOrAddress::Target {
+                let targets = ports.map(|port| WorkloadIdentifier::Target {
                     host: record.hostname.clone(),
                     ip: port.ip.clone(),
                     port: port.port,

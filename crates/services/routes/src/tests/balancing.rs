@@ -5,13 +5,13 @@ use catalog::{LocalityPolicy, StickyMode, Tags};
 use super::*;
 
 /// An instance on the host with its name.
-fn labelled(id: &str, created: i128, label: impl FnOnce(&mut Tags)) -> Service {
+fn labelled(id: &str, created: i128, label: impl FnOnce(&mut Tags)) -> InstanceRecord {
     let mut service = in_mode("http", instance(id, id, "db", created, &[(9000, 80)]));
     label(&mut service.tags);
     service
 }
 
-fn routes_here(services: &[Service], host: &LocalHost) -> Routes {
+fn routes_here(services: &[InstanceRecord], host: &LocalHost) -> Routes {
     derive(&mut Router::default(), &state("here", services), host)
 }
 
@@ -21,7 +21,7 @@ fn ids(endpoints: &[Endpoint]) -> Vec<&str> {
 
 #[test]
 fn oldest_backup_serves_only_without_a_healthy_primary() {
-    let primary = || labelled("primary", 3, Tags::set_closes_connections_on_failure);
+    let primary = || labelled("primary", 3, Tags::set_closes_on_failure);
     let host = LocalHost {
         unreachable_members: ["primary".to_owned()].into(),
         ..LocalHost::default()
@@ -87,7 +87,7 @@ fn oldest_instance_with_the_label_decides_and_only_the_cookie_keeps_a_draining_o
 
 #[test]
 fn hash_ignores_locality_and_leaves_haproxy_only_where_a_built_in_proxy_runs() {
-    let near = ["here", "there"].map(|id| Service {
+    let near = ["here", "there"].map(|id| InstanceRecord {
         locality: Some(LocalityPolicy::Host),
         ..labelled(id, 1, |traits| traits.set_sticky_mode(&StickyMode::Client))
     });

@@ -2,11 +2,11 @@
 
 use super::*;
 
-fn service(name: &str, port: u16) -> Service {
+fn service(name: &str, port: u16) -> InstanceRecord {
     instance("here", name, name, 1, &[(port, 8080)])
 }
 
-fn failed(service: Service) -> Service {
+fn failed(service: InstanceRecord) -> InstanceRecord {
     with_status(Status::Unhealthy, service)
 }
 
@@ -52,8 +52,7 @@ fn tcp_port_is_vacant_while_it_is_claimed_but_not_served() {
         (failed(db.clone()), true),
         (db.clone(), false),
         (
-            db.clone()
-                .with_service_port_ownership(ServicePortOwnership::Waiting),
+            db.clone().with_claim_state(ServicePortOwnership::Waiting),
             true,
         ),
         (with_status(Status::Tombstone, db), false),
@@ -79,7 +78,7 @@ fn built_in_proxy_gets_udp_and_private_ports_also_while_they_are_vacant() {
             &failed(over_udp(service("dns", 3))),
         ])
     };
-    let fallback = routes.subset_served_by_builtin_proxy();
+    let fallback = routes.builtin_subset();
     assert!(
         fallback
             .vacant

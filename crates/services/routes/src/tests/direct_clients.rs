@@ -3,12 +3,12 @@
 
 use super::*;
 
-fn resolver(host: &str, ip: &str, ports: &[(u16, u16)]) -> Service {
+fn resolver(host: &str, ip: &str, ports: &[(u16, u16)]) -> InstanceRecord {
     over_udp(at_ip(ip, instance(host, "1", "dns", 1, ports)))
 }
 
 /// Returns the UDP ports of `dns` as `ServicePort address`.
-fn udp_ports(services: &[Service], is_loopback_shared: bool) -> Vec<String> {
+fn udp_ports(services: &[InstanceRecord], is_loopback_shared: bool) -> Vec<String> {
     let mut by_service = udp_endpoints(&snapshot(services), &[], is_loopback_shared);
     let endpoints = by_service.remove("dns").into_iter().flatten();
     Vec::from_iter(endpoints.map(|(port, endpoint)| format!("{port} {}", endpoint.address)))
@@ -58,13 +58,13 @@ fn endpoint_is_public_unless_its_port_is_private_or_behind_a_tunnel() {
     let snapshot = snapshot([&web("1"), &with_access(PortReachability::Tunnel, web("2"))]);
     let routes = Routes::from_snapshot(&snapshot);
     let [public, private] = [0, 1].map(|at| routes.by_port[&80].endpoints[at].clone());
-    assert!(public.is_reachable_from_outside_cluster(PORT, &snapshot));
-    assert!(!private.is_reachable_from_outside_cluster(PORT, &snapshot));
+    assert!(public.is_externally_reachable(PORT, &snapshot));
+    assert!(!private.is_externally_reachable(PORT, &snapshot));
     let tunnel = Some(TunneledPort {
         address: public.address,
         tag: 1,
     });
-    assert!(!Endpoint { tunnel, ..public }.is_reachable_from_outside_cluster(PORT, &snapshot));
+    assert!(!Endpoint { tunnel, ..public }.is_externally_reachable(PORT, &snapshot));
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn draining_instance_keeps_its_public_tcp_addresses() {
     let mut service = with_status(Status::Draining, instance("a", "1", "web", 1, &ports));
     let ports = service.ports.as_mut().unwrap();
     ports[1].kind = "udp".into();
-    ports[2].access = PortReachability::Tunnel;
+    ports[2].reachability = PortReachability::Tunnel;
     assert_eq!(
         public_tcp_addresses(&Arc::new(service)),
         [(80, "10.0.0.1:8080".parse().unwrap())]

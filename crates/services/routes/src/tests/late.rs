@@ -5,19 +5,19 @@ use catalog::Tags;
 use super::*;
 
 /// An instance on the host with its name.
-fn web(id: &str, status: Status) -> Service {
+fn web(id: &str, status: Status) -> InstanceRecord {
     with_status(
         status,
         in_mode("http", instance(id, id, "web", 1, &[(9000, 80)])),
     )
 }
 
-fn tagged(mut service: Service, tag: fn(&mut Tags)) -> Service {
+fn tagged(mut service: InstanceRecord, tag: fn(&mut Tags)) -> InstanceRecord {
     tag(&mut service.tags);
     service
 }
 
-fn late(id: &str) -> Service {
+fn late(id: &str) -> InstanceRecord {
     tagged(web(id, Status::Unhealthy), Tags::mark_as_late)
 }
 
@@ -35,10 +35,7 @@ fn late_instances_serve_only_without_a_healthy_instance_or_a_primary() {
             &["b"],
         ),
         (tagged(failed(), Tags::mark_as_backup_instance), &[]),
-        (
-            tagged(failed(), Tags::set_closes_connections_on_failure),
-            &[],
-        ),
+        (tagged(failed(), Tags::set_closes_on_failure), &[]),
     ] {
         let routes = routes([&late("a"), &other]);
         assert_eq!(
@@ -60,7 +57,7 @@ fn late_instance_gets_no_raw_connections_or_datagrams() {
 fn late_instance_of_a_project_accepts_calls_by_name() {
     let mut service = with_access(PortReachability::Tunnel, late("here"));
     service.ports.as_mut().unwrap()[0].service_port = 0;
-    service.tags.set_compose_service_names("web");
+    service.tags.set_compose_services("web");
     let routes = routes([&service]);
     let named = &routes.named["web"];
     assert!(named.has_accepting_endpoint((Protocol::Tcp, 80)));

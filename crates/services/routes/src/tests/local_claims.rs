@@ -16,65 +16,65 @@ use crate::{
     PortClaimantHealth::{Failed, Passed, Pending},
 };
 
-fn web() -> Service {
+fn web() -> InstanceRecord {
     instance("here", "web-1", "web", 5, &[(80, 8080)])
 }
 
 /// An instance of the same service on another host.
-fn sibling() -> Service {
+fn sibling() -> InstanceRecord {
     instance("yonder", "web-2", "web", 5, &[(80, 8080)])
 }
 
 /// The conflicting service. It is younger than [`web`], so it never wins the port by age.
-fn wiki() -> Service {
+fn wiki() -> InstanceRecord {
     instance("there", "wiki-1", "wiki", 9, &[(80, 8080)])
 }
 
-fn older(service: Service) -> Service {
-    Service {
+fn older(service: InstanceRecord) -> InstanceRecord {
+    InstanceRecord {
         created: seconds(1),
         ..service
     }
 }
 
-fn at_port(number: u16, mut service: Service) -> Service {
+fn at_port(number: u16, mut service: InstanceRecord) -> InstanceRecord {
     for port in service.ports.iter_mut().flatten() {
         port.service_port = number;
     }
     service
 }
 
-fn ended(service: Service) -> Service {
+fn ended(service: InstanceRecord) -> InstanceRecord {
     with_status(Status::Tombstone, service)
 }
 
-fn failing(service: Service) -> Service {
+fn failing(service: InstanceRecord) -> InstanceRecord {
     with_status(Status::Unhealthy, service)
 }
 
-fn claim(service: &Service) -> ServicePortClaim {
+fn claim(service: &InstanceRecord) -> ServicePortClaim {
     LocalPortClaims::service_port_claims_of(service)
         .next()
         .unwrap()
         .0
 }
 
-fn contender(service: &Service, check: PortClaimantHealth) -> LocalPortClaimant<'_> {
+fn contender(service: &InstanceRecord, check: PortClaimantHealth) -> LocalPortClaimant<'_> {
     LocalPortClaimant {
-        service,
+        record: service,
         workload: RenameStableWorkload::Named(&[]),
         created: service.created,
         announced: None,
-        check,
+        health: check,
         is_found_at_start: false,
     }
 }
 
 /// The change that a received record causes.
-fn change(previous: Status, record: Service) -> CatalogInstanceChange {
+fn change(previous: Status, record: InstanceRecord) -> CatalogInstanceChange {
     CatalogInstanceChange {
         time: record.updated,
-        service: Arc::new(record),
+        record: Arc::new(record),
         previous,
         address_changes: Vec::new(),
         derived: false,
@@ -104,7 +104,7 @@ impl Agent {
     }
 
     /// Returns an agent whose [`web`] waits for this holder.
-    fn behind(holder: &Service) -> Self {
+    fn behind(holder: &InstanceRecord) -> Self {
         let mut agent = Self::new();
         assert_eq!(agent.decide(Passed, &[holder]), Waiting);
         agent
@@ -124,23 +124,27 @@ impl Agent {
     }
 
     /// Decides the claim of [`web`], given the live records.
-    fn decide(&mut self, check: PortClaimantHealth, records: &[&Service]) -> LocalPortClaimState {
+    fn decide(
+        &mut self,
+        check: PortClaimantHealth,
+        records: &[&InstanceRecord],
+    ) -> LocalPortClaimState {
         self.decide_for(contender(&web(), check), records)
     }
 
     fn decide_for(
         &mut self,
         own: LocalPortClaimant<'_>,
-        records: &[&Service],
+        records: &[&InstanceRecord],
     ) -> LocalPortClaimState {
-        let (claim, now) = (claim(own.service), self.now());
+        let (claim, now) = (claim(own.record), self.now());
         self.local_claims
-            .decide_hold_or_wait_for_port(&claim, &[own], records, |_| true, now);
+            .decide_claim(&claim, &[own], records, |_| true, now);
         self.local_claims.local_port_claim_state(&claim).unwrap()
     }
 
     /// Observes a record of a contested port. Returns the claims to decide again.
-    fn see(&mut self, previous: Status, record: Service) -> Vec<ServicePortClaim> {
+    fn see(&mut self, previous: Status, record: InstanceRecord) -> Vec<ServicePortClaim> {
         self.observe(&change(previous, record), true)
     }
 
@@ -149,19 +153,19 @@ impl Agent {
         change: &CatalogInstanceChange,
         has_rival: bool,
     ) -> Vec<ServicePortClaim> {
-        let now = WallAndMonotonicTime {
+        let now = Moment {
             wall: seconds(1_000 + i128::from(self.second)),
             monotonic: self.now(),
         };
-        let is_own = change.service.hostname == "here";
+        let is_own = change.record.hostname == "here";
         self.local_claims
-            .port_claims_affected_by_change(change, is_own, |_| has_rival, now)
+            .claims_affected_by(change, is_own, |_| has_rival, now)
     }
 
-    fn sweep(&mut self, in_use: &[Service]) {
+    fn sweep(&mut self, in_use: &[InstanceRecord]) {
         let now = self.now();
         self.local_claims
-            .prune_unused_claims_and_reservations(|| in_use.iter().map(claim).collect(), now);
+            .prune_unused(|| in_use.iter().map(claim).collect(), now);
     }
 
     /// Returns the second at which the next wait ends.

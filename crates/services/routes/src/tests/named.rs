@@ -9,19 +9,19 @@ use super::*;
 
 const PORT: PortKey = (Protocol::Tcp, 5432);
 
-fn member(host: &str, name: &str) -> Service {
+fn member(host: &str, name: &str) -> InstanceRecord {
     let mut service = with_access(
         PortReachability::Tunnel,
         instance(host, name, name, 1, &[(0, PORT.1)]),
     );
-    service.tags.set_compose_service_names("db");
+    service.tags.set_compose_services("db");
     service
 }
 
 /// Routes of the host `here`, which has a tunnel to `there`.
-fn routes_here(services: &[Service]) -> Routes {
+fn routes_here(services: &[InstanceRecord]) -> Routes {
     let mut state = state("here", services);
-    state.set_member_tunnel_endpoint(
+    state.set_tunnel_endpoint(
         "there",
         Some(TunnelHost {
             address: ([10, 0, 0, 2], 7946).into(),
@@ -66,7 +66,7 @@ fn instances_with_different_modes_are_all_served_in_mode_tcp() {
 
 #[test]
 fn locality_applies() {
-    let near = ["here", "there"].map(|host| Service {
+    let near = ["here", "there"].map(|host| InstanceRecord {
         locality: Some(LocalityPolicy::Host),
         ..member(host, "shop/db")
     });
@@ -79,7 +79,7 @@ fn availability_needs_a_healthy_instance_that_this_host_reaches() {
     for (record, expected) in [
         (database(), Some(ServiceAvailability::Routed)),
         (
-            Service {
+            InstanceRecord {
                 ports: Some(Vec::new()),
                 ..database()
             },
@@ -120,7 +120,7 @@ fn second_database_gets_no_clients_unless_its_owner_insists() {
     let mut accepted = second.clone();
     first.tags.mark_as_storing_data();
     second.tags.mark_as_storing_data();
-    accepted.tags.set_allows_separate_data_copies();
+    accepted.tags.allow_data_copies();
     assert_eq!(
         hosts(&routes_here(&[first.clone(), accepted]), "shop/db"),
         ["here", "there"]
@@ -166,7 +166,7 @@ fn recorded_home_outranks_age_and_holds_without_an_instance() {
         address: ([10, 0, 0, 2], 7946).into(),
         is_private: false,
     };
-    state.set_member_tunnel_endpoint("there", Some(there));
+    state.set_tunnel_endpoint("there", Some(there));
     let mut router = Router::default();
     let before = derive(&mut router, &state, &with_home("here"));
     assert_eq!(hosts(&before, "shop/db"), ["here"]);
@@ -178,11 +178,9 @@ fn recorded_home_outranks_age_and_holds_without_an_instance() {
     assert!(before.homes.is_disjoint(&moved.homes));
     let route = moved.named["shop/db"].route(PORT).unwrap();
     assert!(
-        moved.homes.contains(
-            &route
-                .home_hash_if_endpoint_on_home(&route.endpoints[0])
-                .unwrap()
-        )
+        moved
+            .homes
+            .contains(&route.home_hash_for(&route.endpoints[0]).unwrap())
     );
     let problem = moved.excluded[0].to_problem();
     assert_eq!(
@@ -236,19 +234,10 @@ fn fallback_gets_calls_while_no_instance_is_healthy() {
             &["here"],
         ),
         (refusing, &["here"]),
-        (
-            other(Status::Unhealthy, Tags::clear_routable_when_all_unhealthy),
-            &["here"],
-        ),
-        (
-            other(Status::Alive, Tags::clear_routable_when_all_unhealthy),
-            &["there"],
-        ),
+        (other(Status::Unhealthy, Tags::clear_last_resort), &["here"]),
+        (other(Status::Alive, Tags::clear_last_resort), &["there"]),
         (other(Status::Unhealthy, Tags::mark_as_backup_instance), &[]),
-        (
-            other(Status::Unhealthy, Tags::set_closes_connections_on_failure),
-            &[],
-        ),
+        (other(Status::Unhealthy, Tags::set_closes_on_failure), &[]),
     ] {
         let routes = routes_here(&[
             marked("here", Status::Unhealthy, Tags::mark_as_last_resort),

@@ -38,7 +38,7 @@ impl Cluster {
         self.state.set_locality(host, Some(locality));
     }
 
-    fn run(&mut self, services: impl IntoIterator<Item = Service>) {
+    fn run(&mut self, services: impl IntoIterator<Item = InstanceRecord>) {
         for service in services {
             announce(&mut self.state, service);
         }
@@ -84,15 +84,15 @@ fn assert_about(percent: u32, expected: u32) {
 }
 
 /// An instance that prefers its zone.
-fn web(host: &str) -> Service {
-    Service {
+fn web(host: &str) -> InstanceRecord {
+    InstanceRecord {
         locality: Some(LocalityPolicy::Zone),
         ..instance(host, "1", "web", 5, &[(80, 8080)])
     }
 }
 
-fn weighing(weight: u8, service: Service) -> Service {
-    Service {
+fn weighing(weight: u8, service: InstanceRecord) -> InstanceRecord {
+    InstanceRecord {
         weight: Some(weight),
         ..service
     }
@@ -176,7 +176,7 @@ fn oldest_instance_decides_the_preference() {
         (Some(LocalityPolicy::Host), &["a1"]),
         (None, &["a1", "a2", "b1"]),
     ] {
-        cluster.run([Service {
+        cluster.run([InstanceRecord {
             locality,
             created: seconds(1),
             ..web("b1")
@@ -198,7 +198,7 @@ fn requests_leave_a_host_that_moves_to_another_zone() {
 }
 
 /// Returns a cluster in which the only near instance, that of `a1`, has just returned.
-fn returning(adapt: fn(Service) -> Service) -> Cluster {
+fn returning(adapt: fn(InstanceRecord) -> InstanceRecord) -> Cluster {
     let mut cluster = Cluster::of(&["a1", "c1", "d1"]);
     cluster.run(["c1", "d1"].map(web).map(adapt));
     cluster.routes_at(0);
@@ -294,7 +294,7 @@ fn overflow_of_less_than_a_thousandth_stays_near() {
         ("c1", 151),
     ];
     for (id, (host, weight)) in weights.into_iter().enumerate() {
-        cluster.run([Service {
+        cluster.run([InstanceRecord {
             id: id.to_string(),
             ..weighing(weight, web(host))
         }]);

@@ -1,20 +1,20 @@
 //! Problems of the Compose projects of this host.
 
-use catalog::{LocalComposeContainerIssues, ServiceHostAssignment, UnmanagedComposeContainer};
+use catalog::{ComposeIssues, ServiceHostAssignment, UnmanagedContainer};
 use problem::{Problem, Severity};
 
 use super::*;
 
-fn database(name: &str, services: &str) -> Service {
+fn database(name: &str, services: &str) -> InstanceRecord {
     let mut service = instance("there", "a", name, 1, &[]);
-    service.tags.set_compose_service_names(services);
+    service.tags.set_compose_services(services);
     service.tags.mark_as_storing_data();
     service
 }
 
-fn problems(local: &LocalComposeContainerIssues, services: &[Service]) -> Vec<Problem> {
+fn problems(local: &ComposeIssues, services: &[InstanceRecord]) -> Vec<Problem> {
     let host = LocalHost {
-        projects: local.clone(),
+        compose_issues: local.clone(),
         ..LocalHost::default()
     };
     project_problems::local_project_problems(&host, &routes(services).named, &snapshot(services))
@@ -35,14 +35,14 @@ fn uncovered_container_is_a_failure_if_it_has_data() {
         (FormerPlacement, true, true, Some(failure)),
         (FormerPlacement, true, false, None),
     ] {
-        let container = UnmanagedComposeContainer {
+        let container = UnmanagedContainer {
             container: "shop-db-1".into(),
             has_data,
             placement_status: coverage,
         };
-        let local = LocalComposeContainerIssues {
+        let local = ComposeIssues {
             uncovered: [("shop/db".into(), container)].into(),
-            ..LocalComposeContainerIssues::default()
+            ..ComposeIssues::default()
         };
         let services = Vec::from_iter(is_elsewhere.then(|| database("shop/db", "db")));
         let problem = problems(&local, &services).pop();
@@ -68,15 +68,15 @@ fn called_service_without_a_record_names_its_departed_home() {
     Arc::make_mut(&mut host.homes)
         .record_decision("shop/db", Some("gone"), occasion)
         .unwrap();
-    let found = |host: &LocalHost, services: &[Service]| {
-        missing_services::stand_in_without_service_problems(
+    let found = |host: &LocalHost, services: &[InstanceRecord]| {
+        missing_services::missing_service_problems(
             host,
             &routes(services).named,
             &snapshot(services),
         )
     };
     assert_eq!(found(&host, &[]), [], "nothing calls it here");
-    host.projects.stand_ins.insert("shop/db".into());
+    host.compose_issues.stand_ins.insert("shop/db".into());
     assert_eq!(found(&host, &[]), [], "it has lost its key");
     host.tunnel_keys.push(catalog::TunnelKey([1; 32]));
     assert_eq!(
@@ -88,10 +88,10 @@ fn called_service_without_a_record_names_its_departed_home() {
 
 #[test]
 fn awaited_service_names_a_project_with_the_same_services() {
-    let local = LocalComposeContainerIssues {
+    let local = ComposeIssues {
         stand_ins: ["blog-main/db".into()].into(),
         pending: [("blog-main/db".into(), ["db".into(), "site".into()].into())].into(),
-        ..LocalComposeContainerIssues::default()
+        ..ComposeIssues::default()
     };
     let found = problems(&local, &[database("blog/db", "db,site")]);
     assert_eq!(
@@ -99,7 +99,7 @@ fn awaited_service_names_a_project_with_the_same_services() {
         "no host runs blog-main/db, but there runs blog/db"
     );
     assert!(found[0].remedy.contains("COMPOSE_PROJECT_NAME=blog "));
-    let own = Service {
+    let own = InstanceRecord {
         id: "b".into(),
         ..database("blog-main/db", "db,site")
     };
@@ -115,7 +115,7 @@ fn awaited_service_names_a_project_with_the_same_services() {
 
 #[test]
 fn service_is_missing_only_while_containers_wait_for_it() {
-    let mut local = LocalComposeContainerIssues::default();
+    let mut local = ComposeIssues::default();
     local.stand_ins.insert("shop/db".into());
     assert_eq!(problems(&local, &[]), []);
     local.blocking.insert("shop/db".into());

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Few distinct values, so that collisions of every kind are frequent.
-fn any_service() -> impl Strategy<Value = Service> {
+fn any_service() -> impl Strategy<Value = InstanceRecord> {
     let port = (
         prop::sample::select(vec!["tcp", "udp", "TCP", ""]),
         prop::sample::select(vec![0_u16, 80, 8080, 65535]),
@@ -23,7 +23,7 @@ fn any_service() -> impl Strategy<Value = Service> {
         port,
         service_port,
         ip: ip.into(),
-        access: PortReachability::Public,
+        reachability: PortReachability::Public,
         claim_state,
     });
     let status = prop::sample::select(vec![0_i64, 0, 0, 1, 2, 3, 4]).prop_map(Status::from_wire);
@@ -40,7 +40,7 @@ fn any_service() -> impl Strategy<Value = Service> {
         status,
     )
         .prop_map(
-            |(hostname, id, name, created, ports, updated, mode, status)| Service {
+            |(hostname, id, name, created, ports, updated, mode, status)| InstanceRecord {
                 id,
                 name,
                 image: "image:1".into(),
@@ -89,7 +89,7 @@ proptest! {
 
     #[test]
     fn health_does_not_change_port_ownership(services in prop::collection::vec(any_service(), 0..12)) {
-        let key = |record: Service| ((record.hostname.clone(), record.id.clone()), record);
+        let key = |record: InstanceRecord| ((record.hostname.clone(), record.id.clone()), record);
         let services: BTreeMap<_, _> = services.into_iter().map(key).collect();
         let mut healthy = services.clone();
         for service in healthy.values_mut().filter(|service| !service.is_tombstone()) {
@@ -131,13 +131,13 @@ proptest! {
                     port.service_port == *service_port
                         && port.protocol() == Some(protocol)
                         && port.port == endpoint.address.port()
-                        && Service::port_ip_address(port) == Some(endpoint.address.ip())
+                        && InstanceRecord::port_ip_address(port) == Some(endpoint.address.ip())
                 });
                 prop_assert!(offered, "{endpoint:?} is not among {service:?}");
             }
         }
         // Every alive instance is, for each service port it offers, either routed or excluded.
-        for service in snapshot.services().filter(|service| service.is_alive()) {
+        for service in snapshot.instances().filter(|service| service.is_alive()) {
             for port in service.port_list() {
                 let Some(protocol) = port.protocol().filter(|_| port.service_port != 0) else {
                     continue;

@@ -5,24 +5,24 @@ use catalog::{DepartedHost, DepartureKind, TunnelHost, TunnelKey};
 use super::*;
 
 /// An instance with the port 8000 at the address 172.18.0.`last`.
-fn replica(host: &str, id: &str, last: u8, status: Status) -> Service {
+fn replica(host: &str, id: &str, last: u8, status: Status) -> InstanceRecord {
     let service = with_access(
         PortReachability::Tunnel,
         instance(host, id, "shop/api", 1, &[(0, 8000)]),
     );
     let mut service = at_ip(&format!("172.18.0.{last}"), with_status(status, service));
-    service.tags.set_compose_service_names("api");
+    service.tags.set_compose_services("api");
     service
 }
 
 /// The catalog of the host `own`. Only `there` accepts tunnels.
-fn catalog(own: &str, services: &[Service]) -> CatalogState {
+fn catalog(own: &str, services: &[InstanceRecord]) -> CatalogState {
     let mut state = state(own, services);
     let there = TunnelHost {
         address: ([10, 0, 0, 2], 7946).into(),
         is_private: false,
     };
-    state.set_member_tunnel_endpoint("there", Some(there));
+    state.set_tunnel_endpoint("there", Some(there));
     state
 }
 
@@ -81,6 +81,6 @@ fn instance_of_a_dead_host_has_no_way_and_stays_while_the_host_is_listed() {
 
 #[test]
 fn service_keeps_the_ports_that_it_uses() {
-    assert_eq!(choose_prometheus_targets_port(&|port| port == 8000), 27777);
-    assert_eq!(choose_prometheus_targets_port(&|port| port == 27777), 27778);
+    assert_eq!(choose_targets_port(&|port| port == 8000), 27777);
+    assert_eq!(choose_targets_port(&|port| port == 27777), 27778);
 }

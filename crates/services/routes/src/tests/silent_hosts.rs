@@ -6,7 +6,7 @@ use catalog::{
 
 use super::*;
 
-fn on(host: &str, label: impl FnOnce(&mut Tags)) -> Service {
+fn on(host: &str, label: impl FnOnce(&mut Tags)) -> InstanceRecord {
     let mut service = in_mode("http", instance(host, host, "db", 1, &[(9000, 80)]));
     label(&mut service.tags);
     service
@@ -15,7 +15,7 @@ fn on(host: &str, label: impl FnOnce(&mut Tags)) -> Service {
 fn end_stage(state: &mut CatalogState) {
     let monotonic = state.next_expiry().unwrap();
     assert!(monotonic <= Instant::now() + SILENT_HOST_GRACE_PERIOD);
-    state.expire_records_and_tombstones(WallAndMonotonicTime { monotonic, ..now() });
+    state.expire_records(Moment { monotonic, ..now() });
 }
 
 struct Outage {
@@ -25,10 +25,10 @@ struct Outage {
 }
 
 impl Outage {
-    fn of(services: &[Service]) -> Self {
+    fn of(services: &[InstanceRecord]) -> Self {
         let (mut state, mut router) = (state("here", services), Router::default());
         let address = ([10, 0, 0, 1], 7946).into();
-        state.set_member_tunnel_endpoint(
+        state.set_tunnel_endpoint(
             "away",
             Some(TunnelHost {
                 address,
@@ -40,7 +40,7 @@ impl Outage {
             ..LocalHost::default()
         };
         let before = derive(&mut router, &state, &host);
-        state.start_silent_host_grace_period("away", address, now());
+        state.start_grace_period("away", address, now());
         state.mark_member_down("away", now());
         Self {
             state,
@@ -76,7 +76,7 @@ fn silent_instance_stays_only_where_no_other_serves_as_well() {
         (sticky(StickyMode::OwnCookie), "here", true),
         (sticky(StickyMode::Client), "here", true),
     ] {
-        let mut outage = Outage::of(&[on("away", Tags::set_closes_connections_on_failure), other]);
+        let mut outage = Outage::of(&[on("away", Tags::set_closes_on_failure), other]);
         let kept = Vec::from_iter(is_kept.then_some("away"));
         assert_eq!(outage.seen(), (vec![used], kept.clone(), true));
         end_stage(&mut outage.state);
@@ -92,13 +92,13 @@ fn silent_instance_stays_only_where_no_other_serves_as_well() {
 fn time_a_failed_check_and_a_promotion_end_the_wait() {
     let ends: [fn(&mut CatalogState); 4] = [
         end_stage,
-        |state| state.end_silent_host_grace_period("away"),
+        |state| state.end_grace_period("away"),
         |state| announce(state, with_status(Status::Unhealthy, on("away", |_| ()))),
         |state| announce(state, on("here", |_| ())),
     ];
     for end in ends {
         let mut outage = Outage::of(&[
-            on("away", Tags::set_closes_connections_on_failure),
+            on("away", Tags::set_closes_on_failure),
             on("here", Tags::mark_as_backup_instance),
         ]);
         end_stage(&mut outage.state);

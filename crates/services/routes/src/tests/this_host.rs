@@ -64,11 +64,7 @@ fn number_is_left_free_only_for_an_instance_that_serves_the_port_at_it() {
     ] {
         let routes = derive(&mut Router::default(), &state("here", [&service]), &host);
         let placement = routes.by_port[&80].placement;
-        assert_eq!(
-            placement.interception_mode_without_bpf(),
-            Some(expected),
-            "{service:?}"
-        );
+        assert_eq!(placement.mode_without_bpf(), Some(expected), "{service:?}");
     }
 }
 

@@ -1,8 +1,7 @@
 //! Routes to private ports, and between private hosts.
 
 use catalog::{
-    ContainerIpOwnershipEvidence, ContainerWithPrivatePorts, NetworkNamespace, TunnelHost,
-    TunnelKey,
+    AddressOwnership, ContainerWithPrivatePorts, NetworkNamespace, TunnelHost, TunnelKey,
 };
 
 use super::*;
@@ -11,10 +10,10 @@ const CONTAINER: &str = "172.17.0.2:80";
 const TUNNELED: &str = "172.17.0.2:80 via 10.0.0.2:7946";
 
 /// An instance at [`CONTAINER`], with the service port 9500.
-fn container(host: &str, name: &str, access: PortReachability) -> Service {
+fn container(host: &str, name: &str, access: PortReachability) -> InstanceRecord {
     let mut service = instance(host, name, name, 1, &[(9500, 80)]);
     for port in service.ports.iter_mut().flatten() {
-        (port.ip, port.access) = ("172.17.0.2".into(), access);
+        (port.ip, port.reachability) = ("172.17.0.2".into(), access);
     }
     service
 }
@@ -66,7 +65,7 @@ fn tunnel_use_follows_access_keys_and_privacy() {
             router = Router::default();
             (access, state("here", &[container("there", "web", access)]))
         });
-        state.set_member_tunnel_endpoint("there", other);
+        state.set_tunnel_endpoint("there", other);
         let routes = derive(&mut router, state, &own);
         let (routed, excluded) = match expected.clone() {
             Ok(destination) => (vec![destination], vec![]),
@@ -76,10 +75,7 @@ fn tunnel_use_follows_access_keys_and_privacy() {
         assert_eq!(destinations(&routes), routed, "{case}");
         assert_eq!(reasons(&routes), excluded);
         let builtin_ports = usize::from(expected == Ok(TUNNELED));
-        assert_eq!(
-            routes.subset_served_by_builtin_proxy().by_port.len(),
-            builtin_ports
-        );
+        assert_eq!(routes.builtin_subset().by_port.len(), builtin_ports);
     }
 }
 
@@ -88,8 +84,8 @@ fn same_address_on_three_hosts_gives_three_endpoints() {
     let services =
         ["here", "there", "yonder"].map(|host| container(host, "web", PortReachability::Tunnel));
     let mut state = state("here", &services);
-    state.set_member_tunnel_endpoint("there", peer(2, false));
-    state.set_member_tunnel_endpoint("yonder", peer(3, false));
+    state.set_tunnel_endpoint("there", peer(2, false));
+    state.set_tunnel_endpoint("yonder", peer(3, false));
     let routes = derive(&mut Router::default(), &state, &host(true, false));
     assert_eq!(
         destinations(&routes),
@@ -100,14 +96,14 @@ fn same_address_on_three_hosts_gives_three_endpoints() {
 }
 
 /// An instance that is published only at 127.0.0.1, on a host with a key.
-fn on_loopback(host: &str) -> Service {
+fn on_loopback(host: &str) -> InstanceRecord {
     let mut service = at_ip(
         "127.0.0.1",
         container(host, "web", PortReachability::Public),
     );
     let ports = service.ports.as_mut().unwrap();
     ports.push(Port {
-        access: PortReachability::Tunnel,
+        reachability: PortReachability::Tunnel,
         ..ports[0].clone()
     });
     service
@@ -116,7 +112,7 @@ fn on_loopback(host: &str) -> Service {
 #[test]
 fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
     use catalog::{LocalityPolicy, StickyMode};
-    let own = |change: fn(&mut Service)| {
+    let own = |change: fn(&mut InstanceRecord)| {
         let mut own = on_loopback("here");
         change(&mut own);
         own
@@ -160,7 +156,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
         (unpublished("here"), &there, both, 0),
     ] {
         let mut state = state("here", [&own, other]);
-        state.set_member_tunnel_endpoint("there", peer(2, false));
+        state.set_tunnel_endpoint("there", peer(2, false));
         let routes = derive(&mut Router::default(), &state, &host(true, false));
         let route = &routes.by_port[&9500];
         let hosts = Vec::from_iter(route.endpoints.iter().map(|endpoint| &*endpoint.hostname));
@@ -172,7 +168,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
 fn tunnel_tag_identifies_host_service_and_port() {
     let web = container("there", "web", PortReachability::Tunnel);
     let mut sender = state("here", [&web]);
-    sender.set_member_tunnel_endpoint("there", peer(2, false));
+    sender.set_tunnel_endpoint("there", peer(2, false));
     let routes = derive(&mut Router::default(), &sender, &host(true, false));
     let tag = routes.by_port[&9500].endpoints[0].tunnel.unwrap().tag;
     let web_in = |status| with_status(status, web.clone());
@@ -203,7 +199,7 @@ fn private_port_of_this_host_has_the_residence_of_its_own_container() {
         "here",
         &[container("here", "web", PortReachability::Tunnel)],
     );
-    let known = |process| ContainerIpOwnershipEvidence::Known {
+    let known = |process| AddressOwnership::Known {
         port: None,
         process: Some(process),
     };
@@ -212,32 +208,25 @@ fn private_port_of_this_host_has_the_residence_of_its_own_container() {
     for (id, ip, process, expected) in [
         ("web", "172.17.0.2", 1, known(1)),
         ("web", "172.17.0.2", 2, known(2)),
-        (
-            "web",
-            "172.17.0.3",
-            3,
-            ContainerIpOwnershipEvidence::Unknown,
-        ),
+        ("web", "172.17.0.3", 3, AddressOwnership::Unknown),
         ("web", "172.17.0.2", 4, known(4)),
-        (
-            "admin",
-            "172.17.0.2",
-            5,
-            ContainerIpOwnershipEvidence::Unknown,
-        ),
+        ("admin", "172.17.0.2", 5, AddressOwnership::Unknown),
     ] {
         let container = ContainerWithPrivatePorts {
             ip: ip.parse().unwrap(),
-            residence: known(process),
+            address_ownership: known(process),
             namespace: None,
         };
         let mut own = host(true, false);
         own.containers.insert(id.to_owned(), container);
         let routes = derive(&mut router, &state, &own);
-        assert_eq!(routes.by_port[&9500].endpoints[0].residence, Some(expected));
+        assert_eq!(
+            routes.by_port[&9500].endpoints[0].address_ownership,
+            Some(expected)
+        );
         let targets = routes.tunnels.targets.values();
         assert_eq!(
-            Vec::from_iter(targets.map(|target| target.residence)),
+            Vec::from_iter(targets.map(|target| target.address_ownership)),
             [Some(expected)]
         );
     }
@@ -255,7 +244,7 @@ fn public_ports_expect_tunnels_only_from_private_hosts() {
     );
     let mut router = Router::default();
     for is_private in [false, true, false] {
-        state.set_member_tunnel_endpoint("there", peer(2, is_private));
+        state.set_tunnel_endpoint("there", peer(2, is_private));
         let tunnels = derive(&mut router, &state, &host(true, false)).tunnels;
         assert_eq!(
             (tunnels.targets.len(), tunnels.is_expected),
@@ -272,7 +261,7 @@ fn public_ports_expect_tunnels_only_from_private_hosts() {
 fn destination_tells_the_instance_from_its_tunnel() {
     let services = ["here", "there"].map(|host| container(host, "web", PortReachability::Tunnel));
     let mut state = state("here", &services);
-    state.set_member_tunnel_endpoint("there", peer(2, false));
+    state.set_tunnel_endpoint("there", peer(2, false));
     let routes = derive(&mut Router::default(), &state, &host(true, false));
     let [near, far] = [0, 1].map(|at| routes.by_port[&9500].endpoints[at].destination());
     assert_eq!(
@@ -299,7 +288,7 @@ fn proxy_without_tunnels_refuses_tcp_and_answers_http_itself() {
         over_udp(remote("dns", 3)),
     ];
     let mut state = state("here", &services);
-    state.set_member_tunnel_endpoint("there", peer(2, false));
+    state.set_tunnel_endpoint("there", peer(2, false));
     let routes = derive(&mut Router::default(), &state, &host(true, false));
     assert_eq!(
         (routes.tcp_routes_with_endpoints().count(), routes.udp.len()),
@@ -320,7 +309,7 @@ fn proxy_gets_the_keys_and_the_namespaces_of_containers() {
     };
     let rootless = ContainerWithPrivatePorts {
         ip,
-        residence: ContainerIpOwnershipEvidence::Unknown,
+        address_ownership: AddressOwnership::Unknown,
         namespace: Some(namespace),
     };
     let mut own = host(true, false);
@@ -353,7 +342,7 @@ fn several_changes_of_this_host_between_two_snapshots_all_apply() {
         "here",
         &[container("there", "web", PortReachability::Public)],
     );
-    state.set_member_tunnel_endpoint("there", peer(2, false));
+    state.set_tunnel_endpoint("there", peer(2, false));
     let mut router = Router::default();
     let routes = derive(&mut router, &state, &host(false, false));
     assert_eq!(destinations(&routes), [CONTAINER]);
@@ -368,8 +357,8 @@ fn only_instances_of_the_owner_make_a_port_private() {
         (PortReachability::Public, PortReachability::Tunnel, false),
         (PortReachability::Tunnel, PortReachability::Public, true),
     ] {
-        let rival = container("here", "wiki", rival)
-            .with_service_port_ownership(ServicePortOwnership::Waiting);
+        let rival =
+            container("here", "wiki", rival).with_claim_state(ServicePortOwnership::Waiting);
         let routes = routes([&container("here", "web", owner), &rival]);
         assert_eq!(routes.by_port[&9500].is_private, is_private);
     }

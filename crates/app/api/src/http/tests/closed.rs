@@ -14,7 +14,7 @@ fn host(token: Option<&str>, is_closed: bool) -> (Arc<RequestHandler>, Agent) {
     let tokens_rx =
         token.map(|token| watch::channel(Arc::new(ApiTokens::from_single_token(token).unwrap())).1);
     let access = AccessPolicy::new(tokens_rx, false, vec!["web-01".to_owned()]);
-    api.access = Arc::new(access.with_token_required_for_public_ips(is_closed));
+    api.access = Arc::new(access.with_public_token_required(is_closed));
     let handler = RequestHandler::new(api, WATCHERS, CancellationToken::new());
     (Arc::new(handler), agent)
 }

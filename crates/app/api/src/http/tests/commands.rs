@@ -97,7 +97,7 @@ async fn undrain_returns_the_new_status() {
 #[tokio::test]
 async fn missing_instance_is_reported_with_its_host() {
     let snapshot = recorded_state("api-state.json");
-    let mut records = snapshot.hosts["web-02"].services();
+    let mut records = snapshot.hosts["web-02"].instances();
     let elsewhere = &*records.find(|record| record.is_alive()).unwrap().id;
     for (id, message) in [(elsewhere, "it is on web-02"), ("no", "nor on any other")] {
         let path = format!("/api/v2/instances/{id}/drain");

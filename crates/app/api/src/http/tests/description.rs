@@ -52,7 +52,7 @@ paths! {
     ApiEndpoint::Command(ApiCommand::RecordDeploy(_)) => "/api/v2/deploys/{name}",
     ApiEndpoint::Command(ApiCommand::RecordDeployEvent(_)) => "/api/v2/deploys/{name}/events",
     ApiEndpoint::V2(V2Endpoint::DeployStatus(_)) => "/api/v2/deploys/{name}/status",
-    ApiEndpoint::V2(V2Endpoint::Engine) => "/api/v2/engine",
+    ApiEndpoint::V2(V2Endpoint::Daemon) => "/api/v2/engine",
     ApiEndpoint::V2(V2Endpoint::Homes) => "/api/v2/homes",
     ApiEndpoint::Command(ApiCommand::AcquireDeployLock(_)) => "/api/v2/turns/{service}/take",
     ApiEndpoint::Command(ApiCommand::ReleaseDeployLock(_)) => "/api/v2/turns/{service}/end",

@@ -17,10 +17,10 @@ fn catalog(own: usize, other: Status) -> Snapshot {
         port: 8080,
         service_port: 80,
         ip: "192.0.2.1".to_owned(),
-        access: catalog::PortReachability::Public,
+        reachability: catalog::PortReachability::Public,
         claim_state: catalog::ServicePortOwnership::Holding,
     };
-    merged(Vec::from_iter(records.map(|record| Service {
+    merged(Vec::from_iter(records.map(|record| InstanceRecord {
         ports: Some(vec![port.clone()]),
         ..record
     })))

@@ -22,9 +22,9 @@ pub(super) fn member(name: &str, last: u8, state: NodeState, meta: &str) -> Memb
     }
 }
 
-pub(super) fn at(second: u64) -> WallAndMonotonicTime {
+pub(super) fn at(second: u64) -> Moment {
     let wall: Timestamp = "2026-02-03T09:15:00Z".parse().unwrap();
-    WallAndMonotonicTime {
+    Moment {
         wall: wall.plus(Duration::from_secs(second)),
         monotonic: Instant::now(),
     }
@@ -238,11 +238,11 @@ async fn host_states_follow_from_gossip_and_records() {
 #[tokio::test]
 async fn dead_host_and_its_instances_outlast_their_records() {
     let mut state = cluster();
-    let hours_later = WallAndMonotonicTime {
+    let hours_later = Moment {
         monotonic: Instant::now() + catalog::TOMBSTONE_LIFESPAN,
         ..at(4)
     };
-    state.expire_records_and_tombstones(hours_later);
+    state.expire_records(hours_later);
     assert!(
         state
             .snapshot()

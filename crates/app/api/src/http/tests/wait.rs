@@ -5,7 +5,7 @@ use cluster_state::route_ack::{HostRouteAck, RouteAckResult};
 use super::*;
 
 /// Starts a wait request in a task that returns the response body.
-fn wait(instances: &[Service], query: &str) -> (Agent, JoinHandle<Value>) {
+fn wait(instances: &[InstanceRecord], query: &str) -> (Agent, JoinHandle<Value>) {
     let (handler, agent) = handler(merged(instances.to_vec()));
     let path = format!("/api/v2/wait/{query}");
     let document = tokio::spawn(async move { handler.document(&path).await });
@@ -19,7 +19,7 @@ fn confirmed() -> RouteAckResult {
     applied
 }
 
-fn alive(host: &str, id: &str) -> Service {
+fn alive(host: &str, id: &str) -> InstanceRecord {
     instance(host, id, Status::Alive, 1)
 }
 

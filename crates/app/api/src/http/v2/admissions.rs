@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use catalog::{Fingerprint, Timestamp};
 use history::{AdmissionChange, Event, EventKind};
 
-use keys::roster::{self, ActorAndTime};
+use keys::roster::{self, AuditStamp};
 
 use crate::{
     http::Api,
@@ -18,7 +18,7 @@ use crate::{
 
 /// Returns a response for `/api/v2/admissions` that lists no invitations, guests or expulsions. If
 /// this host does not have its cluster's keys, the field `exclusion` says why.
-pub(super) fn admissions_with_only_exclusion_reason(api: &Api) -> ClusterAccessRecords {
+pub(super) fn exclusion_only_response(api: &Api) -> ClusterAccessRecords {
     let exclusion = match api.agent_command_channels() {
         Ok(member) => {
             let keys = member.keys.as_ref();
@@ -32,13 +32,13 @@ pub(super) fn admissions_with_only_exclusion_reason(api: &Api) -> ClusterAccessR
     }
 }
 
-pub(super) fn list_invites_guests_and_expulsions(api: &Api) -> ClusterAccessRecords {
+pub(super) fn list_admissions(api: &Api) -> ClusterAccessRecords {
     let Some(keys) = api
         .agent_command_channels()
         .ok()
         .and_then(|member| member.keys.as_ref())
     else {
-        return admissions_with_only_exclusion_reason(api);
+        return exclusion_only_response(api);
     };
     let trust = keys.trust_state();
     let expulsions = trust.roster.expulsions.values().map(|expulsion| Expulsion {
@@ -60,7 +60,7 @@ pub(super) fn list_invites_guests_and_expulsions(api: &Api) -> ClusterAccessReco
             .collect(),
         expulsions: expulsions.collect(),
         guests: trust.roster.guests.iter().map(to_api_guest).collect(),
-        ..admissions_with_only_exclusion_reason(api)
+        ..exclusion_only_response(api)
     };
     admissions
         .invitations
@@ -96,7 +96,7 @@ pub(in crate::http) fn to_api_invitation(invitation: &roster::Invitation) -> Inv
         roster::InvitationState::Expired => InvitationState::Expired,
         roster::InvitationState::Cancelled => InvitationState::Cancelled,
     };
-    let admitted = |act: &ActorAndTime| AdmittedHost {
+    let admitted = |act: &AuditStamp| AdmittedHost {
         name: act.host.clone(),
         fingerprint: act.fingerprint.to_string(),
         at: act.at,
@@ -128,7 +128,7 @@ pub(super) fn admission_history_events(
         events.push(Event {
             at,
             host,
-            incident,
+            kind: incident,
             delay_us,
         });
     };

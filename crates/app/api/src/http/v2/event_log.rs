@@ -34,7 +34,7 @@ use crate::{
 /// behind.
 pub const RETAINED_CHANGES_MAX: usize = 4096;
 /// Maximum number of changes that a client takes from the journal at a time.
-const CHANGES_PER_CLIENT_READ_MAX: usize = 16;
+const CHANGES_PER_READ_MAX: usize = 16;
 /// How long the event log sleeps after it has woken a group of clients, for each client in that
 /// group.
 ///
@@ -117,10 +117,7 @@ impl EventLog {
     }
 
     /// Records changes and wakes clients until the catalog writer drops its journal.
-    pub async fn record_changes_and_wake_clients(
-        self: Arc<Self>,
-        changes: Cursor<CatalogInstanceChange>,
-    ) {
+    pub async fn follow_journal(self: Arc<Self>, changes: Cursor<CatalogInstanceChange>) {
         tokio::select! {
             () = self.record_changes(changes) => {}
             () = self.wake_clients() => {}
@@ -167,8 +164,7 @@ impl EventLog {
             "hello",
             &hello(self.format_change_id(lasts[CHANGES_TOPIC_INDEX])),
         );
-        let reset =
-            (resume.is_some() && resumed.is_none()).then(|| self.encode_missed_changes_event(from));
+        let reset = (resume.is_some() && resumed.is_none()).then(|| self.encode_reset_event(from));
         let cursors = topics.into_iter().map(|topic| {
             let cursor = match topic {
                 EventTopic::Changes => from,
@@ -245,7 +241,7 @@ impl EventLog {
 
     /// Encodes the `reset` event, which tells a client that it has missed changes and where the
     /// stream continues.
-    fn encode_missed_changes_event(&self, number: u64) -> String {
+    fn encode_reset_event(&self, number: u64) -> String {
         let last = self.format_change_id(number);
         self.encode_event(number, "reset", &encode(&MissedChangesEvent { last }))
     }
@@ -263,14 +259,14 @@ impl EventLog {
 
     fn append_change(&self, change: &CatalogInstanceChange, at: Timestamp) {
         let number = self.journals_tx.borrow()[CHANGES_TOPIC_INDEX].last_entry_number() + 1;
-        let latency = at.since(change.service.updated);
+        let latency = at.since(change.record.updated);
         let data = encode(&schema::InstanceChange {
             id: self.format_change_id(number),
             at: at.to_string(),
             latency_ms: (!change.derived).then(|| super::to_millis(latency)),
             derived: change.derived,
             previous: Some(change.previous.into()),
-            instance: (&*change.service).into(),
+            instance: (&*change.record).into(),
         });
         self.publish(
             EventTopic::Changes,
@@ -311,7 +307,7 @@ impl Subscriber {
         for (topic, cursor, _) in &mut self.cursors {
             let journal = &journals[*topic as usize];
             if let Some(events) = journal.entries_after(*cursor) {
-                let events = events.take(CHANGES_PER_CLIENT_READ_MAX);
+                let events = events.take(CHANGES_PER_READ_MAX);
                 *cursor += events.len() as u64;
                 self.pending.extend(events.cloned());
                 continue;
@@ -320,7 +316,7 @@ impl Subscriber {
             match topic {
                 EventTopic::Changes => self
                     .pending
-                    .push_back(self.log.encode_missed_changes_event(*cursor).into()),
+                    .push_back(self.log.encode_reset_event(*cursor).into()),
                 _ => self.pending.extend(journal.entries().cloned()),
             }
         }

@@ -64,7 +64,7 @@ impl RequestHandler {
         Ok(response::no_cache(response))
     }
 
-    pub(super) fn handle_catalog_changes_since(&self, head: &Parts) -> HandlerResult {
+    pub(super) fn handle_changes(&self, head: &Parts) -> HandlerResult {
         let query = QueryParameters::parse(head, &["since"])?;
         let expected = "the id of a change, such as 62fb1a04d8f2e-17";
         match query.get("since") {

@@ -33,29 +33,28 @@ impl RequestHandler {
             return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
         let (api, bodies) = (self.api.clone(), self.response_cache.latest());
-        let audience = api.access.audience_of(head);
+        let trust_level = api.access.audience_of(head);
         // A separate task keeps the permit until the work is done, even if the client disconnects.
         let explaining = sys::task::spawn(async move {
             let (_permit, sources) = (permit, (api.clone(), bodies.clone()));
-            let mut context =
-                run_blocking_work(move || build_explain_context(&sources.0, &sources.1, audience))
-                    .await;
+            let mut context = run_blocking_work(move || {
+                build_explain_context(&sources.0, &sources.1, trust_level)
+            })
+            .await;
             let snapshot = &bodies.snapshot;
-            let elsewhere = context
-                .remote_instances_matching_subject(&subject)
-                .into_iter();
+            let elsewhere = context.remote_instances(&subject).into_iter();
             let elsewhere = elsewhere
                 .filter_map(|other| snapshot.instance_by_host_and_id(&other.hostname, &other.id));
             let elsewhere = elsewhere.collect();
             context.failures = api
-                .fetch_check_failures(snapshot, elsewhere, audience)
+                .fetch_check_failures(snapshot, elsewhere, trust_level)
                 .await;
-            if let Some(engine) = api
-                .engine
+            if let Some(daemon) = api
+                .daemon
                 .as_ref()
                 .filter(|_| context.is_unknown_subject(&subject))
             {
-                context.containers = engine.list_containers().await;
+                context.containers = daemon.list_containers().await;
             }
             run_blocking_work(move || encode(&explain(&subject, &context))).await
         });
@@ -69,23 +68,23 @@ impl RequestHandler {
 fn build_explain_context(
     api: &Api,
     bodies: &SnapshotBodyCache,
-    audience: ClientTrustLevel,
+    trust_level: ClientTrustLevel,
 ) -> ExplainContext {
     let (snapshot, routes) = (&bodies.snapshot, api.views_rx.borrow().routes.clone());
     ExplainContext {
         overview: overview::build_overview(api, snapshot, bodies.catalog_totals()),
         instances: Vec::from_iter(
             snapshot
-                .services_including_departed()
+                .instances_with_departed()
                 .map(|record| Instance::from_record(snapshot, record)),
         ),
         hosts: api.hosts.current().list.hosts.clone(),
         homes: crate::http::homes::current_homes(api),
         routes: routes_response::to_api_routes(&routes),
-        local: api.local.to_response(audience),
+        local: api.local.to_response(trust_level),
         proxy: proxy_response::builtin_proxy_stats(&api.local.proxy_status()),
         static_ids: snapshot
-            .services_including_departed()
+            .instances_with_departed()
             .filter(|record| record.is_static())
             .map(|record| record.id.clone())
             .collect(),

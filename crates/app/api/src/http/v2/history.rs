@@ -41,25 +41,22 @@ pub(super) async fn handle_event_history(api: &Api, head: &Parts) -> HandlerResu
     let mut collected = api.history.collect(&snapshot, &history_query).await;
     let since = Timestamp::EPOCH.plus(Duration::from_secs(since));
     if let Some(own) = collected.reports.first_mut() {
-        let events = admissions::admission_history_events(
-            &admissions::list_invites_guests_and_expulsions(api),
-            since,
-        );
+        let events = admissions::admission_history_events(&admissions::list_admissions(api), since);
         own.events.extend(events.into_iter().map(Arc::new));
     }
     let mut hosts = Vec::from_iter(collected.reports.iter().map(|report| report.from.clone()));
     hosts.sort_unstable();
     let mut events = merge_host_histories(&collected.reports, service, EVENTS_PER_RESPONSE_MAX);
-    let audience = api.access.audience_of(head);
+    let trust_level = api.access.audience_of(head);
     for merged in &mut events {
         if let EventKind::Instance {
             reason: Some(evidence),
             verdict,
             ..
-        } = &mut merged.event.incident
+        } = &mut merged.event.kind
         {
             let verdict = verdict.take();
-            if audience == ClientTrustLevel::Anonymous {
+            if trust_level == ClientTrustLevel::Anonymous {
                 *evidence = verdict.unwrap_or_else(|| REDACTED_PLACEHOLDER.to_owned());
             }
         }

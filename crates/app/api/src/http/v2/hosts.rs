@@ -47,7 +47,7 @@ pub(super) struct HostListSnapshot {
 /// The attributes of a host whose change triggers a `hosts` event. Clients cannot derive them from
 /// the events about instances.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct HostAttributesThatTriggerEvents<'a> {
+pub(super) struct WatchedHostFields<'a> {
     name: &'a str,
     state: &'a HostState,
     address: Option<&'a str>,
@@ -61,28 +61,23 @@ pub(super) struct HostAttributesThatTriggerEvents<'a> {
 impl HostListSnapshot {
     /// Returns the attributes of each host that the `hosts` event tracks. A new event is sent only
     /// when they change.
-    pub(super) fn tracked_attributes(
-        &self,
-    ) -> impl Iterator<Item = HostAttributesThatTriggerEvents<'_>> {
-        self.list
-            .hosts
-            .iter()
-            .map(|host| HostAttributesThatTriggerEvents {
-                name: &host.name,
-                state: &host.state,
-                address: host.address.as_deref(),
-                // Track `last_heard` only for a dead host. For a suspect host, the value is
-                // recomputed each time and varies slightly, which would trigger needless events.
-                last_heard: host
-                    .last_heard
-                    .as_deref()
-                    .filter(|_| host.state == HostState::Dead),
-                version: Version {
-                    number: &host.agent_version,
-                    commit: &host.agent_commit,
-                },
-                fingerprint: &host.fingerprint,
-            })
+    pub(super) fn tracked_attributes(&self) -> impl Iterator<Item = WatchedHostFields<'_>> {
+        self.list.hosts.iter().map(|host| WatchedHostFields {
+            name: &host.name,
+            state: &host.state,
+            address: host.address.as_deref(),
+            // Track `last_heard` only for a dead host. For a suspect host, the value is
+            // recomputed each time and varies slightly, which would trigger needless events.
+            last_heard: host
+                .last_heard
+                .as_deref()
+                .filter(|_| host.state == HostState::Dead),
+            version: Version {
+                number: &host.agent_version,
+                commit: &host.agent_commit,
+            },
+            fingerprint: &host.fingerprint,
+        })
     }
 
     pub(super) fn counts(&self) -> HostCounts {
@@ -223,7 +218,7 @@ fn build_host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host 
             .instance_by_host_and_id(name, &instance.id)
             .is_none()
     });
-    let instances = records.into_iter().flat_map(HostRecords::services);
+    let instances = records.into_iter().flat_map(HostRecords::instances);
     let place = snapshot.localities.get(name);
     let if_set = |time: Timestamp| (time > Timestamp::EPOCH).then_some(time);
     let last_updated = records.and_then(|records| if_set(records.last_updated));
@@ -253,7 +248,7 @@ fn host_state_from_records(records: Option<&HostRecords>) -> HostState {
         Some(records) if records.live_records().next().is_some() => HostState::Alive,
         // The host counts as having left if it announced the removal of each of its instances
         // itself. If this agent had to infer a removal, the host counts as dead.
-        Some(records) if records.records_as_announced().count() == records.services().len() => {
+        Some(records) if records.records_as_announced().count() == records.instances().len() => {
             HostState::Left
         }
         _ => HostState::Dead,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use axum::http::{StatusCode, request::Parts};
-use catalog::{Protocol, Service};
+use catalog::{InstanceRecord, Protocol};
 use proxy::builtin::BuiltinProxyStatus;
 use routes::{Endpoint, RouteExclusion, Routes, RoutingView};
 
@@ -28,7 +28,7 @@ pub(super) async fn handle_instance_detail(
     let view = api.views_rx.borrow().clone();
     let dead = view.catalog.departed.get(hostname);
     let of_dead_host = || dead?.instances.iter().find(|instance| instance.id == id);
-    let Some(service) = view
+    let Some(record) = view
         .catalog
         .instance_by_host_and_id(hostname, id)
         .or_else(of_dead_host)
@@ -36,18 +36,18 @@ pub(super) async fn handle_instance_detail(
         let message = format!("there is no instance {id} on host {hostname}");
         return reject(StatusCode::NOT_FOUND, message);
     };
-    let audience = api.access.audience_of(head);
+    let trust_level = api.access.audience_of(head);
     let failures = api
-        .fetch_check_failures(&view.catalog, vec![service], audience)
+        .fetch_check_failures(&view.catalog, vec![record], trust_level)
         .await;
-    let check = api.local.health_check_of(id, audience);
+    let check = api.local.health_check_of(id, trust_level);
     let is_own = *hostname == *view.catalog.hostname;
-    let claims = service.port_list().iter();
+    let claims = record.port_list().iter();
     let claims =
         claims.filter(|port| port.service_port > 0 && port.protocol() == Some(Protocol::Tcp));
     let claims: BTreeSet<u16> = claims.map(|port| port.service_port).collect();
     let routes = claims.into_iter().map(|service_port| {
-        let (reason, explanation) = why_unrouted(service, service_port, &view.routes).unzip();
+        let (reason, explanation) = why_unrouted(record, service_port, &view.routes).unzip();
         InstanceRoute {
             service_port,
             routed: reason.is_none(),
@@ -57,34 +57,38 @@ pub(super) async fn handle_instance_detail(
     });
     Ok(uncached_json(encode(&InstanceDetail {
         version: view.catalog.changes,
-        instance: Instance::from_record(&view.catalog, service),
+        instance: Instance::from_record(&view.catalog, record),
         check: check.filter(|_| is_own),
         check_at_host: is_own,
         failure: failures.into_values().next(),
         routes: routes.collect(),
-        called_ports: ports_reached_by_proxy(service, &view, &api.local.proxy_status()),
+        called_ports: ports_reached_by_proxy(record, &view, &api.local.proxy_status()),
     })))
 }
 
 fn ports_reached_by_proxy(
-    service: &Service,
+    record: &InstanceRecord,
     view: &RoutingView,
     proxy: &BuiltinProxyStatus,
 ) -> BTreeSet<u16> {
     // Report no ports as reached if the instance is on another host or was removed. The proxy's
     // statistics are looked up by address, and on this host the instance's address may belong to a
     // different container.
-    if *service.hostname != *view.catalog.hostname || service.is_tombstone() {
+    if *record.hostname != *view.catalog.hostname || record.is_tombstone() {
         return BTreeSet::new();
     }
-    let ports = service.port_list().iter();
+    let ports = record.port_list().iter();
     let ports =
         ports.filter(|port| port.has_host_only_address() && port.protocol() == Some(Protocol::Tcp));
-    let addresses =
-        ports.filter_map(|port| Some(SocketAddr::new(Service::port_ip_address(port)?, port.port)));
+    let addresses = ports.filter_map(|port| {
+        Some(SocketAddr::new(
+            InstanceRecord::port_ip_address(port)?,
+            port.port,
+        ))
+    });
     let called = addresses.filter(|address| {
         proxy.has_instance_been_called(
-            &service.name,
+            &record.name,
             view.host.local_address_for(Protocol::Tcp, *address),
         )
     });
@@ -93,15 +97,19 @@ fn ports_reached_by_proxy(
 
 /// Returns why a port is not routed to an instance, as an identifier and as a sentence; `None` if
 /// it is routed.
-fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(UnroutedReason, String)> {
-    let is_instance = |hostname: &str, id: &str| hostname == service.hostname && id == service.id;
+fn why_unrouted(
+    record: &InstanceRecord,
+    port: u16,
+    routes: &Routes,
+) -> Option<(UnroutedReason, String)> {
+    let is_instance = |hostname: &str, id: &str| hostname == record.hostname && id == record.id;
     let is_endpoint = |endpoint: &Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
     let route = routes.by_port.get(&port);
     if route.is_some_and(|route| route.endpoints.iter().any(is_endpoint)) {
         return None;
     }
-    if !service.is_alive() {
-        let status = service.status;
+    if !record.is_alive() {
+        let status = record.status;
         let message = format!("only alive instances are routed, this one is {status}");
         return Some((UnroutedReason::NotAlive, message));
     }

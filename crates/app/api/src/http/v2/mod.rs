@@ -35,12 +35,12 @@ use axum::{
     response::Response,
 };
 use bytes::Bytes;
-use catalog::{Service, Status};
+use catalog::{InstanceRecord, Status};
 
 pub use self::{
     event_log::{EventLog, RETAINED_CHANGES_MAX},
     hosts::HostListCache,
-    poller::publish_host_status_and_traffic_events as poll_status,
+    poller::publish_polled_events as poll_status,
 };
 use super::{
     embedded::{EmbeddedFile, embed},
@@ -83,7 +83,7 @@ pub(super) enum V2Endpoint {
     /// Holds the project's name.
     DeployStatus(String),
     /// The identity of this host's Docker daemon.
-    Engine,
+    Daemon,
     /// Invitations, guests and expulsions.
     Admissions,
     /// Routes, and excluded instances with the reason.
@@ -132,7 +132,7 @@ pub(super) fn endpoint_for_path(
         ["homes"] => V2Endpoint::Homes,
         ["inventories", name] => V2Endpoint::Inventories(some(name)?),
         ["deploys", name, "status"] => V2Endpoint::DeployStatus(some(name)?),
-        ["engine"] => V2Endpoint::Engine,
+        ["engine"] => V2Endpoint::Daemon,
         ["admissions"] => V2Endpoint::Admissions,
         ["routes"] => V2Endpoint::Routes,
         ["local"] => V2Endpoint::Local,
@@ -169,22 +169,20 @@ impl RequestHandler {
             }
             V2Endpoint::Homes => homes::handle_list_homes(&self.api, head).await,
             V2Endpoint::Inventories(project) => Ok(uncached_json(encode(
-                &inventories::collect_project_data_inventories(&self.api, &project).await,
+                &inventories::collect_inventories(&self.api, &project).await,
             ))),
             V2Endpoint::DeployStatus(project) => Ok(uncached_json(encode(
                 &problems::deploy_status(&self.api, &project, head).await?,
             ))),
-            V2Endpoint::Engine => Ok(uncached_json(encode(
+            V2Endpoint::Daemon => Ok(uncached_json(encode(
                 &inventories::docker_identity(&self.api).await,
             ))),
             V2Endpoint::Admissions => {
                 // Unlike most v2 endpoints, this one ignores unknown query parameters, for backward
                 // compatibility.
                 let document = match head.uri.query() {
-                    Some("lists=false") => {
-                        admissions::admissions_with_only_exclusion_reason(&self.api)
-                    }
-                    _ => admissions::list_invites_guests_and_expulsions(&self.api),
+                    Some("lists=false") => admissions::exclusion_only_response(&self.api),
+                    _ => admissions::list_admissions(&self.api),
                 };
                 Ok(uncached_json(encode(&document)))
             }
@@ -197,8 +195,10 @@ impl RequestHandler {
                 if head.uri.query() == Some("probe=true") {
                     self.api.local.calls.sample_data_planes_now().await;
                 }
-                let audience = self.api.access.audience_of(head);
-                Ok(json(to_pretty_json(&self.api.local.to_response(audience))))
+                let trust_level = self.api.access.audience_of(head);
+                Ok(json(to_pretty_json(
+                    &self.api.local.to_response(trust_level),
+                )))
             }
             // No CORS header: the settings contain paths and addresses, which web pages of other
             // origins must not read.
@@ -218,7 +218,7 @@ impl RequestHandler {
                     &document,
                 ))))
             }
-            V2Endpoint::Changes => self.handle_catalog_changes_since(head),
+            V2Endpoint::Changes => self.handle_changes(head),
             V2Endpoint::History => history::handle_event_history(&self.api, head).await,
             V2Endpoint::Traffic => self.handle_traffic(head).await,
             V2Endpoint::Wait(subject) => wait::handle_wait(&self.api, subject, head).await,
@@ -268,8 +268,7 @@ impl RequestHandler {
     fn service_response(&self, name: &str, head: &Parts) -> HandlerResult {
         QueryParameters::parse(head, &[])?;
         let bodies = self.response_cache.latest();
-        let Some(content) = bodies.cached_service_response_body(ServiceBodyKind::Instances, name)
-        else {
+        let Some(content) = bodies.service_body(ServiceBodyKind::Instances, name) else {
             let message = format!("no instances of {name} found");
             return reject(StatusCode::NOT_FOUND, message);
         };
@@ -285,7 +284,7 @@ impl RequestHandler {
             return Ok(self.cached_response(CatalogBodyKind::Instances, head).await);
         }
         let bodies = self.response_cache.latest();
-        let is_wanted = |record: &&Arc<Service>| {
+        let is_wanted = |record: &&Arc<InstanceRecord>| {
             service.is_none_or(|service| record.name == service)
                 && host.is_none_or(|host| record.hostname == host)
                 && status.is_none_or(|status| record.status == status)
@@ -294,10 +293,7 @@ impl RequestHandler {
             head,
             &self.snapshot_etag(&bodies),
             || {
-                let services = bodies
-                    .snapshot
-                    .services_including_departed()
-                    .filter(is_wanted);
+                let services = bodies.snapshot.instances_with_departed().filter(is_wanted);
                 json(service_responses::encode_instances(
                     &bodies.snapshot,
                     None,

@@ -8,30 +8,30 @@ use std::time::Duration;
 
 use discovery::{
     SourceName,
-    docker::{ContainerAnnouncementDiagnosis, diagnose_containers},
+    docker::{ContainerDiagnosis, diagnose_containers},
 };
 use tokio::time::{Instant, timeout};
 
 use super::uncached_json;
 use crate::{
     http::{request_handler::RequestHandler, response::HandlerResult},
-    schema::{AgentHostContainer, ServiceOrContainerLookupResponse, encode},
+    schema::{AgentHostContainer, NameLookupResponse, encode},
 };
 
 /// Timeout for listing the Docker daemon's containers.
 const CONTAINER_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Shorter timeout for listing containers, used if the name already matches a service. Commands for
 /// a service should not be delayed by a hung Docker daemon.
-const KNOWN_NAME_CONTAINER_LIST_TIMEOUT: Duration = Duration::from_millis(500);
+const KNOWN_NAME_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl RequestHandler {
     pub(super) async fn look_up_name(&self, name: &str) -> HandlerResult {
         let catalog = self.api.views_rx.borrow().catalog.clone();
-        let of_service = catalog.services().filter(|record| record.name == name);
+        let of_service = catalog.instances().filter(|record| record.name == name);
         let instances = of_service.filter(|record| !record.is_tombstone()).count();
         let within = match instances {
             0 => CONTAINER_LIST_TIMEOUT,
-            _ => KNOWN_NAME_CONTAINER_LIST_TIMEOUT,
+            _ => KNOWN_NAME_TIMEOUT,
         };
         let listing = self.list_local_containers(within).await;
         let mut containers = listing.iter().flatten();
@@ -55,7 +55,7 @@ impl RequestHandler {
             status: Some(record.status.into()),
         });
         let listing_error = listing.err();
-        Ok(uncached_json(encode(&ServiceOrContainerLookupResponse {
+        Ok(uncached_json(encode(&NameLookupResponse {
             instances,
             container,
             removed,
@@ -67,7 +67,7 @@ impl RequestHandler {
     pub(in crate::http) async fn find_one_off_container(
         &self,
         id: &str,
-    ) -> Option<ContainerAnnouncementDiagnosis> {
+    ) -> Option<ContainerDiagnosis> {
         let mut containers = self
             .list_local_containers(CONTAINER_LIST_TIMEOUT)
             .await
@@ -80,13 +80,13 @@ impl RequestHandler {
     async fn list_local_containers(
         &self,
         within: Duration,
-    ) -> Result<Vec<ContainerAnnouncementDiagnosis>, String> {
+    ) -> Result<Vec<ContainerDiagnosis>, String> {
         let has_source = self
             .api
             .local
             .discovery_source_statuses()
             .contains_key(SourceName::Docker.as_str());
-        let Some(engine) = self.api.engine.as_ref().filter(|_| has_source) else {
+        let Some(daemon) = self.api.daemon.as_ref().filter(|_| has_source) else {
             return Ok(Vec::new());
         };
         let until = Instant::now() + within;
@@ -95,7 +95,7 @@ impl RequestHandler {
         let _permit = acquired.map_err(|_| "too many requests at once")?;
         let within = until.saturating_duration_since(Instant::now());
         let listing =
-            diagnose_containers(&engine.endpoint, &engine.naming, &engine.resolver, within);
+            diagnose_containers(&daemon.endpoint, &daemon.naming, &daemon.resolver, within);
         listing.await.map_err(|error| error.to_string())
     }
 }

@@ -23,7 +23,7 @@ const HOSTS_EVENT_DEBOUNCE: Duration = Duration::from_millis(20);
 /// Poll interval for the agent's status.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which the agent's status is published again even if it has not changed.
-const STATUS_EVENT_REPUBLISH_INTERVAL: Duration = Duration::from_secs(5);
+const STATUS_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest interval between two `traffic` events.
 const TRAFFIC_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// The interval between `traffic` events is at least this many times as long as it takes to collect
@@ -31,11 +31,11 @@ const TRAFFIC_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const TRAFFIC_INTERVAL_TO_FETCH_RATIO: u32 = 10;
 /// Limit on the average data rate of `traffic` events, in bytes per second. An event has about 300
 /// bytes per endpoint, so hosts with many endpoints send events less often.
-const TRAFFIC_EVENT_BYTES_PER_SECOND_MAX: f64 = 30_000.0;
+const TRAFFIC_BYTES_PER_SECOND_MAX: f64 = 30_000.0;
 
 /// Publishes the events about hosts, the agent's status and traffic, and the heartbeats. Never
 /// returns.
-pub async fn publish_host_status_and_traffic_events(api: Api) {
+pub async fn publish_polled_events(api: Api) {
     let api = &api;
     tokio::join!(
         publish_heartbeats(api),
@@ -97,10 +97,7 @@ async fn publish_status_events(api: &Api) {
             let data = encode(&AgentStatusEvent { now, status });
             let event = format!("event: agent\ndata: {data}\n\n");
             api.event_log.publish(EventTopic::Agent, event);
-            (published, repeat_at) = (
-                Some(current),
-                Instant::now() + STATUS_EVENT_REPUBLISH_INTERVAL,
-            );
+            (published, repeat_at) = (Some(current), Instant::now() + STATUS_REPEAT_INTERVAL);
         }
         sleep(STATUS_POLL_INTERVAL).await;
     }
@@ -131,8 +128,7 @@ async fn publish_traffic_events(api: &Api) {
         });
         let event = format!("event: traffic\ndata: {data}\n\n");
         api.event_log.publish(EventTopic::Traffic, event);
-        let transfer =
-            Duration::from_secs_f64(data.len() as f64 / TRAFFIC_EVENT_BYTES_PER_SECOND_MAX);
+        let transfer = Duration::from_secs_f64(data.len() as f64 / TRAFFIC_BYTES_PER_SECOND_MAX);
         let interval = transfer.max(took * TRAFFIC_INTERVAL_TO_FETCH_RATIO);
         sleep_until(began + interval.max(TRAFFIC_EVENT_INTERVAL_MIN)).await;
     }

@@ -50,7 +50,7 @@ impl RequestHandler {
                 let encoded = CachedEncodings::default();
                 let cached = CachedTrafficSummary {
                     summary,
-                    encoded,
+                    encodings: encoded,
                     expires_at: due,
                 };
                 latest.insert(Arc::new(cached)).clone()
@@ -59,7 +59,7 @@ impl RequestHandler {
         let accepts_gzip = response::accepts_gzip(head);
         let make = move || {
             cached
-                .encoded
+                .encodings
                 .get_or_encode(accepts_gzip, || encode(&cached.summary))
         };
         let content = sys::task::run_blocking_work(make).await;

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use api_types::selection::matches_id_prefix;
 use axum::http::request::Parts;
-use catalog::{Service, Snapshot};
+use catalog::{InstanceRecord, Snapshot};
 use cluster_state::{
     route_ack::RouteAckResult,
     writer::{ConfirmRoutingRequest, InstanceKey},
@@ -84,11 +84,11 @@ impl WaitCondition {
     }
 
     /// Returns the instances to which the condition applies, including those that are gone.
-    fn matching_instances<'a>(&self, snapshot: &'a Snapshot) -> Vec<&'a Arc<Service>> {
-        let is_version = |record: &&Arc<Service>| {
+    fn matching_instances<'a>(&self, snapshot: &'a Snapshot) -> Vec<&'a Arc<InstanceRecord>> {
+        let is_version = |record: &&Arc<InstanceRecord>| {
             (self.version.as_ref()).is_none_or(|version| record.image_version() == version)
         };
-        let all = || snapshot.services().filter(is_version);
+        let all = || snapshot.instances().filter(is_version);
         let named: Vec<_> = all().filter(|record| record.name == self.subject).collect();
         if !named.is_empty() {
             return named;
@@ -106,7 +106,7 @@ impl WaitCondition {
             // healthy instance may return to its route at any time. The other hosts use the same
             // rule when they confirm that an instance is gone. A late instance only counts while it
             // is routed.
-            let serves = |record: &&Arc<Service>| {
+            let serves = |record: &&Arc<InstanceRecord>| {
                 record.is_alive() || (record.is_late() && is_in_a_route(&view.routes, record))
             };
             if expected.iter().any(serves) {
@@ -142,19 +142,22 @@ impl WaitCondition {
 }
 
 /// Whether an instance is healthy and no route excludes it.
-pub(in crate::http) fn is_alive_and_routed(routes: &Routes, service: &Service) -> bool {
-    service.is_alive() && first_route_exclusion(routes, service).is_none()
+pub(in crate::http) fn is_alive_and_routed(routes: &Routes, record: &InstanceRecord) -> bool {
+    record.is_alive() && first_route_exclusion(routes, record).is_none()
 }
 
-fn is_in_a_route(routes: &Routes, service: &Service) -> bool {
-    let hash = routes::stable_instance_hash(&service.hostname, &service.id);
+fn is_in_a_route(routes: &Routes, record: &InstanceRecord) -> bool {
+    let hash = routes::stable_instance_hash(&record.hostname, &record.id);
     routes.routed_instance_hashes().contains(&hash)
 }
 
 /// Returns the first reason why an instance is left out of a route.
-fn first_route_exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'a RouteExclusion> {
+fn first_route_exclusion<'a>(
+    routes: &'a Routes,
+    record: &InstanceRecord,
+) -> Option<&'a RouteExclusion> {
     let mut excluded = routes.excluded.iter();
-    excluded.find(|other| other.id == service.id && other.hostname == service.hostname)
+    excluded.find(|other| other.id == record.id && other.hostname == record.hostname)
 }
 
 /// Returns the host name and ID of each backup instance that is on standby and gets no traffic.
@@ -177,16 +180,16 @@ pub(super) async fn handle_wait(api: &Api, subject: String, head: &Parts) -> Han
     let query = QueryParameters::parse(head, &["version", "count", "gone", "timeout"])?;
     let (condition, within) = WaitCondition::parse(subject, &query)?;
     let until = Instant::now() + within;
-    let applied = await_condition_confirmed_by_hosts(api, &condition, until).await;
+    let applied = await_confirmed(api, &condition, until).await;
     let view = api.views_rx.borrow().clone();
-    let audience = api.access.audience_of(head);
-    let document = encode_wait_response(api, &condition, &view, applied, audience).await;
+    let trust_level = api.access.audience_of(head);
+    let document = encode_wait_response(api, &condition, &view, applied, trust_level).await;
     Ok(uncached_json(document))
 }
 
 /// Waits until the condition is met and all hosts have responded, or until the deadline passes.
 /// Returns the hosts' confirmations; `None` if the condition was not met.
-async fn await_condition_confirmed_by_hosts(
+async fn await_confirmed(
     api: &Api,
     condition: &WaitCondition,
     until: Instant,
@@ -225,7 +228,7 @@ async fn encode_wait_response(
     condition: &WaitCondition,
     view: &RoutingView,
     applied: Option<RouteAckResult>,
-    audience: ClientTrustLevel,
+    trust_level: ClientTrustLevel,
 ) -> String {
     let mut instances = condition.matching_instances(&view.catalog);
     if !condition.is_gone {
@@ -247,7 +250,7 @@ async fn encode_wait_response(
         None => WaitOutcome::Missing,
     };
     let mut failures = api
-        .fetch_check_failures(&view.catalog, instances.clone(), audience)
+        .fetch_check_failures(&view.catalog, instances.clone(), trust_level)
         .await;
     let standby = standby_backup_instances(&view.routes);
     let waited = instances.iter().map(|service| {

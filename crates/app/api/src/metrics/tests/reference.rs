@@ -177,7 +177,7 @@ async fn full_scrape() -> String {
         difference: Some(DesiredStateMismatch::default()),
         ..ServiceStatus::default()
     };
-    metrics.render() + &deploys::render_deploy_drift_metrics(&[differing])
+    metrics.render() + &deploys::render_drift_metrics(&[differing])
 }
 
 /// Splits `name{label,label}` into the name and the labels.

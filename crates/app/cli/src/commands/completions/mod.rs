@@ -57,7 +57,7 @@ pub(super) fn print_script(
 /// Prints one completion candidate per line, with its description after a tab. Returns
 /// [`CommandExitCode::No`] to tell the shell script that it should complete a file name instead.
 /// `program` is the clap definition of the whole command line.
-pub(super) async fn print_completion_candidates(
+pub(super) async fn print_candidates(
     line: &PartialCommandLine,
     mut program: Command,
     output: &mut Output,
@@ -164,11 +164,7 @@ impl<'a> CompletionContext<'a> {
         }
         // Treat any failure as "no names": an error message would appear in the middle of the
         // command that the user is typing.
-        let names = tokio::time::timeout(
-            NAME_FETCH_TIMEOUT,
-            self.fetch_host_or_service_names(argument),
-        )
-        .await;
+        let names = tokio::time::timeout(NAME_FETCH_TIMEOUT, self.fetch_names(argument)).await;
         let names = names.ok().flatten().unwrap_or_default();
         // Offer only names without shell metacharacters. The names come from the network, and the
         // shell inserts them into the command without quotes.
@@ -182,7 +178,7 @@ impl<'a> CompletionContext<'a> {
     /// Fetches the host or service names that can complete `argument`. They come from the agent
     /// that the typed command line selects. Returns `None` if the typed command does not use an
     /// agent.
-    async fn fetch_host_or_service_names(&self, argument: &Arg) -> Option<BTreeSet<String>> {
+    async fn fetch_names(&self, argument: &Arg) -> Option<BTreeSet<String>> {
         find_flag(self.command, "--addr")?;
         let mut words = &self.connection[..];
         if self.open_flag.is_some() && argument.get_id() == "addr" {
@@ -257,8 +253,7 @@ mod tests {
         let words = line.split(' ').map(str::to_owned).collect();
         let mut output = Output::in_memory();
         let program = ClientCommand::augment_subcommands(Command::new("sidecar"));
-        let exit =
-            print_completion_candidates(&PartialCommandLine { words }, program, &mut output).await;
+        let exit = print_candidates(&PartialCommandLine { words }, program, &mut output).await;
         let text = output.buffered_text();
         let names = Vec::from_iter(text.lines().filter_map(|line| line.split('\t').next()));
         (exit.unwrap() == CommandExitCode::Ok).then(|| names.join(" "))

@@ -11,7 +11,7 @@ pub(super) mod report;
 use clap::Args;
 use compose::{
     compose_cli::ComposeFileSelection,
-    engine::{PlacementStore, image},
+    daemon::{PlacementStore, image},
     files::MountedFileUpdatePhase,
     image_check, notes,
     options::DeployOptions,
@@ -49,7 +49,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
         connection
             .report_deploy_event(&source.project.name, DeployEvent::Withdrawn)
             .await;
-        return remove_compose_override_file(&source, output).await;
+        return remove_override_file(&source, output).await;
     }
     let inputs = PlanInputs::gather(source, invocation, connection, STDERR_CONSOLE).await?;
     let ProjectSource {
@@ -61,7 +61,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
         ..
     } = &inputs.source;
     let mut plan = inputs.plan(invocation)?;
-    image_check::require_images_keep_data_paths(
+    image_check::require_same_data_paths(
         docker,
         &plan,
         |_| true,
@@ -71,10 +71,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
     .await?;
     let provide_image = async { image::ensure_stand_in_image(docker).await };
     let ((draft, meant), ()) =
-        tokio::try_join!(inputs.write_draft_override_file(&mut plan), provide_image)?;
-    let moved = inputs
-        .persist_plan_and_data_homes(&plan, draft, connection)
-        .await?;
+        tokio::try_join!(inputs.write_draft_override(&mut plan), provide_image)?;
+    let moved = inputs.persist_plan(&plan, draft, connection).await?;
     // Tell the agent to stop comparing this project with its last deploy: from now on, the user
     // starts and stops the containers with plain Compose.
     connection
@@ -83,10 +81,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
     // If `sidecar up` has sent files for the containers to mount, install them now. The labels in
     // the override file refer to these files, and plain Compose would not install them.
     if let Some(mut sent) = inputs.source.sent.clone() {
-        sent.update_mounted_files_for_phase(MountedFileUpdatePhase::Start, None)?;
+        sent.update_mounted_files(MountedFileUpdatePhase::Start, None)?;
     }
-    let is_passed =
-        unmanaged::user_passes_override_file(target, files, &plan.previous, plan.containers);
+    let is_passed = unmanaged::user_passes_override(target, files, &plan.previous, plan.containers);
     // Read the project as the user's next `docker compose up` would, to find out whether Compose
     // picks up the override file. If Compose fails, assume that it does not.
     let seen = compose
@@ -99,9 +96,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
         .ok();
     let seen = seen.as_ref().unwrap_or(project);
     let displacement = files.shadowed_override_warning(target);
-    let is_read = displacement.is_none() && unmanaged::compose_reads_override_file(seen, &meant);
+    let is_read = displacement.is_none() && unmanaged::compose_reads_override(seen, &meant);
     STDERR_CONSOLE.warn(displacement.clone());
-    STDERR_CONSOLE.warn(unmanaged::unplaced_profile_services_warning(&plan));
+    STDERR_CONSOLE.warn(unmanaged::unplaced_profile_warning(&plan));
     if compose.hashes_dependencies {
         plan_dependent_recreations(&mut plan, &meant);
     }
@@ -114,11 +111,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
     for change in &moved {
         output.write_lines(&home::home_change_lines(change, &inputs.cluster.instances))?;
     }
-    output.write_lines(&report::override_file_usage_instructions(
-        &plan,
-        &inputs.source,
-        is_read,
-    ))?;
+    output.write_lines(&report::usage_instructions(&plan, &inputs.source, is_read))?;
     let mut services = project.services.keys();
     if displacement.is_some()
         && !is_passed
@@ -129,7 +122,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
              above",
         ));
     }
-    let unplanned = unmanaged::stateful_services_started_by_mistake(&plan, seen);
+    let unplanned = unmanaged::stray_stateful_services(&plan, seen);
     if is_read || is_passed || unplanned.is_empty() {
         return Ok(CommandExitCode::Ok);
     }
@@ -153,7 +146,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
 
 /// Implements `--off`: removes the override file and the stored list of this host's services. Needs
 /// no agent, which may already be uninstalled.
-async fn remove_compose_override_file(
+async fn remove_override_file(
     source: &ProjectSource,
     output: &mut Output,
 ) -> Result<CommandExitCode, Error> {
@@ -182,6 +175,6 @@ async fn remove_compose_override_file(
                 .with_remedy("to run it on this host, copy its data first")]);
         }
     }
-    output.write_lines(&report::instructions_after_override_removal(source))?;
+    output.write_lines(&report::removal_instructions(source))?;
     Ok(CommandExitCode::Ok)
 }

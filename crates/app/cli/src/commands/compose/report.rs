@@ -16,7 +16,7 @@ pub(in crate::commands) fn placement_table(plan: &Plan<'_>) -> Table {
             plan.local.contains(name.as_str()),
             plan.placement.stand_ins.get(name),
         ) {
-            (true, _) if !plan.is_part_of_running_project(name) => "on demand",
+            (true, _) if !plan.is_in_running_project(name) => "on demand",
             (true, _) if plan.project.is_job(name) => "job",
             (true, _) => "runs",
             (false, Some(stand_in)) if stand_in.is_active => "stand-in",
@@ -31,14 +31,14 @@ pub(in crate::commands) fn placement_table(plan: &Plan<'_>) -> Table {
                 status => format!("{} ({})", instance.hostname, status.as_str().to_lowercase()),
             });
         let hosts = format_list(BTreeSet::from_iter(hosts));
-        table.add_row([&*plan.project.cluster_wide_service_name(name), role, &hosts]);
+        table.add_row([&*plan.project.cluster_wide_name(name), role, &hosts]);
     }
     table
 }
 
 /// Returns the lines that tell the user how to apply the override file. `is_read` says whether
 /// Compose picks up that file by itself.
-pub(super) fn override_file_usage_instructions(
+pub(super) fn usage_instructions(
     plan: &Plan<'_>,
     source: &ProjectSource,
     is_read: bool,
@@ -64,7 +64,7 @@ pub(super) fn override_file_usage_instructions(
             "or name the files in each command:".to_owned(),
         ]);
     }
-    let command = source.compose.command_prefix_for_display(&flagged);
+    let command = source.compose.display_prefix(&flagged);
     let mut earlier = plan
         .previous
         .services
@@ -78,7 +78,7 @@ pub(super) fn override_file_usage_instructions(
     lines
 }
 
-pub(super) fn instructions_after_override_removal(source: &ProjectSource) -> Vec<String> {
+pub(super) fn removal_instructions(source: &ProjectSource) -> Vec<String> {
     let (target, files) = (&source.target, &source.files);
     let mut lines = vec![format!("Removed {}.", target.path.display())];
     if files.is_in_compose_file_variable(target) {
@@ -86,7 +86,7 @@ pub(super) fn instructions_after_override_removal(source: &ProjectSource) -> Vec
     }
     let command = source
         .compose
-        .command_prefix_for_display(files.files_needing_file_flag());
+        .display_prefix(files.files_needing_file_flag());
     lines.extend([
         "To take the project off this host, and keep its volumes:".to_owned(),
         format!("  {command} down --remove-orphans"),

@@ -16,9 +16,9 @@ use problem::{CommandExitCode, Error};
 pub(super) use self::stage::{RemoteDeployStageOptions, run_remote_deploy_stage};
 use self::{
     progress::ProgressPrinter,
-    signals::{DeployInterruptState, run_deploy_with_signal_handling},
+    signals::{DeployInterruptState, run_with_signals},
 };
-use super::{compose::ProjectPlacementOptions, release_options::DeployRolloutFlags};
+use super::{compose::ProjectPlacementOptions, rollout_flags::DeployRolloutFlags};
 use crate::terminal::Output;
 
 /// Command line options.
@@ -27,7 +27,7 @@ pub struct Options {
     #[command(flatten)]
     project: ProjectPlacementOptions,
     #[command(flatten)]
-    release: DeployRolloutFlags,
+    rollout: DeployRolloutFlags,
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
@@ -37,7 +37,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
     );
     let invocation = options
         .project
-        .to_deploy_invocation(options.release.to_deploy_options());
+        .to_deploy_invocation(options.rollout.to_deploy_options());
     let connection = &options.project.connection;
     let deploy = Box::pin(phases::deploy(
         &invocation,
@@ -45,5 +45,5 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
         &progress,
         &interruption,
     ));
-    run_deploy_with_signal_handling(deploy, &progress, &interruption).await
+    run_with_signals(deploy, &progress, &interruption).await
 }

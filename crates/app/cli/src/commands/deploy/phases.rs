@@ -7,12 +7,12 @@ use std::{
 };
 
 use compose::{
+    daemon::{self, image},
     deploy::{
-        DeployChanges, DeployStep, DockerEngine, ProjectReleaseOnHost, Rollout,
+        DaemonClient, DeployChanges, DeployStep, ProjectVersion, Rollout,
         effects::{ActionOutcome, DEFAULT_PROGRESS_TASK, ProgressReporter as _},
         images, inspect, lock, snapshots,
     },
-    engine::{self, image},
     files::git,
     image_check,
     invocation::Invocation,
@@ -46,7 +46,7 @@ pub(super) async fn deploy(
     let (source, _lock) = lock_and_read_project(invocation, progress).await?;
     let inputs = PlanInputs::gather(source, invocation, connection, STDERR_CONSOLE).await?;
     let (source, stage) = (&inputs.source, invocation.stage());
-    inputs.require_agent_supports_deploys()?;
+    inputs.require_deploy_support()?;
     // Do not look up the Git commit if `sidecar up` sent the files: they do not come from this
     // host's checkout.
     let commit = source
@@ -66,18 +66,18 @@ pub(super) async fn deploy(
         }
     };
     let ((draft, meant), ()) =
-        tokio::try_join!(inputs.write_draft_override_file(&mut plan), provide_image)?;
-    let release = ProjectReleaseOnHost {
+        tokio::try_join!(inputs.write_draft_override(&mut plan), provide_image)?;
+    let version = ProjectVersion {
         plan: &plan,
         project: &meant,
     };
-    let engine = source.docker_engine(draft.path());
+    let daemon = source.daemon_client(draft.path());
     // Skip these checks if this run is only one part (a stage) of a `sidecar up`. That command has
     // already run them on all hosts, and printed the warnings.
     if stage.is_none() {
-        validate_service_selection(&release, options)?;
-        images::build_and_pull(&engine, &release, options, progress, STDERR_CONSOLE).await?;
-        image_check::require_images_keep_data_paths(
+        validate_service_selection(&version, options)?;
+        images::build_and_pull(&daemon, &version, options, progress, STDERR_CONSOLE).await?;
+        image_check::require_same_data_paths(
             &source.docker,
             &plan,
             |_| true,
@@ -86,41 +86,37 @@ pub(super) async fn deploy(
         )
         .await?;
     }
-    let mut changes = inspect::collect_deploy_changes(&engine, &release, options).await?;
+    let mut changes = inspect::collect_deploy_changes(&daemon, &version, options).await?;
     changes
         .outdated
         .extend(stage.iter().flat_map(|stage| stage.restarted.clone()));
     changes.stage = stage.cloned();
-    let steps = release.plan_steps(&mut changes);
+    let steps = version.plan_steps(&mut changes);
     if stage.is_none() {
-        print_plan(&release, &changes, source, invocation, progress);
+        print_plan(&version, &changes, source, invocation, progress);
     }
     if options.dry_run {
-        let built = images::services_to_build(&release, options);
-        let pulled = images::services_to_pull(&engine, &release, options).await;
-        progress.print_lines(&report::dry_run_lines(&release, &steps, &built, &pulled));
+        let built = images::services_to_build(&version, options);
+        let pulled = images::services_to_pull(&daemon, &version, options).await;
+        progress.print_lines(&report::dry_run_lines(&version, &steps, &built, &pulled));
         return Ok(CommandExitCode::Ok);
     }
     if stage.is_none() {
-        for (_, text) in
-            StopFirstNotice::summarize_by_reason(&release.services_stopped_before_start(&steps))
+        for (_, text) in StopFirstNotice::summarize_by_reason(&version.stop_first_services(&steps))
         {
             progress.note(&text);
         }
     }
-    for change in inputs
-        .persist_plan_and_data_homes(&plan, draft, connection)
-        .await?
-    {
+    for change in inputs.persist_plan(&plan, draft, connection).await? {
         // Tell the user that a service's data is now on another host, unless `sidecar up` is moving
         // that data. In that case, `sidecar up` has already reported the new host.
         let mut moving = stage.iter().flat_map(|stage| &stage.moving);
-        if !moving.any(|name| release.qualified_name(name) == change.service) {
+        if !moving.any(|name| version.qualified_name(name) == change.service) {
             progress.print_lines(&home::home_change_lines(&change, &inputs.cluster.instances));
         }
     }
     if source.target.previous.is_none() && source.files.needs_file_flag(&source.target) {
-        progress.print_lines(&[report::override_file_ignored_notice(&source.target)]);
+        progress.print_lines(&[report::ignored_override_notice(&source.target)]);
     }
 
     let project = &source.project.name;
@@ -138,7 +134,7 @@ pub(super) async fn deploy(
                     project,
                     DesiredDeployState {
                         revision,
-                        ..release.desired_state(&steps, &changes, &[])
+                        ..version.desired_state(&steps, &changes, &[])
                     },
                 )
                 .await
@@ -146,8 +142,8 @@ pub(super) async fn deploy(
     };
     interruption.has_begun_steps.set(true);
     let rollout = Rollout {
-        release,
-        engine: &source.docker_engine(&source.target.path),
+        version,
+        daemon: &source.daemon_client(&source.target.path),
         agent: &RolloutAgent {
             api: &AgentClient::from_connection(connection)?,
             hostname: &inputs.cluster.hostname,
@@ -160,60 +156,58 @@ pub(super) async fn deploy(
     };
     let exit = roll_out(&rollout, &steps, &inputs, progress).await?;
     if let Some(commit) = commit.filter(|_| !is_tracked) {
-        connection
-            .report_deployed_git_commit(project, commit.as_deref())
-            .await;
+        connection.report_commit(project, commit.as_deref()).await;
     }
     Ok(exit)
 }
 
 fn print_plan(
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     changes: &DeployChanges,
     source: &ProjectSource,
     invocation: &Invocation,
     progress: &ProgressPrinter<'_>,
 ) {
-    STDERR_CONSOLE.warn(notes::deploy_warnings(release, changes));
-    STDERR_CONSOLE.warn(report::services_without_host_warning(
-        release,
+    STDERR_CONSOLE.warn(notes::deploy_warnings(version, changes));
+    STDERR_CONSOLE.warn(report::unplaced_warning(
+        version,
         &source
             .compose
-            .sidecar_command_for_display("deploy", source.files.files_needing_file_flag()),
+            .display_sidecar_command("deploy", source.files.files_needing_file_flag()),
     ));
-    if invocation.options.dry_run || !invocation.reuses_previous_service_selection() {
-        progress.print_table(&compose_report::placement_table(release.plan));
+    if invocation.options.dry_run || !invocation.reuses_selection() {
+        progress.print_table(&compose_report::placement_table(version.plan));
         progress.print_lines(&notes::plan_notes(
-            release.plan,
+            version.plan,
             &source.compose_command_prefix(),
         ));
     } else {
-        progress.print_lines(&notes::notes_for_unchanged_placement(release.plan));
+        progress.print_lines(&notes::notes_for_unchanged_placement(version.plan));
     }
 }
 
 /// Runs the steps of the deploy, and prints their outcome.
 async fn roll_out(
-    rollout: &Rollout<'_, DockerEngine, RolloutAgent<'_>>,
+    rollout: &Rollout<'_, DaemonClient, RolloutAgent<'_>>,
     steps: &[DeployStep<'_>],
     inputs: &PlanInputs,
     progress: &ProgressPrinter<'_>,
 ) -> Result<CommandExitCode, Error> {
-    let (release, docker) = (&rollout.release, &inputs.source.docker);
+    let (version, docker) = (&rollout.version, &inputs.source.docker);
     let outcome = rollout.run(steps).await;
     progress.finish(DeployOutcome::from_result(&outcome));
     if !steps.is_empty() {
         // Give the containers' images an extra tag, so that Docker keeps them. Their current tags
         // are not enough: the user may run a build before the next deploy, which moves those tags
         // to new images.
-        STDERR_CONSOLE.warn_if_failed(snapshots::pin_images(docker, &release.project.name).await);
+        STDERR_CONSOLE.warn_if_failed(snapshots::pin_images(docker, &version.project.name).await);
         STDERR_CONSOLE.warn_if_failed(snapshots::unpin_images(docker).await);
     }
     let is_whole = rollout.changes.borrow().stage.is_none();
     let Err(error) = outcome else {
         if is_whole {
             progress.print_lines(&[report::summary_line(
-                release,
+                version,
                 steps,
                 progress.began.elapsed(),
             )]);
@@ -224,11 +218,8 @@ async fn roll_out(
             CommandExitCode::Ok
         });
     };
-    if let Ok(containers) = engine::list_project_containers(docker, &release.project.name).await {
-        STDERR_CONSOLE.warn(report::plain_compose_containers_warning(
-            release,
-            &containers,
-        ));
+    if let Ok(containers) = daemon::list_project_containers(docker, &version.project.name).await {
+        STDERR_CONSOLE.warn(report::mixed_containers_warning(version, &containers));
         // Print the table of services only for a complete deploy. `sidecar up` splits a deploy into
         // stages, each a separate run of this code that does not know what the earlier runs have
         // replaced. So `sidecar up` prints the table itself.
@@ -242,7 +233,7 @@ async fn roll_out(
                 .unwrap_or_default();
 
             progress.print_table(&report::versions_table(
-                release,
+                version,
                 &containers,
                 &rollout.changes.borrow().outdated,
                 &instances,
@@ -250,7 +241,7 @@ async fn roll_out(
         }
     }
     if error.exit == CommandExitCode::Unhealthy && is_whole {
-        progress.print_lines(&[report::AVOID_PLAIN_COMPOSE_UP_WARNING.to_owned()]);
+        progress.print_lines(&[report::PLAIN_COMPOSE_WARNING.to_owned()]);
     }
     Err(error)
 }
@@ -261,17 +252,17 @@ async fn roll_out(
 ///   not given.
 /// - `--recreate` names a service that this host does not run.
 fn validate_service_selection(
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     options: &DeployOptions,
 ) -> Result<(), Error> {
-    let abandoned = release.services_losing_last_host();
+    let abandoned = version.services_losing_last_host();
     if !abandoned.is_empty() && !options.remove_orphans {
         return Err(Error::new(
             CommandExitCode::No,
-            report::would_remove_last_instance_error(&abandoned),
+            report::last_instance_error(&abandoned),
         ));
     }
-    let (local, mut named) = (&release.plan.local, options.recreate.iter());
+    let (local, mut named) = (&version.plan.local, options.recreate.iter());
     if let Some(name) = named.find(|name| !local.contains(name.as_str())) {
         let local = format_list(local);
         return Err(Error::usage(format!(

@@ -16,7 +16,7 @@ use crate::{
     terminal::{
         output::Output,
         table::Table,
-        text::{escape_log_line_for_terminal, printable_message},
+        text::{escape_log_line, printable_message},
     },
 };
 
@@ -58,14 +58,14 @@ impl ProgressReporter for ProgressPrinter<'_> {
         });
     }
 
-    fn shows_waiting_reasons_live(&self) -> bool {
+    fn shows_waiting_live(&self) -> bool {
         self.is_live
     }
 
     fn show_waiting_reason(&self, task: usize, detail: &str) {
         let mut actions = self.actions.borrow_mut();
         if let Some(action) = actions.iter_mut().find(|action| action.task == task) {
-            action.detail = escape_log_line_for_terminal(detail.trim());
+            action.detail = escape_log_line(detail.trim());
         }
     }
 
@@ -99,10 +99,7 @@ impl ProgressReporter for ProgressPrinter<'_> {
 
     fn show_log(&self, container: &str, lines: &[String]) {
         for line in lines {
-            self.print_line(&format!(
-                "  {container} | {}",
-                escape_log_line_for_terminal(line)
-            ));
+            self.print_line(&format!("  {container} | {}", escape_log_line(line)));
         }
     }
 }

@@ -6,8 +6,8 @@ use api::schema::Instance;
 use compose::{
     compose_cli::OverrideFile,
     deploy::{
-        DeployStep, ProjectReleaseOnHost, ReplacementStrategy, ServiceReplacement,
-        release::format_service_names,
+        DeployStep, ProjectVersion, ReplacementStrategy, ServiceReplacement,
+        version::format_service_names,
     },
     project::LocalContainer,
 };
@@ -18,22 +18,18 @@ use crate::terminal::{table::Table, text::printable_message};
 
 /// Warning shown after a failed deploy. The Compose files and built images then belong to the
 /// failed version, even if the old containers are still running.
-pub(super) const AVOID_PLAIN_COMPOSE_UP_WARNING: &str =
+pub(super) const PLAIN_COMPOSE_WARNING: &str =
     "Do not run a plain `docker compose up` now: it would install the failed version.";
 
 /// Returns a warning about services that no host runs. `command` is the current command with its
 /// flags.
-pub(super) fn services_without_host_warning(
-    release: &ProjectReleaseOnHost<'_>,
-    command: &str,
-) -> Option<Problem> {
-    let unplaced =
-        Some(release.plan.services_running_on_no_host()).filter(|names| !names.is_empty())?;
+pub(super) fn unplaced_warning(version: &ProjectVersion<'_>, command: &str) -> Option<Problem> {
+    let unplaced = Some(version.plan.unplaced_services()).filter(|names| !names.is_empty())?;
     let problem = Problem::warning(
         "compose",
         format!("no host runs {}", format_list(&unplaced)),
     );
-    let all: Vec<_> = release
+    let all: Vec<_> = version
         .plan
         .placement
         .services
@@ -52,7 +48,7 @@ pub(super) fn services_without_host_warning(
 ///
 /// This is easy to do by accident: `sidecar up api` leaves all other services alone, whereas
 /// `sidecar deploy api` removes them from this host.
-pub(super) fn would_remove_last_instance_error(services: &[&str]) -> Problem {
+pub(super) fn last_instance_error(services: &[&str]) -> Problem {
     let names = format_list(services);
     Problem::failed(
         "compose",
@@ -65,7 +61,7 @@ pub(super) fn would_remove_last_instance_error(services: &[&str]) -> Problem {
     )
 }
 
-pub(super) fn override_file_ignored_notice(target: &OverrideFile) -> String {
+pub(super) fn ignored_override_notice(target: &OverrideFile) -> String {
     printable_message(&format!(
         "Wrote {}. A plain `docker compose up` does not read it, and would start all services on \
          this host.",
@@ -75,7 +71,7 @@ pub(super) fn override_file_ignored_notice(target: &OverrideFile) -> String {
 
 /// Returns the output of `--dry-run`: the numbered actions that a deploy would take.
 pub(super) fn dry_run_lines(
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     steps: &[DeployStep<'_>],
     built: &[&str],
     pulled: &[&str],
@@ -91,7 +87,7 @@ pub(super) fn dry_run_lines(
     }
     actions.extend(steps.iter().map(|step| {
         match step {
-            DeployStep::Start(services) => format!("start {}", release.progress_label(services)),
+            DeployStep::Start(services) => format!("start {}", version.progress_label(services)),
             DeployStep::Check(services) => {
                 format!("wait for {} to become healthy", services.join(", "))
             }
@@ -103,7 +99,7 @@ pub(super) fn dry_run_lines(
                 .collect::<Vec<_>>()
                 .join("\n    and "),
             DeployStep::Remove { service, kept: 0 }
-                if release
+                if version
                     .plan
                     .containers_of(service)
                     .all(|container| container.is_stand_in) =>
@@ -117,7 +113,7 @@ pub(super) fn dry_run_lines(
         }
     }));
     if actions.is_empty() {
-        return vec![summary_line(release, steps, Duration::ZERO)];
+        return vec![summary_line(version, steps, Duration::ZERO)];
     }
     let numbered = actions
         .iter()
@@ -150,11 +146,11 @@ fn describe_replacement(
 }
 
 pub(super) fn summary_line(
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     steps: &[DeployStep<'_>],
     time: Duration,
 ) -> String {
-    let (project, host) = (&release.project.name, &release.plan.cluster.hostname);
+    let (project, host) = (&version.project.name, &version.plan.cluster.hostname);
     let only_checks = steps
         .iter()
         .all(|step| matches!(step, DeployStep::Check(_)));
@@ -170,11 +166,11 @@ pub(super) fn summary_line(
 /// Returns the warning for a failed deploy that left old containers, started by plain Compose,
 /// running beside new ones. The old containers connect to other services directly, not through the
 /// stand-ins that forward between hosts.
-pub(super) fn plain_compose_containers_warning(
-    release: &ProjectReleaseOnHost<'_>,
+pub(super) fn mixed_containers_warning(
+    version: &ProjectVersion<'_>,
     containers: &[LocalContainer],
 ) -> Option<Problem> {
-    let is_new = |container: &LocalContainer| release.is_created_by_this_run(container);
+    let is_new = |container: &LocalContainer| version.is_created_by_this_run(container);
     let running = containers
         .iter()
         .filter(|container| container.is_up() && !container.is_stand_in);
@@ -196,7 +192,7 @@ pub(super) fn plain_compose_containers_warning(
 
 /// Builds the table shown after a failed deploy, with the version of each local service.
 pub(super) fn versions_table(
-    release: &ProjectReleaseOnHost<'_>,
+    version: &ProjectVersion<'_>,
     containers: &[LocalContainer],
     outdated: &BTreeSet<String>,
     instances: &[Instance],
@@ -205,7 +201,7 @@ pub(super) fn versions_table(
     let describe = |container: &LocalContainer| {
         let age = match outdated.contains(&container.id) {
             true => "old",
-            false if release.is_created_by_this_run(container) => "new",
+            false if version.is_created_by_this_run(container) => "new",
             false => "unchanged",
         };
         let state = if container.is_up() {
@@ -220,11 +216,11 @@ pub(super) fn versions_table(
         ];
         Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" ")
     };
-    for name in release
+    for name in version
         .services()
-        .filter(|name| release.is_real_service_container(name))
+        .filter(|name| version.runs_real_service(name))
     {
-        let (qualified, host) = (release.qualified_name(name), &release.plan.cluster.hostname);
+        let (qualified, host) = (version.qualified_name(name), &version.plan.cluster.hostname);
         let (mut here, mut elsewhere) = (BTreeSet::new(), BTreeSet::new());
         here.extend(
             containers

@@ -24,7 +24,7 @@ pub(super) struct DeployInterruptState {
     pub(super) is_remote: bool,
 }
 
-pub(super) async fn run_deploy_with_signal_handling(
+pub(super) async fn run_with_signals(
     mut deploy: LocalBoxFuture<'_, Result<CommandExitCode, Error>>,
     progress: &ProgressPrinter<'_>,
     interruption: &DeployInterruptState,

@@ -15,7 +15,7 @@ use problem::{CommandExitCode, Error};
 use super::{
     phases,
     progress::ProgressPrinter,
-    signals::{DeployInterruptState, run_deploy_with_signal_handling},
+    signals::{DeployInterruptState, run_with_signals},
 };
 use crate::{
     api_client::address::ConnectionFlags, commands::local_host::STDERR_CONSOLE, terminal::Output,
@@ -63,21 +63,20 @@ pub(in crate::commands) async fn run_remote_deploy_stage(
             }
         }
     };
-    let response =
-        match run_deploy_with_signal_handling(Box::pin(task), &progress, &interruption).await {
-            // This was a preflight check, which has already written its responses to standard
-            // output.
-            Ok(CommandExitCode::Ok) if args.scratch.is_some() => return Ok(CommandExitCode::Ok),
-            Ok(CommandExitCode::Ok) => Frame::from_message(&*answers.borrow()),
-            Ok(exit) => Frame::from_error(
-                &Error::msg(
-                    "not every host confirmed that it routes to the new containers; run `sidecar \
+    let response = match run_with_signals(Box::pin(task), &progress, &interruption).await {
+        // This was a preflight check, which has already written its responses to standard
+        // output.
+        Ok(CommandExitCode::Ok) if args.scratch.is_some() => return Ok(CommandExitCode::Ok),
+        Ok(CommandExitCode::Ok) => Frame::from_message(&*answers.borrow()),
+        Ok(exit) => Frame::from_error(
+            &Error::msg(
+                "not every host confirmed that it routes to the new containers; run `sidecar \
                  status` on a server to find the hosts that do not respond",
-                )
-                .with_exit_code(exit),
-            ),
-            Err(error) => Frame::from_error(&error),
-        };
+            )
+            .with_exit_code(exit),
+        ),
+        Err(error) => Frame::from_error(&error),
+    };
     // Ignore errors: the session may have closed.
     let _ = response.write(&mut io::stdout());
     Ok(CommandExitCode::Ok)

@@ -39,7 +39,7 @@ pub(super) struct RunningAgentResponses {
 pub(super) async fn check_running_agent(
     agent: &AgentClient,
 ) -> (Vec<DiagnosticStep>, Option<RunningAgentResponses>) {
-    let responses = tokio::try_join!(agent.fetch_overview(), agent.probe_proxy_and_fetch_status());
+    let responses = tokio::try_join!(agent.fetch_overview(), agent.fetch_probed_status());
     let (overview, local): (Overview, LocalStatusResponse) = match responses {
         Ok(responses) => responses,
         Err(failure) => {
@@ -48,7 +48,7 @@ pub(super) async fn check_running_agent(
             let has_answered = match failure.exit {
                 CommandExitCode::Unreachable => false,
                 CommandExitCode::Refused => true,
-                _ => !is_api_port_used_by_other_process(&agent.endpoint),
+                _ => !is_api_port_taken(&agent.endpoint),
             };
             let finding = DiagnosticStep::from(*failure.problem);
             return (
@@ -72,9 +72,9 @@ pub(super) async fn check_running_agent(
         );
     }
     problems.extend(rejected_client_warnings(agent).await);
-    problems.extend(status::fetch_cluster_problems_warning(agent).await);
+    problems.extend(status::fetch_cluster_warning(agent).await);
     if is_here {
-        taken_ports::add_port_owner_process_to_problems(agent, &mut problems).await;
+        taken_ports::add_port_owners(agent, &mut problems).await;
         problems
             .extend((overview.status.encrypted == Some(false)).then(unencrypted_gossip_warning));
     }
@@ -179,7 +179,7 @@ fn reported_problems(overview: &Overview, local: &LocalStatusResponse) -> Vec<Pr
 }
 
 /// Whether a process other than an agent listens at the API's address on this host.
-fn is_api_port_used_by_other_process(endpoint: &AgentEndpoint) -> bool {
+fn is_api_port_taken(endpoint: &AgentEndpoint) -> bool {
     let Ok(ip) = endpoint.address.host.parse() else {
         return false;
     };

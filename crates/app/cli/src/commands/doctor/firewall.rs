@@ -22,7 +22,7 @@ use net::{
     half_open,
     interfaces::{Interface, InterfaceReachability, interfaces, reachability},
     linux::{
-        bridge_client::BridgeProbeClientSettings,
+        bridge_client::BridgeProbeSettings,
         netlink::AF_INET,
         nft::{
             batch::NFPROTO_INET,
@@ -170,7 +170,7 @@ pub(super) async fn check_container_firewall(
 fn bridge_test_clients(
     networks: &BridgeNetworks,
     all: &[Interface],
-) -> Vec<(String, BridgeProbeClientSettings)> {
+) -> Vec<(String, BridgeProbeSettings)> {
     let clients = networks.subnets.iter().filter_map(|subnet| {
         let in_subnet = |ip: &IpAddr| match ip {
             IpAddr::V4(ip) => Some(*ip).filter(|ip| subnet.contains(ip)),
@@ -191,7 +191,7 @@ fn bridge_test_clients(
         let mut free = subnet.hosts().rev();
         let address =
             free.find(|ip| *ip != gateway && !networks.containers.contains(&IpAddr::V4(*ip)))?;
-        let client = BridgeProbeClientSettings {
+        let client = BridgeProbeSettings {
             bridge,
             address,
             prefix_bits: subnet.prefix_len(),
@@ -419,13 +419,12 @@ mod tests {
             subnets: subnets.map(|subnet| subnet.parse().unwrap()).to_vec(),
             containers: BTreeSet::from(["172.18.0.5".parse().unwrap()]),
         };
-        let client =
-            |bridge, address: &str, prefix_bits, gateway: &str| BridgeProbeClientSettings {
-                bridge,
-                address: address.parse().unwrap(),
-                prefix_bits,
-                gateway: gateway.parse().unwrap(),
-            };
+        let client = |bridge, address: &str, prefix_bits, gateway: &str| BridgeProbeSettings {
+            bridge,
+            address: address.parse().unwrap(),
+            prefix_bits,
+            gateway: gateway.parse().unwrap(),
+        };
         let first = client(3, "172.17.255.254", 16, "172.17.0.1");
         let second = client(5, "172.18.0.4", 29, "172.18.0.6");
         let expected = [(subnets[0].into(), first), (subnets[2].into(), second)];

@@ -16,7 +16,7 @@ use crate::api_client::{agent::AgentClient, settings::AgentSettings};
 /// Timeout for requests to the Docker daemon.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of containers that get a warning, and of networks named in one message.
-const CONTAINERS_OR_NETWORKS_LISTED_MAX: usize = 8;
+const LISTED_MAX: usize = 8;
 /// The Docker network that the suggested fix creates.
 const SUGGESTED_NETWORK_NAME: &str = "sidecar-services";
 
@@ -51,15 +51,17 @@ pub(super) async fn check_container_gateways(config: &Config) -> Vec<DiagnosticS
     // Ignore errors: the discovery source reports a Docker daemon that does not respond.
     let clients = clients.unwrap_or_default().into_iter();
     let (failing, quiet): (Vec<_>, Vec<_>) =
-        clients.partition(|client| has_sent_unroutable_packets(client, bind_ip));
-    let warnings = failing.iter().take(CONTAINERS_OR_NETWORKS_LISTED_MAX);
+        clients.partition(|container| has_sent_unroutable_packets(container, bind_ip));
+    let warnings = failing.iter().take(LISTED_MAX);
     let mut findings =
-        Vec::from_iter(warnings.map(|client| no_route_warning(client, config).into()));
-    let quiet = quiet.into_iter().filter(|client| !client.is_in_project);
-    let mut networks: Vec<_> = quiet.flat_map(|client| client.networks).collect();
+        Vec::from_iter(warnings.map(|container| no_route_warning(container, config).into()));
+    let quiet = quiet
+        .into_iter()
+        .filter(|container| !container.is_in_project);
+    let mut networks: Vec<_> = quiet.flat_map(|container| container.networks).collect();
     networks.sort_unstable();
     networks.dedup();
-    networks.truncate(CONTAINERS_OR_NETWORKS_LISTED_MAX);
+    networks.truncate(LISTED_MAX);
     if !networks.is_empty() {
         let what = format!(
             "containers whose only Docker network is {} have no route to cluster services",
@@ -79,12 +81,16 @@ fn ip_family_name(ip: IpAddr) -> &'static str {
     if ip.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-fn no_route_warning(client: &BridgeOnlyContainer, config: &Config) -> Problem {
-    let (name, bind_ip, family) = (&client.name, config.bind_ip, ip_family_name(config.bind_ip));
+fn no_route_warning(container: &BridgeOnlyContainer, config: &Config) -> Problem {
+    let (name, bind_ip, family) = (
+        &container.name,
+        config.bind_ip,
+        ip_family_name(config.bind_ip),
+    );
     let what = format!("container {name} cannot reach services at {bind_ip}");
     let cause = format!(
         "it tried to connect outside its network {}, which is internal or lacks {family}",
-        client.networks.join(", ")
+        container.networks.join(", ")
     );
     // Suggest a network without NAT, so that the container gains no internet access. That is not
     // possible with the kernel data plane: containers then connect to other hosts directly, which
@@ -97,7 +103,7 @@ fn no_route_warning(client: &BridgeOnlyContainer, config: &Config) -> Problem {
         ),
     };
     let ipv6 = if bind_ip.is_ipv6() { "--ipv6 " } else { "" };
-    let place = if client.is_orchestrated {
+    let place = if container.is_orchestrated {
         ", and add that network to the Compose or stack file too"
     } else {
         ""
@@ -125,10 +131,10 @@ pub(super) fn create_network_command(name: &str, options: &str) -> String {
 
 /// Returns whether the container has tried to send packets for which it had no route. Only packets
 /// of the same IP version as `ip` count.
-fn has_sent_unroutable_packets(client: &BridgeOnlyContainer, ip: IpAddr) -> bool {
+fn has_sent_unroutable_packets(container: &BridgeOnlyContainer, ip: IpAddr) -> bool {
     let file = if ip.is_ipv4() { "snmp" } else { "snmp6" };
     let read = |process| fs::read_to_string(format!("/proc/{process}/net/{file}")).ok();
-    let counters = client.process.and_then(read);
+    let counters = container.process.and_then(read);
     counters.and_then(|counters| parse_no_route_counter(&counters)) > Some(0)
 }
 

@@ -26,7 +26,7 @@ pub(super) async fn check_host_requirements(config: &Config) -> Vec<DiagnosticSt
     );
     match config.proxy {
         #[cfg(target_os = "linux")]
-        DataPlaneKind::Kernel => findings.push(check_bpf_data_plane_support(config)),
+        DataPlaneKind::Kernel => findings.push(check_bpf_support(config)),
         DataPlaneKind::Haproxy => {
             findings.push(check_haproxy_installed(&config.haproxy.binary).await);
         }
@@ -55,7 +55,7 @@ fn check_port_is_free(
         #[cfg(target_os = "linux")]
         Err(_)
             if port == AgentListenerKind::Gossip
-                && drivers::worker::is_gossip_port_bound_by_worker(address) =>
+                && drivers::worker::is_bound_by_worker(address) =>
         {
             "is held open by sidecar's proxy until the agent starts again"
         }
@@ -92,21 +92,21 @@ fn check_bind_ip(config: &Config) -> DiagnosticStep {
             Some(used) => {
                 format!("an agent started by this user cannot add {wanted}, so it serves on {used}")
             }
-            None => return bind_address::cannot_add_address_problem(wanted, &reason).into(),
+            None => return bind_address::cannot_add_problem(wanted, &reason).into(),
         },
     };
     DiagnosticStep::ok("bind-ip", what)
 }
 
 #[cfg(target_os = "linux")]
-fn check_bpf_data_plane_support(config: &Config) -> DiagnosticStep {
+fn check_bpf_support(config: &Config) -> DiagnosticStep {
     let settings = drivers::kernel::KernelPlaneSettings {
         bind: config.bind_ip,
         gossip_port: config.gossip_bind.port(),
         reserved_ports: Vec::new(),
         control_group: config.control_group.clone(),
     };
-    match drivers::kernel::check_can_attach_bpf_programs(&settings) {
+    match drivers::kernel::check_can_attach(&settings) {
         Ok(()) => DiagnosticStep::ok("kernel", "the kernel loads the BPF programs"),
         Err(error) => error.problem().into(),
     }
@@ -131,5 +131,5 @@ async fn check_haproxy_installed(name: &str) -> DiagnosticStep {
         Err(_) => format!("it did not respond within {VERSION_COMMAND_TIMEOUT:?}"),
     };
     let problem = Problem::failed("haproxy", format!("cannot start {name}")).with_cause(cause);
-    drivers::haproxy::with_missing_binary_remedy(problem, name).into()
+    drivers::haproxy::with_binary_remedy(problem, name).into()
 }

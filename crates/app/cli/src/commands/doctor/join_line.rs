@@ -68,7 +68,7 @@ pub(super) fn replace_new_key_advice(
 /// If this host is alone and has no gossip key, makes the findings that still suggest `sidecar
 /// join-token` suggest `sidecar invite` instead. `join-token` is needed only to add a key to a
 /// cluster that already has several hosts.
-pub(super) fn suggest_invite_on_single_host(findings: &mut [DiagnosticStep], overview: &Overview) {
+pub(super) fn suggest_invite_if_alone(findings: &mut [DiagnosticStep], overview: &Overview) {
     if !overview.is_single_host() || overview.status.encrypted != Some(false) {
         return;
     }
@@ -106,8 +106,8 @@ fn use_existing_key_advice(
                     .with_command("sudo sidecar doctor"),
             );
         };
-        if let Some(place) = settings.attempted_gossip_key_location() {
-            return Some(advice.with_remedy(match packaged.role {
+        if let Some(place) = settings.attempted_key_location() {
+            return Some(advice.with_remedy(match packaged.relevance {
                 SystemdAgentRelevance::Running => {
                     format!("the key is in {place}; see the settings-file check")
                 }

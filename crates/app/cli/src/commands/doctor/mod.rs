@@ -157,7 +157,7 @@ async fn run_all_checks(
             own.as_ref().ok(),
             packaged.as_ref(),
         );
-        join_line::suggest_invite_on_single_host(&mut reported, &running.overview);
+        join_line::suggest_invite_if_alone(&mut reported, &running.overview);
     }
     let (mut findings, config) = match &packaged {
         Some(service) if running.is_none() && service.overrides_shell_settings() => {

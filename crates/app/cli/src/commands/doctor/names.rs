@@ -84,8 +84,10 @@ pub(super) async fn check_dns_in_containers(
     let clients = clients.await.ok()?.into_iter().take(TESTED_CONTAINERS_MAX);
     let agent = Some(listening.ip()).filter(|ip| !ip.is_unspecified());
     let agent = SocketAddr::new(agent.unwrap_or(config.bind_ip), listening.port());
-    let tests = clients.map(|client| {
-        sys::task::spawn_blocking(move || Some((test_dns_from_container(&client, agent)?, client)))
+    let tests = clients.map(|container| {
+        sys::task::spawn_blocking(move || {
+            Some((test_dns_from_container(&container, agent)?, container))
+        })
     });
     let mut results = Vec::new();
     for test in Vec::from_iter(tests) {
@@ -93,9 +95,13 @@ pub(super) async fn check_dns_in_containers(
     }
     let failing = results
         .iter()
-        .filter(|(lookup, _)| !lookup.would_resolve_test_name());
-    let names = Vec::from_iter(failing.clone().map(|(_, client)| client.name.as_str()));
-    let Some((lookup, client)) = failing.clone().next() else {
+        .filter(|(dns_test, _)| !dns_test.would_resolve_test_name());
+    let names = Vec::from_iter(
+        failing
+            .clone()
+            .map(|(_, container)| container.name.as_str()),
+    );
+    let Some((dns_test, container)) = failing.clone().next() else {
         let fact = DiagnosticStep::ok("dns", "containers on this host can resolve service names");
         return (!results.is_empty()).then_some(fact);
     };
@@ -103,8 +109,14 @@ pub(super) async fn check_dns_in_containers(
         "service names do not resolve in container {}",
         names.join(", ")
     );
-    let problem =
-        add_dns_cause_and_fix(Problem::warning("dns", what), lookup, client, agent, config).await;
+    let problem = add_dns_cause_and_fix(
+        Problem::warning("dns", what),
+        dns_test,
+        container,
+        agent,
+        config,
+    )
+    .await;
     // Make this a warning only if the lookup fails in every container. If it works in some, show
     // the finding as passed: the containers in which it fails probably do not need to resolve
     // service names.
@@ -118,26 +130,26 @@ pub(super) async fn check_dns_in_containers(
 /// `server` is the address at which containers reach the agent's DNS server.
 async fn add_dns_cause_and_fix(
     problem: Problem,
-    lookup: &ContainerDnsTest,
-    client: &BridgeOnlyContainer,
+    dns_test: &ContainerDnsTest,
+    container: &BridgeOnlyContainer,
     server: SocketAddr,
     config: &Config,
 ) -> Problem {
-    let (agent, name) = (server.ip(), &client.name);
-    if lookup.is_agent_silent {
+    let (agent, name) = (server.ip(), &container.name);
+    if dns_test.is_agent_silent {
         return problem
             .with_cause(format!("{name} gets no answer from {agent}"))
             .with_remedy(
                 "allow traffic from containers in the firewall (docs/reference/docker.md)",
             );
     }
-    let problem = problem.with_cause(match lookup.answers.first() {
+    let problem = problem.with_cause(match dns_test.answers.first() {
         Some(LookupOutcome::Found) => {
             format!("{name} uses musl, which accepts \"no such name\" from any of its name servers")
         }
         _ => format!("the name servers of {name} do not forward the zone sidecar"),
     });
-    let others = upstream_name_servers(&lookup.servers, agent);
+    let others = upstream_name_servers(&dns_test.servers, agent);
     if !is_usable_as_docker_dns(server) || others.is_empty() {
         return problem.with_remedy(
             "give containers a name server that forwards the zone (docs/discovery/dns.md)",
@@ -152,14 +164,15 @@ async fn add_dns_cause_and_fix(
     // another network. On the default network, musl queries all name servers at once and takes the
     // first answer, which may not be the agent's. On any other network, the container uses Docker's
     // embedded DNS server, which tries the name servers in order.
-    let has_own_server = lookup.servers.iter().any(IpAddr::is_loopback);
-    let network = (lookup.has_musl && !has_own_server).then_some(SUGGESTED_NETWORK_NAME);
+    let has_own_server = dns_test.servers.iter().any(IpAddr::is_loopback);
+    let network = (dns_test.has_musl && !has_own_server).then_some(SUGGESTED_NETWORK_NAME);
     let place = network.map_or("", |_| ", outside of the default network");
     let remedy = format!(
         "recreate the containers that need these names with --dns {}{place}",
         servers.join(" --dns ")
     );
-    let line = client.recreate_with_dns_command(&config.docker, &servers, network, DOCKER_TIMEOUT);
+    let line =
+        container.recreate_with_dns_command(&config.docker, &servers, network, DOCKER_TIMEOUT);
     let Some(line) = line.await else {
         return problem.with_remedy(format!("{remedy} (dns: in a Compose file)"));
     };
@@ -205,12 +218,12 @@ fn read_name_servers(file: &Path) -> Option<Vec<IpAddr>> {
 /// Returns `NoAnswer` if this process cannot enter the container's network namespace. This function
 /// blocks.
 fn test_dns_from_container(
-    client: &BridgeOnlyContainer,
+    container: &BridgeOnlyContainer,
     agent: SocketAddr,
 ) -> Option<ContainerDnsTest> {
-    let process = client.process?;
+    let process = container.process?;
     let inode = fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino();
-    let servers = read_name_servers(&client.resolv_conf)?;
+    let servers = read_name_servers(&container.resolv_conf)?;
     let mut answers = Vec::new();
     for server in &servers {
         answers.push(query_dns_in_netns(process, inode, *server)?);
@@ -285,7 +298,7 @@ mod tests {
                 is_agent_silent: false,
             });
             assert_eq!(
-                lookups.map(|lookup| lookup.would_resolve_test_name()),
+                lookups.map(|dns_test| dns_test.would_resolve_test_name()),
                 expected,
                 "{answers:?}"
             );

@@ -6,7 +6,7 @@ use std::{io, time::Duration};
 use config::{Config, DiscoverySourceSelection};
 use discovery::{
     SourceName,
-    docker::{EngineEndpoint, EngineError, ping_engine},
+    docker::{DaemonEndpoint, DaemonError, ping_daemon},
     kubernetes,
 };
 use net::resolver::Resolver;
@@ -73,13 +73,13 @@ async fn check_kubernetes(config: &Config) -> Result<Vec<DiagnosticStep>, Proble
 }
 
 async fn check_docker(
-    endpoint: &EngineEndpoint,
+    endpoint: &DaemonEndpoint,
     is_optional: bool,
 ) -> Result<Vec<DiagnosticStep>, Problem> {
-    let what = match ping_engine(endpoint, &Resolver::default(), DOCKER_PING_TIMEOUT).await {
+    let what = match ping_daemon(endpoint, &Resolver::default(), DOCKER_PING_TIMEOUT).await {
         Ok(Some(version)) => format!("Docker responds at {endpoint}, API {version}"),
         Ok(None) => format!("Docker responds at {endpoint}"),
-        Err(EngineError::Connect(error))
+        Err(DaemonError::Connect(error))
             if is_optional && error.kind() == io::ErrorKind::NotFound =>
         {
             format!("no Docker daemon at {endpoint}; the static file is used")
@@ -102,7 +102,7 @@ async fn check_static_file(config: &Config) -> Result<Vec<DiagnosticStep>, Probl
         "static",
         format!(
             "{path} has {}",
-            pluralize(preview.services.len(), "service")
+            pluralize(preview.instances.len(), "service")
         ),
     );
     let problems = preview.problems.into_iter().map(DiagnosticStep::from);

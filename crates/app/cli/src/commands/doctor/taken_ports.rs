@@ -19,10 +19,7 @@ const LEGACY_PORT_IN_USE_TEXT: &str =
 
 /// Extends each "service port in use" problem with the process that holds the port, and with a
 /// command that stops that process.
-pub(super) async fn add_port_owner_process_to_problems(
-    agent: &AgentClient,
-    problems: &mut [Problem],
-) {
+pub(super) async fn add_port_owners(agent: &AgentClient, problems: &mut [Problem]) {
     add_missing_problem_codes(agent, problems).await;
     if !problems
         .iter()
@@ -123,7 +120,7 @@ mod tests {
             problem.with_code(ProblemCode::TcpPortInUse),
             serde_json::from_value(later).unwrap(),
         ];
-        add_port_owner_process_to_problems(&agent, &mut problems).await;
+        add_port_owners(&agent, &mut problems).await;
         let kill = format!("sudo kill {}", std::process::id());
         assert_eq!(
             problems.map(|problem| problem.command),

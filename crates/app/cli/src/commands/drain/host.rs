@@ -98,7 +98,7 @@ fn host_drain_outcome_lines(
         let (id, name) = (&instance.id, &instance.name);
         let detail = match is_drained {
             true => describe_connections(instance, wait),
-            false => describe_health_after_undrain(instance, wait),
+            false => describe_health(instance, wait),
         };
         let line = printable_message(&format!("  {id} of {name} {detail}"));
         lines.push(match is_still_busy_or_unhealthy(instance) {
@@ -140,7 +140,7 @@ fn describe_connections(instance: &HostDrainInstance, wait: Duration) -> String 
     )
 }
 
-fn describe_health_after_undrain(instance: &HostDrainInstance, wait: Duration) -> String {
+fn describe_health(instance: &HostDrainInstance, wait: Duration) -> String {
     let (id, wait) = (&instance.id, format_duration(wait));
     match &instance.status {
         InstanceStatus::Alive => "is Alive".to_owned(),

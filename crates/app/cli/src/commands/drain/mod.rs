@@ -23,7 +23,7 @@ use crate::{
             DrainAction::{self, Drain, Undrain},
             DrainTimeouts,
         },
-        subject::{CONTAINER_NAME_SCOPE_HINT, ResolvedServiceOrContainerArg},
+        subject::{CONTAINER_NAME_SCOPE_HINT, ResolvedSubject},
     },
     terminal::{
         output::{Colour, Output, print_to_stderr},
@@ -124,8 +124,7 @@ impl Options {
     ) -> Result<CommandExitCode, Error> {
         let agent = AgentClient::from_connection(&self.connection)?;
         let overview = agent.fetch_overview().await?;
-        let subject =
-            ResolvedServiceOrContainerArg::resolve_and_warn_if_ambiguous(&agent, argument).await;
+        let subject = ResolvedSubject::resolve_and_warn(&agent, argument).await;
         let all = agent.fetch_instances().await?;
         let times = DrainTimeouts {
             timeout,
@@ -267,11 +266,7 @@ async fn host_ip(agent: &AgentClient, host: &str) -> Option<String> {
 
 /// Extends the error for an `argument` that selects no single instance. If a container has that
 /// name, the error mentions the container.
-fn with_container_hint(
-    failure: Error,
-    argument: &str,
-    subject: &ResolvedServiceOrContainerArg<'_>,
-) -> Error {
+fn with_container_hint(failure: Error, argument: &str, subject: &ResolvedSubject<'_>) -> Error {
     match (failure.exit, subject.container_with_name()) {
         (_, None) => failure,
         (CommandExitCode::Usage, Some(container)) => Error::usage(format!(

@@ -4,7 +4,7 @@
 use api::schema::{CallCountUnit, CallerKind, ServiceTraffic, TrafficSummary};
 
 use crate::{
-    commands::traffic::coverage::{self, LatencyOrCallerStats},
+    commands::traffic::coverage::{self, ExtraStats},
     terminal::{table::Table, text::escape_for_terminal},
 };
 
@@ -22,10 +22,7 @@ pub(super) fn caller_lines(service: &str, summary: &TrafficSummary, width: usize
             vec![],
         ),
     };
-    details.extend(coverage::incomplete_host_stats_notes(
-        summary,
-        LatencyOrCallerStats::Callers,
-    ));
+    details.extend(coverage::coverage_notes(summary, ExtraStats::Callers));
     let details = details.iter().map(|line| format!("  {line}"));
     [heading].into_iter().chain(details).collect()
 }

@@ -18,7 +18,7 @@ use super::{projects, traffic};
 use crate::{
     api_client::{
         address::ConnectionFlags, agent::AgentClient, settings::AgentSettings,
-        subject::ResolvedServiceOrContainerArg,
+        subject::ResolvedSubject,
     },
     terminal::{
         finding,
@@ -59,9 +59,7 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
-    let subject =
-        ResolvedServiceOrContainerArg::resolve_and_warn_if_ambiguous(&agent, &options.subject)
-            .await;
+    let subject = ResolvedSubject::resolve_and_warn(&agent, &options.subject).await;
     let explanation =
         fetch_explanation(&agent, subject.selector_or_container_name(), flags).await?;
     let service = explanation.service.as_deref();
@@ -76,10 +74,7 @@ pub(super) async fn run(
         }))?;
     } else {
         let mut lines = explanation_lines(&explanation, output);
-        if explanation.routed
-            && agent.endpoint.is_this_host()
-            && may_firewall_drop_container_packets()
-        {
+        if explanation.routed && agent.endpoint.is_this_host() && may_firewall_drop_packets() {
             lines.push(FIREWALL_HINT.to_owned());
         }
         if explanation.routed && agent.endpoint.is_this_host() {
@@ -114,7 +109,7 @@ async fn http_mode_hint(
     explanation: &Explanation,
 ) -> Option<String> {
     let mut steps = explanation.parts.iter().flat_map(|part| &part.steps);
-    if !name.contains('/') || steps.any(|step| step.step == routes::PROXY_MODE_PROBLEM_COMPONENT) {
+    if !name.contains('/') || steps.any(|step| step.step == routes::PROXY_MODE_COMPONENT) {
         return None;
     }
     let Services { services, .. } = agent.fetch_services().await.ok()?;
@@ -177,7 +172,7 @@ async fn failure_and_caller_lines(
 }
 
 /// Returns whether a firewall may drop the packets of this host's containers.
-fn may_firewall_drop_container_packets() -> bool {
+fn may_firewall_drop_packets() -> bool {
     #[cfg(target_os = "linux")]
     return super::doctor::firewall::may_firewall_block_containers();
     #[cfg(not(target_os = "linux"))]
@@ -205,13 +200,13 @@ async fn fetch_explanation(
         ..ExplainContext::default()
     };
     context.failures = agent
-        .fetch_check_failures(&context.remote_instances_matching_subject(subject))
+        .fetch_check_failures(&context.remote_instances(subject))
         .await;
     if context.is_unknown_subject(subject)
         && agent.endpoint.is_this_host()
-        && let Some(engine) = agent_docker_settings(agent, flags).await
+        && let Some(daemon) = agent_docker_settings(agent, flags).await
     {
-        context.containers = engine.list_containers().await;
+        context.containers = daemon.list_containers().await;
     }
     Ok(explain(subject, &context))
 }

@@ -32,18 +32,16 @@ impl AgentProcess {
     /// Returns the start of a `docker exec` or `podman exec` command that runs a program in the
     /// agent's container. The container's ID is read from the agent's cgroup.
     pub(super) fn container_exec_prefix(self) -> Option<String> {
-        container_exec_prefix_from_cgroups(
-            &fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?,
-        )
+        exec_prefix_from_cgroups(&fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?)
     }
 }
 
-fn container_exec_prefix_from_cgroups(groups: &str) -> Option<String> {
+fn exec_prefix_from_cgroups(groups: &str) -> Option<String> {
     let mut numbers = groups.rsplit(|char: char| !char.is_ascii_hexdigit());
     let id = numbers.find(|number| number.len() == 64)?;
     let is_podman = groups.contains("libpod");
-    let engine = if is_podman { "podman" } else { "docker" };
-    Some(format!("{engine} exec {}", &id[..12]))
+    let program = if is_podman { "podman" } else { "docker" };
+    Some(format!("{program} exec {}", &id[..12]))
 }
 
 #[cfg(test)]
@@ -53,18 +51,18 @@ mod tests {
     #[test]
     fn container_is_named_by_the_control_group() {
         let id = &"5f0c3a9e1b22".repeat(6)[..64];
-        for (groups, engine) in [
+        for (groups, program) in [
             (format!("0::/system.slice/docker-{id}.scope\n"), "docker"),
             (format!("3:cpu:/docker/{id}\n0::/\n"), "docker"),
             (format!("0::/machine.slice/libpod-{id}.scope\n"), "podman"),
         ] {
             assert_eq!(
-                container_exec_prefix_from_cgroups(&groups),
-                Some(format!("{engine} exec 5f0c3a9e1b22"))
+                exec_prefix_from_cgroups(&groups),
+                Some(format!("{program} exec 5f0c3a9e1b22"))
             );
         }
         assert_eq!(
-            container_exec_prefix_from_cgroups("0::/system.slice/sidecar.service\n"),
+            exec_prefix_from_cgroups("0::/system.slice/sidecar.service\n"),
             None
         );
     }

@@ -1,6 +1,6 @@
 //! `sidecar expel`: removes a host or a guest from the cluster for good.
 
-use api::schema::{ExpelResponse, GossipKeyChangeHostProblem, Host};
+use api::schema::{ExpelResponse, Host, KeyChangeProblem};
 use clap::Args;
 use problem::{CommandExitCode, Error, shell_quote};
 use sys::text::{format_list_up_to, pluralize};
@@ -29,9 +29,8 @@ pub struct Options {
 
 pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let command = format!("expel {}", shell_quote(&options.host));
-    let running =
-        LocalAgentHandle::find_agent_started_with_join_token(&options.connection, &command).await?;
-    let proof = running.write_authorization_proof_file(&[])?;
+    let running = LocalAgentHandle::find_with_join_token(&options.connection, &command).await?;
+    let proof = running.write_proof_file(&[])?;
     let document = running.agent.expel(&options.host, proof).await;
     let document = document.map_err(|failure| match failure.exit {
         CommandExitCode::Unreachable => Error::msg(format!(
@@ -80,7 +79,7 @@ fn expulsion_lines(expelled: &ExpelResponse) -> Vec<String> {
             false => format!("offline, and given the new key when they return: {away}; expel those that must not return"),
         });
     }
-    for GossipKeyChangeHostProblem { name, problem } in &expelled.unconfirmed {
+    for KeyChangeProblem { name, problem } in &expelled.unconfirmed {
         lines.push(format!("not confirmed: {name} {problem}"));
     }
     if expelled.guest {

@@ -118,9 +118,9 @@ pub(crate) async fn run(
         "invite"
     };
     let running = LocalAgentHandle::wait_until_agent_responds(&options.connection, command).await?;
-    let running = ensure_cluster_has_gossip_key(running, options, flags)
+    let running = ensure_gossip_key(running, options, flags)
         .await?
-        .require_started_with_join_token()?;
+        .require_join_token()?;
     crate::commands::public_api::warn_if_api_is_public(&running.agent).await;
     match options.guest {
         true => invite_guest(options, &running, output).await,
@@ -133,7 +133,7 @@ pub(crate) async fn run(
 ///
 /// If the agent is the only host of its cluster and the invitation is for a host, the agent is also
 /// asked to advertise the first `--via` address.
-async fn ensure_cluster_has_gossip_key(
+async fn ensure_gossip_key(
     running: LocalAgentHandle,
     options: &Options,
     flags: &AgentFlags,
@@ -164,7 +164,7 @@ async fn ensure_cluster_has_gossip_key(
             "created a cluster key; this host is the first member of a private cluster",
         );
         if address.is_none() {
-            suggest_via_flag_if_multihomed(&running);
+            suggest_via_flag(&running);
         }
     }
     Ok(running)
@@ -172,7 +172,7 @@ async fn ensure_cluster_has_gossip_key(
 
 /// On a host with several networks, tells the user that `--via` can select another address. The
 /// agent cannot know which network the invited host is in.
-fn suggest_via_flag_if_multihomed(running: &LocalAgentHandle) {
+fn suggest_via_flag(running: &LocalAgentHandle) {
     let Some(address) = running.hosts.first().and_then(Host::ip) else {
         return;
     };
@@ -197,7 +197,7 @@ async fn invite_guest(
     let request = GuestInvitationRequest {
         fingerprint,
         name: options.name.clone().unwrap_or_else(random_name),
-        key: line.key_for_authenticating_members(),
+        key: line.member_auth_key(),
         only: only.clone(),
         ttl,
     };
@@ -205,7 +205,7 @@ async fn invite_guest(
     let request = Zeroizing::new(json::encode(&request));
     let guest = running
         .agent
-        .invite_guest(running.write_authorization_proof_file(&request)?)
+        .invite_guest(running.write_proof_file(&request)?)
         .await?;
     output.write_unwrapped(&format!("{TOKEN_ENV_VAR}={}\n", *line.encode()))?;
     print_to_stderr(&format!(
@@ -246,7 +246,7 @@ async fn invite_host(
     let request = json::encode(&request);
     let invitation = running
         .agent
-        .invite_hosts(running.write_authorization_proof_file(&request)?)
+        .invite_hosts(running.write_proof_file(&request)?)
         .await?;
     let inviter = invitation.by_fingerprint.parse().map_err(Error::msg)?;
     let token = JoinToken {

@@ -175,7 +175,7 @@ pub(super) async fn send_join_request_to_agent(
     let change = Zeroizing::new(json::encode(change));
     let joined = match running
         .agent
-        .join_cluster(running.write_authorization_proof_file(&change)?)
+        .join_cluster(running.write_proof_file(&change)?)
         .await
     {
         Err(failure) if failure.is_not_found() => {

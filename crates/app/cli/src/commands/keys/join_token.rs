@@ -17,7 +17,7 @@ use std::{
     path::Path,
 };
 
-use api::schema::{GossipKeyChangeHostProblem, HostKind};
+use api::schema::{HostKind, KeyChangeProblem};
 use clap::Args;
 use config::{
     AgentFlags, Config, ConfigPurpose, Seed, UserDirectories,
@@ -36,7 +36,7 @@ use problem::{CommandExitCode, Error, shell_quote};
 use sys::files::private_directory;
 
 use super::local_agent::{
-    LocalAgentHandle, STATE_DIRECTORY_MISMATCH_TEXT, format_seeds, keys_file_error, state_directory,
+    DIRECTORY_MISMATCH, LocalAgentHandle, format_seeds, keys_file_error, state_directory,
 };
 use crate::{
     api_client::address::{ConnectionFlags, local_connect_address},
@@ -72,11 +72,8 @@ pub(crate) async fn run(
     flags: &AgentFlags,
     output: &mut Output,
 ) -> Result<CommandExitCode, Error> {
-    let running = LocalAgentHandle::find(
-        &options.connection,
-        &options.command_line_with_key_change_flags(),
-    )
-    .await?;
+    let running =
+        LocalAgentHandle::find(&options.connection, &options.command_with_flags()).await?;
     if let Some(change) = options.selected_key_change_flag() {
         let text = "no agent runs on this host: start it first (`sudo systemctl start sidecar`), \
          because the agent distributes the keys to the other hosts";
@@ -140,13 +137,13 @@ async fn current_join_token(
         own => own,
     };
     if let Some(config) = written {
-        return join_token_without_running_agent(&config).await;
+        return offline_join_token(&config).await;
     }
     if let Some(running) = running {
         return running.cluster_join_token(own.ok()).await;
     }
     match own {
-        Ok(config) => join_token_without_running_agent(&config).await,
+        Ok(config) => offline_join_token(&config).await,
         Err(errors) => {
             let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
             Err(Error::msg(errors.join("; ")))
@@ -171,11 +168,11 @@ pub(super) async fn systemd_config_with_unused_key(
     let Ok(settings) = &packaged.settings else {
         return Ok(None);
     };
-    let Some(place) = settings.attempted_gossip_key_location() else {
+    let Some(place) = settings.attempted_key_location() else {
         return Ok(None);
     };
     if matches!(
-        packaged.role,
+        packaged.relevance,
         SystemdAgentRelevance::ManualAgentPlanned | SystemdAgentRelevance::OtherAgentRunning
     ) {
         print_to_stderr(&format!(
@@ -186,7 +183,7 @@ pub(super) async fn systemd_config_with_unused_key(
     let config = packaged
         .resolve_config()
         .ok()
-        .filter(|_| settings.effective_gossip_key_location().is_some());
+        .filter(|_| settings.effective_key_location().is_some());
     if config.is_none() {
         return Err(Error::msg(format!(
             "{place} has a key that the service cannot use, and a new key would create a second cluster; \
@@ -219,7 +216,7 @@ impl Options {
     }
 
     /// Returns this subcommand with its key-change flags, for use in messages.
-    fn command_line_with_key_change_flags(&self) -> String {
+    fn command_with_flags(&self) -> String {
         let change = self
             .selected_key_change_flag()
             .map(|change| format!(" --{change}"));
@@ -240,11 +237,11 @@ impl Options {
         change: &str,
         running: &LocalAgentHandle,
     ) -> Result<bool, Error> {
-        let (agent, proof) = (&running.agent, running.write_authorization_proof_file(&[])?);
+        let (agent, proof) = (&running.agent, running.write_proof_file(&[])?);
         let report = agent
             .change_gossip_keys(change, &self.without, proof)
             .await?;
-        for GossipKeyChangeHostProblem { name, problem } in &report.hosts {
+        for KeyChangeProblem { name, problem } in &report.hosts {
             print_to_stderr(&format!("{name} {problem}"));
         }
         for name in &self.without {
@@ -279,9 +276,7 @@ impl LocalAgentHandle {
         // same ones.
         let own = own.map_or(GossipKeySource::None, |own| own.gossip_security.keys);
         let (of_agent, path) = match &self.config.gossip_security.keys {
-            keys @ GossipKeySource::File(path) => {
-                (keys_agent_would_start_with(keys, None).await, Some(&**path))
-            }
+            keys @ GossipKeySource::File(path) => (startup_keys(keys, None).await, Some(&**path)),
             _ if self.has_secret_setting("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
             _ if self.has_secret_setting(TOKEN_ENV_VAR) => {
                 let directory = self.config.state_dir.as_deref();
@@ -292,7 +287,7 @@ impl LocalAgentHandle {
             }
             _ => return Ok(self.join_token_for_keys(&self.load_or_create_initial_keys()?)),
         };
-        let own = keys_agent_would_start_with(&own, None).await.ok().flatten();
+        let own = startup_keys(&own, None).await.ok().flatten();
         let is_shared = path.and_then(|path| self.is_same_file_for_agent(path));
         let mut reason = "this shell has neither the key file nor the variable with the key of the running agent";
         let candidates = [(of_agent.clone().ok().flatten(), is_shared), (own, None)];
@@ -355,7 +350,7 @@ impl LocalAgentHandle {
         if self.is_same_file_for_agent(directory) == Some(false)
             || self.settings.is_in_other_netns()
         {
-            return Err(self.no_agent_file_access_error(STATE_DIRECTORY_MISMATCH_TEXT));
+            return Err(self.no_agent_file_access_error(DIRECTORY_MISMATCH));
         }
         let lost = self
             .hosts
@@ -374,8 +369,7 @@ impl LocalAgentHandle {
         }
         let keys = load_or_create_gossip_keys(directory, self.hosts.len() > 1)?;
         if self.settings.user_directories().state.is_some() {
-            chown_keys_to_directory_owner(directory)
-                .map_err(|error| keys_file_error(directory, &error))?;
+            chown_keys(directory).map_err(|error| keys_file_error(directory, &error))?;
         }
         Ok(keys)
     }
@@ -386,9 +380,9 @@ impl LocalAgentHandle {
 }
 
 /// Returns this host's join token when no agent is running. Generates a key if there is none yet.
-async fn join_token_without_running_agent(config: &Config) -> Result<JoinToken, Error> {
+async fn offline_join_token(config: &Config) -> Result<JoinToken, Error> {
     let keys = &config.gossip_security.keys;
-    let keys = match keys_agent_would_start_with(keys, config.state_dir.as_deref()).await? {
+    let keys = match startup_keys(keys, config.state_dir.as_deref()).await? {
         Some(keys) => keys,
         None => {
             if let Some(path) = &config.user_directories.state {
@@ -431,7 +425,7 @@ fn build_token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinT
 
 /// Returns the gossip keys that an agent would start with, given its key setting and its state
 /// directory.
-async fn keys_agent_would_start_with(
+async fn startup_keys(
     keys: &GossipKeySource,
     directory: Option<&Path>,
 ) -> Result<Option<KeyDocument>, Error> {
@@ -475,7 +469,7 @@ fn load_or_create_gossip_keys(directory: &Path, is_open: bool) -> Result<KeyDocu
 
 /// Makes the owner of the state directory the owner of the keys that this command stored under
 /// `sudo`. An agent that runs as that user can then read them.
-fn chown_keys_to_directory_owner(directory: &Path) -> io::Result<()> {
+fn chown_keys(directory: &Path) -> io::Result<()> {
     let owner = fs::metadata(directory)?.uid();
     lchown(
         directory.join(state_files::GOSSIP_KEYS_FILE_NAME),
@@ -510,9 +504,7 @@ mod tests {
         }
 
         async fn token(&self) -> JoinToken {
-            join_token_without_running_agent(&self.config(&[]))
-                .await
-                .unwrap()
+            offline_join_token(&self.config(&[])).await.unwrap()
         }
 
         /// Returns the token while an unencrypted agent that knows three hosts is running.
@@ -587,7 +579,7 @@ mod tests {
         let document = document.with_next_key_as_primary();
         host.store(document.clone());
         let config = host.config(&[(TOKEN_ENV_VAR, &older.encode())]);
-        let printed = join_token_without_running_agent(&config).await.unwrap();
+        let printed = offline_join_token(&config).await.unwrap();
         assert_eq!(printed.key, *document.primary());
     }
 
@@ -601,26 +593,18 @@ mod tests {
         let private = host.config(&[(TOKEN_ENV_VAR, &line)]);
         let setting = "  * SIDECAR_PRIVATE: true (environment, SIDECAR_JOIN)".to_owned();
         assert!(private.settings_listing_lines().contains(&setting) && private.warnings.is_empty());
-        assert_eq!(
-            join_token_without_running_agent(&private).await.unwrap(),
-            token
-        );
+        assert_eq!(offline_join_token(&private).await.unwrap(), token);
 
         let overridden = host.config(&[(TOKEN_ENV_VAR, &line), ("SIDECAR_PRIVATE", "false")]);
         assert!(overridden.warnings[0].starts_with("SIDECAR_PRIVATE=false overrides"));
-        assert!(
-            !join_token_without_running_agent(&overridden)
-                .await
-                .unwrap()
-                .is_private
-        );
+        assert!(!offline_join_token(&overridden).await.unwrap().is_private);
     }
 
     #[tokio::test]
     async fn token_has_all_seeds_with_their_ports() {
         let host = OwnHost::new();
         let config = host.config(&[("SIDECAR_SEEDS", "10.77.0.10,10.77.0.1,10.77.0.2:7950")]);
-        let printed = join_token_without_running_agent(&config).await.unwrap();
+        let printed = offline_join_token(&config).await.unwrap();
         assert_eq!(printed.seeds, ["10.77.0.1", "10.77.0.10", "10.77.0.2:7950"]);
         let line = printed.encode();
         let reader = host.config(&[(TOKEN_ENV_VAR, &line), ("SIDECAR_BIND_PORT", "7950")]);

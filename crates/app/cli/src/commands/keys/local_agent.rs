@@ -29,7 +29,7 @@ const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The reason given in errors if the running agent uses another state directory than this shell's
 /// settings name.
-pub(super) const STATE_DIRECTORY_MISMATCH_TEXT: &str =
+pub(super) const DIRECTORY_MISMATCH: &str =
     "the running agent does not use the state directory of this shell";
 
 /// The running agent of this host.
@@ -54,10 +54,8 @@ impl LocalAgentHandle {
         connection: &ConnectionFlags,
         command: &str,
     ) -> Result<Option<Self>, Error> {
-        let running = Self::find_even_if_refused_or_expelled(connection, command).await?;
-        running
-            .map(Self::require_not_refused_or_expelled)
-            .transpose()
+        let running = Self::find_even_if_excluded(connection, command).await?;
+        running.map(Self::require_not_excluded).transpose()
     }
 
     /// Waits until this host's agent responds, since it may be starting or restarting. Succeeds
@@ -67,7 +65,7 @@ impl LocalAgentHandle {
         command: &str,
     ) -> Result<Self, Error> {
         let find = async || {
-            Self::find_even_if_refused_or_expelled(connection, command)
+            Self::find_even_if_excluded(connection, command)
                 .await?
                 .ok_or_else(no_agent_error)
         };
@@ -76,14 +74,14 @@ impl LocalAgentHandle {
             .await
     }
 
-    fn require_not_refused_or_expelled(self) -> Result<Self, Error> {
+    fn require_not_excluded(self) -> Result<Self, Error> {
         match &self.exclusion {
             Some(reason) => Err(Error::msg(reason)),
             None => Ok(self),
         }
     }
 
-    async fn find_even_if_refused_or_expelled(
+    async fn find_even_if_excluded(
         connection: &ConnectionFlags,
         command: &str,
     ) -> Result<Option<Self>, Error> {
@@ -117,20 +115,18 @@ impl LocalAgentHandle {
     }
 
     /// Finds this host's agent. Fails unless it is running and has a join line.
-    pub(super) async fn find_agent_started_with_join_token(
+    pub(super) async fn find_with_join_token(
         connection: &ConnectionFlags,
         command: &str,
     ) -> Result<Self, Error> {
-        let running = Self::find_even_if_refused_or_expelled(connection, command).await?;
-        running
-            .ok_or_else(no_agent_error)?
-            .require_started_with_join_token()
+        let running = Self::find_even_if_excluded(connection, command).await?;
+        running.ok_or_else(no_agent_error)?.require_join_token()
     }
 
     /// Fails if the agent was started without a join line (the token with a cluster's key and
     /// seeds), or if the cluster has rejected or expelled this host.
-    pub(super) fn require_started_with_join_token(self) -> Result<Self, Error> {
-        let running = self.require_not_refused_or_expelled()?;
+    pub(super) fn require_join_token(self) -> Result<Self, Error> {
+        let running = self.require_not_excluded()?;
         if running.has_secret_setting(TOKEN_ENV_VAR) {
             return Ok(running);
         }
@@ -152,10 +148,7 @@ impl LocalAgentHandle {
         let config = settings.to_config(&read_unquoted_env_vars());
         let config = config.map_err(|_| Error::msg(unknown))?;
         // Older agents lack this endpoint.
-        let exclusion = agent
-            .missing_cluster_keys_reason()
-            .await
-            .unwrap_or_default();
+        let exclusion = agent.missing_keys_reason().await.unwrap_or_default();
         let mut hosts = agent.fetch_hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_key(|host| !host.own);
@@ -209,13 +202,13 @@ impl LocalAgentHandle {
 
     /// Writes the single-use proof file that authorises one request to the agent and carries
     /// `content`.
-    pub(super) fn write_authorization_proof_file(
+    pub(super) fn write_proof_file(
         &self,
         content: &[u8],
     ) -> Result<Option<KeyCommandProof>, Error> {
         let directory = state_directory(&self.config)?;
         if self.is_same_file_for_agent(directory) == Some(false) {
-            return Err(self.no_agent_file_access_error(STATE_DIRECTORY_MISMATCH_TEXT));
+            return Err(self.no_agent_file_access_error(DIRECTORY_MISMATCH));
         }
         match KeyCommandProof::create(directory, content) {
             Ok(proof) => Ok(Some(proof)),

@@ -33,7 +33,7 @@ fn options(arguments: &[&str]) -> Options {
 async fn printed(script: ResponseScript, arguments: &[&str]) -> Result<String, Error> {
     let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
     let mut output = Output::in_memory();
-    fetch_and_print_service_listing(&agent, &options(arguments), &mut output).await?;
+    list_services(&agent, &options(arguments), &mut output).await?;
     Ok(output.buffered_text())
 }
 
@@ -65,9 +65,7 @@ async fn instances_are_listed_with_the_apis_filters() {
     let options = options(&["web", "--host", "a b", "--status", "alive"]);
     let (agent, mut heads_rx) = scripted::start_mock_agent(script(WEB)).await;
     let mut output = Output::in_memory();
-    fetch_and_print_service_listing(&agent, &options, &mut output)
-        .await
-        .unwrap();
+    list_services(&agent, &options, &mut output).await.unwrap();
     heads_rx.recv().await.expect("the overview");
     let head = heads_rx.recv().await.unwrap();
     let line = "GET /api/v2/instances?service=web&host=a%20b&status=Alive HTTP/1.1\r\n";
@@ -130,7 +128,7 @@ async fn status_takes_each_shown_word_and_the_word_of_the_api() {
         let (agent, _heads_rx) = scripted::start_mock_agent(script(&both)).await;
         let mut terminal = Output::in_memory();
         terminal.width = 200;
-        fetch_and_print_service_listing(&agent, &options(&["--status", status]), &mut terminal)
+        list_services(&agent, &options(&["--status", status]), &mut terminal)
             .await
             .unwrap();
         let text = terminal.buffered_text();

@@ -56,7 +56,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
 
 /// Returns a warning for `doctor` if the cluster has problems other than those of the agent's own
 /// host. The warning refers the user to `sidecar status`.
-pub(super) async fn fetch_cluster_problems_warning(agent: &AgentClient) -> Option<Problem> {
+pub(super) async fn fetch_cluster_warning(agent: &AgentClient) -> Option<Problem> {
     report::cluster_problems_warning(&Box::pin(fetch_status_responses(agent)).await.ok()?)
 }
 
@@ -66,9 +66,9 @@ async fn fetch_status_responses(agent: &AgentClient) -> Result<StatusResponses, 
     // Make these requests first, because they are slow if a host is unresponsive. Catalog data that
     // was fetched before them could be outdated by the time they finish.
     let (local, cluster, failing) = tokio::join!(
-        agent.probe_proxy_and_fetch_status(),
+        agent.fetch_probed_status(),
         agent.fetch_cluster_problems(),
-        RecentCallFailures::fetch_last_minute_and_last_10s(agent)
+        RecentCallFailures::fetch_recent_windows(agent)
     );
     let local = local?;
     let overview = agent.fetch_overview().await?;

@@ -41,15 +41,13 @@ pub(super) struct StatusResponses {
 impl StatusResponses {
     /// Returns whether a running deploy is replacing the service, in which case missing instances
     /// are expected.
-    fn is_being_replaced_by_deploy(&self, name: &str) -> bool {
+    fn is_rolling_out(&self, name: &str) -> bool {
         self.cluster.replacing.contains(name)
     }
 
     fn down_services(&self) -> Vec<String> {
         let mut names = self.failing.down_services(&self.services);
-        names.retain(|name| {
-            !self.is_being_replaced_by_deploy(name) || self.failing.is_failing_now(name)
-        });
+        names.retain(|name| !self.is_rolling_out(name) || self.failing.is_failing_now(name));
         names
     }
 }
@@ -101,7 +99,7 @@ impl<'a> StatusReport<'a> {
         let problems: Vec<Problem> = problems.into_iter().map(prefix_with_hosts).collect();
         let needs_hint = |name: &str| {
             let names_host = |problem: &Problem| {
-                problem.part == routes::PROXY_MODE_PROBLEM_COMPONENT && problem.subject == name
+                problem.part == routes::PROXY_MODE_COMPONENT && problem.subject == name
             };
             responses.failing.service_has_calls(name) && !problems.iter().any(names_host)
         };
@@ -334,7 +332,7 @@ fn problems_of_other_members(responses: &StatusResponses) -> impl Iterator<Item 
 }
 
 fn is_redundant(problem: &Problem, responses: &StatusResponses) -> bool {
-    is_redundant_health_check_warning(problem, responses) || is_cause_of_outage(problem, responses)
+    is_redundant_warning(problem, responses) || is_cause_of_outage(problem, responses)
 }
 
 /// Whether the problem is about an unrouted instance, and its service is listed as down for that.
@@ -352,7 +350,7 @@ fn is_cause_of_outage(problem: &Problem, responses: &StatusResponses) -> bool {
 
 /// Whether a health check warning is redundant, because the report already gives the same cause for
 /// its service, or because a running deploy is replacing that service.
-fn is_redundant_health_check_warning(problem: &Problem, responses: &StatusResponses) -> bool {
+fn is_redundant_warning(problem: &Problem, responses: &StatusResponses) -> bool {
     if problem.part != "check" || problem.severity == Severity::Failed {
         return false;
     }
@@ -360,7 +358,7 @@ fn is_redundant_health_check_warning(problem: &Problem, responses: &StatusRespon
         .instances
         .iter()
         .find(|instance| instance.id == problem.subject);
-    if instance.is_some_and(|instance| responses.is_being_replaced_by_deploy(&instance.name)) {
+    if instance.is_some_and(|instance| responses.is_rolling_out(&instance.name)) {
         return true;
     }
     let instance = instance.filter(|instance| instance.is_unhealthy());
@@ -453,7 +451,7 @@ fn service_problems(responses: &StatusResponses) -> Vec<Problem> {
             _ if failing.is_failing_now(name) => {
                 Problem::failed("calls", format!("{name} is failing"))
             }
-            ServiceCondition::Degraded if !responses.is_being_replaced_by_deploy(name) => {
+            ServiceCondition::Degraded if !responses.is_rolling_out(name) => {
                 Problem::warning("services", format!("{name} is degraded"))
             }
             _ if failing.describe_service_failures(name).is_some() => {

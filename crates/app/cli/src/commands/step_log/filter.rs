@@ -13,7 +13,7 @@ use compose::output::{
 
 /// Maximum number of lines and services that the filter remembers. Once it is full, further lines
 /// are printed unfiltered.
-const REMEMBERED_LINES_AND_SERVICES_MAX: usize = 10_000;
+const REMEMBERED_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct RepeatFilter {
@@ -23,11 +23,11 @@ pub(super) struct RepeatFilter {
     printed: BTreeSet<(Option<String>, String)>,
     /// By service name: whether the service's new containers got requests during the time in which
     /// the deploy monitored their health.
-    watches: BTreeMap<String, NewContainerTrafficResult>,
+    watches: BTreeMap<String, TrafficWatchResult>,
 }
 
 #[derive(Debug)]
-enum NewContainerTrafficResult {
+enum TrafficWatchResult {
     /// The service saw requests on at least one host.
     Called,
     Idle {
@@ -40,7 +40,7 @@ impl RepeatFilter {
     /// Returns the text to show for a line from `host`, or `None` if the line repeats an earlier
     /// warning or note.
     pub(super) fn line_to_show(&mut self, host: &str, line: &str) -> Option<String> {
-        if self.printed.len() + self.watches.len() >= REMEMBERED_LINES_AND_SERVICES_MAX {
+        if self.printed.len() + self.watches.len() >= REMEMBERED_MAX {
             return Some(line.to_owned());
         }
         if line.starts_with(WARNING_PREFIX) || line.starts_with(NOTE_PREFIX) {
@@ -50,8 +50,7 @@ impl RepeatFilter {
                 .insert((host, line.to_owned()))
                 .then(|| line.to_owned());
         }
-        let idle =
-            StepLine::parse(line).and_then(|step| self.record_traffic_watch_result(host, &step));
+        let idle = StepLine::parse(line).and_then(|step| self.record_traffic_watch(host, &step));
         Some(idle.unwrap_or_else(|| line.to_owned()))
     }
 
@@ -60,7 +59,7 @@ impl RepeatFilter {
     /// If the step's line notes that the container got no requests, returns the line without that
     /// note. `no_requests_received_notes` reports all such services together at the end of the
     /// deploy.
-    fn record_traffic_watch_result(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
+    fn record_traffic_watch(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
         let reason = step
             .text
             .strip_prefix(WATCH_ERROR_RATE_ACTION)?
@@ -68,15 +67,15 @@ impl RepeatFilter {
         let is_idle =
             step.sign == StepStatus::Inconclusive && reason.starts_with(NO_REQUESTS_REASON);
         for service in step.services().filter(|_| step.sign != StepStatus::Running) {
-            let idle = || NewContainerTrafficResult::Idle {
+            let idle = || TrafficWatchResult::Idle {
                 reason: reason.to_owned(),
                 hosts: BTreeSet::new(),
             };
             match self.watches.entry(service.to_owned()).or_insert_with(idle) {
-                NewContainerTrafficResult::Idle { hosts, .. } if is_idle => {
+                TrafficWatchResult::Idle { hosts, .. } if is_idle => {
                     hosts.insert(host.to_owned());
                 }
-                watch => *watch = NewContainerTrafficResult::Called,
+                watch => *watch = TrafficWatchResult::Called,
             }
         }
         is_idle.then(|| {
@@ -93,7 +92,7 @@ impl RepeatFilter {
     pub(super) fn no_requests_received_notes(&self) -> Vec<(String, String)> {
         let mut by_reason = BTreeMap::<&str, (BTreeSet<&str>, Vec<&str>)>::new();
         for (service, watch) in &self.watches {
-            if let NewContainerTrafficResult::Idle { reason, hosts } = watch {
+            if let TrafficWatchResult::Idle { reason, hosts } = watch {
                 let (all_hosts, services) = by_reason.entry(reason).or_default();
                 all_hosts.extend(hosts.iter().map(String::as_str));
                 services.push(service);

@@ -22,7 +22,7 @@ use self::{board::ProgressBoard, filter::RepeatFilter};
 use crate::terminal::{
     live,
     output::{Colour, Output},
-    text::escape_log_line_for_terminal,
+    text::escape_log_line,
     wrap::display_width,
 };
 
@@ -100,7 +100,7 @@ impl Drop for StepLogGuard {
 /// Prints a line of a deploy, through the log if one is open. `host` is empty for a deploy on the
 /// local host.
 pub(super) fn print_deploy_line(host: &str, line: &str) {
-    let (mut log, line) = (lock(&OPEN_STEP_LOG), escape_log_line_for_terminal(line));
+    let (mut log, line) = (lock(&OPEN_STEP_LOG), escape_log_line(line));
     let line = match &mut *log {
         Some(log) => log.process_line(host, &line, Instant::now()),
         None => Some(line),

@@ -11,7 +11,7 @@ use crate::terminal::text::{abbreviated_list, escape_for_terminal};
 
 /// The statistics that a command shows in addition to rates and errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LatencyOrCallerStats {
+pub(crate) enum ExtraStats {
     Latency,
     Callers,
 }
@@ -36,10 +36,7 @@ pub(crate) fn no_calls_message(summary: &TrafficSummary) -> String {
 
 /// Returns notes that name the hosts whose traffic statistics are missing or incomplete. The notes
 /// about the largest gaps come first.
-pub(crate) fn incomplete_host_stats_notes(
-    summary: &TrafficSummary,
-    stats_kind: LatencyOrCallerStats,
-) -> Vec<String> {
+pub(crate) fn coverage_notes(summary: &TrafficSummary, stats_kind: ExtraStats) -> Vec<String> {
     let hosts = &summary.hosts;
     let mut lines = group_hosts_by_note(hosts, |host| {
         Some(format!("no figures ({})", host.missing.as_ref()?))
@@ -57,12 +54,8 @@ pub(crate) fn incomplete_host_stats_notes(
     }));
     lines.extend(partial_window_note(summary));
     lines.extend(group_hosts_by_note(hosts, |host| match stats_kind {
-        LatencyOrCallerStats::Latency if host.lacks_latency => {
-            Some("latency is unknown".to_owned())
-        }
-        LatencyOrCallerStats::Callers if host.lacks_callers => {
-            Some("callers are unknown".to_owned())
-        }
+        ExtraStats::Latency if host.lacks_latency => Some("latency is unknown".to_owned()),
+        ExtraStats::Callers if host.lacks_callers => Some("callers are unknown".to_owned()),
         _ => None,
     }));
     lines
@@ -147,9 +140,6 @@ mod tests {
         let hosts =
             r#"{"name":"a","seconds":2400},{"name":"b","seconds":2},{"name":"c","seconds":3450}"#;
         let note = "b (2 s), a (40 min): calls from before the start of the agent are unknown";
-        assert_eq!(
-            incomplete_host_stats_notes(&hour(hosts), LatencyOrCallerStats::Callers),
-            [note]
-        );
+        assert_eq!(coverage_notes(&hour(hosts), ExtraStats::Callers), [note]);
     }
 }

@@ -22,7 +22,7 @@ use crate::{
 ///
 /// The agent is slow to collect the statistics when a host is unresponsive. That is exactly when
 /// users need the lists of hosts and services quickly, so the timeout is short.
-const OPTIONAL_TRAFFIC_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+const OPTIONAL_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The traffic window within which failing calls count as a current problem.
 pub(super) const FAILING_CALLS_WINDOW: &str = "1m";
 /// A second, shorter window, which shows whether an instance still fails.
@@ -44,7 +44,7 @@ impl RecentCallFailures {
     /// Fetches the traffic with a short timeout.
     pub(super) async fn fetch_with_short_timeout(agent: &AgentClient) -> Self {
         match timeout(
-            OPTIONAL_TRAFFIC_FETCH_TIMEOUT,
+            OPTIONAL_FETCH_TIMEOUT,
             agent.fetch_traffic(FAILING_CALLS_WINDOW, None),
         )
         .await
@@ -59,7 +59,7 @@ impl RecentCallFailures {
     /// Fetches the traffic of the last minute and of the last 10 s. Unlike
     /// `fetch_with_short_timeout`, it waits for the normal timeout, so that failures are shown even
     /// if an unresponsive host delays the response.
-    pub(super) async fn fetch_last_minute_and_last_10s(agent: &AgentClient) -> Self {
+    pub(super) async fn fetch_recent_windows(agent: &AgentClient) -> Self {
         let (minute, latest) = tokio::join!(
             agent.fetch_traffic(FAILING_CALLS_WINDOW, None),
             agent.fetch_traffic(SHORT_TRAFFIC_WINDOW, None)

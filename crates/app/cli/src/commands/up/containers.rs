@@ -21,7 +21,7 @@ use multi_host::{
 use problem::{CommandExitCode, Error, Problem};
 
 use super::{options::HostSelectionFlags, report};
-use crate::terminal::{Output, finding, text::escape_log_line_for_terminal};
+use crate::terminal::{Output, finding, text::escape_log_line};
 
 const INCOMPLETE_OUTPUT_MESSAGE: &str = "some hosts failed, so the output may be incomplete";
 
@@ -103,9 +103,9 @@ fn connect_to_hosts(
     hosts
         .problems
         .extend(name::shell_project_name_error(checkout).map(Problem::into_warning));
-    let completeness = hosts.print_problems_and_fail_on_error(INCOMPLETE_OUTPUT_MESSAGE);
+    let completeness = hosts.flush_problems(INCOMPLETE_OUTPUT_MESSAGE);
     let mut known = report::services_with_containers(&hosts.facts, &checkout.references.name);
-    known.extend(checkout.settings.services_listed_under_hosts());
+    known.extend(checkout.settings.services_under_hosts());
     if let Some(name) = services.iter().find(|name| !known.contains(name.as_str())) {
         return Err(Error::usage(unknown_name_message(
             "service",
@@ -143,12 +143,12 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<CommandExitCode
     let read = if options.follow {
         logs::follow_logs_on_all_hosts
     } else {
-        logs::print_logs_from_all_hosts
+        logs::print_logs
     };
     read(&mut hosts, &checkout.references.name, &selection);
     hosts.close();
     hosts
-        .print_problems_and_fail_on_error(INCOMPLETE_OUTPUT_MESSAGE)
+        .flush_problems(INCOMPLETE_OUTPUT_MESSAGE)
         .and(completeness)
         .map(|()| CommandExitCode::Ok)
 }
@@ -156,8 +156,8 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<CommandExitCode
 /// Prints a log line. If that fails, exits the process, since the other threads would not notice
 /// that standard output is closed.
 fn print_log_line_or_exit(host: &str, line: &str) {
-    if let Err(error) = Output::stdout()
-        .write_unwrapped(&format!("{host}  {}\n", escape_log_line_for_terminal(line)))
+    if let Err(error) =
+        Output::stdout().write_unwrapped(&format!("{host}  {}\n", escape_log_line(line)))
     {
         std::process::exit(error.exit as i32);
     }
@@ -228,7 +228,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<CommandExitCode
     docker.push(container.name.clone());
     docker.extend(command.iter().skip_while(|word| *word == "--").cloned());
     let drops_banner = host.has_banner && !has_terminal;
-    let outdated = host.version_error_if_below_v0_7("keeping the login banner out of this output");
+    let outdated = host.error_if_below_v0_7("keeping the login banner out of this output");
     let session_options = SessionOptions {
         docker,
         marks_output: drops_banner && outdated.is_none(),
@@ -243,7 +243,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<CommandExitCode
         &session_options,
     );
     if session_options.marks_output {
-        std::process::exit(ssh::run_stripping_login_banner(ssh)?);
+        std::process::exit(ssh::run_stripping_banner(ssh)?);
     }
     let error = ssh.exec();
     Err(Error::msg(format!("cannot run ssh: {error}")))

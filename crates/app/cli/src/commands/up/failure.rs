@@ -7,7 +7,7 @@ use api_types::DeployProgress;
 use compose::files::git;
 use multi_host::plan::{
     Host,
-    versions::{RollbackAdvice, stateful_downgrade_warning},
+    versions::{RollbackAdvice, downgrade_warning},
 };
 use problem::{CommandExitCode, Error, shell_quote};
 
@@ -71,7 +71,7 @@ fn recovery_advice(
     rollback: &RollbackAdvice,
     has_older_jobs: bool,
 ) -> String {
-    let note = stateful_downgrade_warning(&rollback.stateful);
+    let note = downgrade_warning(&rollback.stateful);
     let repair = repair_advice(old_commit, has_older_jobs);
     let version = old_commit.map_or_else(
         || "a working version".to_owned(),
@@ -103,7 +103,7 @@ pub(super) fn interrupted_message(hosts: &[Host], rollback: &RollbackAdvice) -> 
     };
     let text = format!(
         "{text}; to roll back to {commit}{}, check it out first",
-        stateful_downgrade_warning(&rollback.stateful)
+        downgrade_warning(&rollback.stateful)
     );
     match &rollback.command {
         Some(command) => format!("{text}, and run `{command}`"),

@@ -40,7 +40,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<CommandExitCode
     let mut hosts =
         args.target
             .open_ssh_sessions(&checkout, &session_options, step_log::print_deploy_line)?;
-    let mut schedule = up::check_hosts_and_build_images(&mut hosts, &checkout, options)?;
+    let mut schedule = up::prepare_deploy(&mut hosts, &checkout, options)?;
     if options.deploy.dry_run {
         log.close(DeployOutcome::Success);
         output.write_table(&report::dry_run_table(
@@ -67,10 +67,10 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<CommandExitCode
             step_log::print_deploy_line,
         )?;
     } else {
-        hosts.refresh_host_descriptions();
+        hosts.refresh_descriptions();
     }
     if let Err(error) = &mut outcome {
-        verify::add_other_failures_and_show_logs(&mut hosts, error);
+        verify::diagnose_failure(&mut hosts, error);
     }
     hosts.close();
     log.close(DeployOutcome::from_result(&outcome));

@@ -13,7 +13,7 @@ use multi_host::{
 };
 use problem::{Error, shell_quote};
 
-use crate::commands::{release_options::DeployRolloutFlags, workstation::find_sidecar_yaml};
+use crate::commands::{rollout_flags::DeployRolloutFlags, workstation::find_sidecar_yaml};
 use crate::terminal::finding;
 
 /// The hosts of a project.
@@ -49,7 +49,7 @@ pub struct Options {
     #[arg(long)]
     renew_stand_ins: bool,
     #[command(flatten)]
-    pub(super) release: DeployRolloutFlags,
+    pub(super) rollout: DeployRolloutFlags,
 }
 
 impl HostSelectionFlags {
@@ -111,7 +111,7 @@ impl Options {
         if let Some(file) = &self.target.config {
             args.extend(["--config".to_owned(), file.display().to_string()]);
         }
-        let release = self.release.to_deploy_options();
+        let release = self.rollout.to_deploy_options();
         args.extend(release.no_build.then(|| "--no-build".to_owned()));
         args.extend(release.no_jobs.then(|| "--no-jobs".to_owned()));
         if !self.target.skip.is_empty() {
@@ -137,7 +137,7 @@ impl Options {
                 move_data: self.move_data,
                 renew_stand_ins: self.renew_stand_ins,
                 profiles: checkout.settings.profiles.clone(),
-                ..self.release.to_deploy_options()
+                ..self.rollout.to_deploy_options()
             },
         }
     }

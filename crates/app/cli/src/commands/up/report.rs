@@ -17,7 +17,9 @@ const CONTAINER_TABLE_HEADINGS: [&str; 6] =
 /// Builds the table of steps that `--dry-run` prints.
 pub(super) fn dry_run_table(
     hosts: &[Host],
-    DeployRunPlan { joining, steps, .. }: &DeployRunPlan,
+    DeployRunPlan {
+        join_plan, steps, ..
+    }: &DeployRunPlan,
     builds: bool,
 ) -> Table {
     let build = |host: &Host| {
@@ -34,7 +36,7 @@ pub(super) fn dry_run_table(
             )
         })
     };
-    let inviter = &hosts[joining.inviter.unwrap_or_default()].destination;
+    let inviter = &hosts[join_plan.inviter.unwrap_or_default()].destination;
     let mut groups: Vec<Vec<(usize, String)>> = vec![
         hosts
             .iter()
@@ -46,7 +48,7 @@ pub(super) fn dry_run_table(
             .enumerate()
             .filter_map(|(index, host)| Some((index, build(host)?)))
             .collect(),
-        joining
+        join_plan
             .joiners
             .iter()
             .map(|host| (*host, format!("join the cluster of {inviter}")))
@@ -72,7 +74,7 @@ pub(super) fn steps_table(
 
 fn step_actions_by_host(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
     let stages = match step {
-        RunStep::Release(stages) => stages,
+        RunStep::Stages(stages) => stages,
         RunStep::Copy(ReadOnlyMountCopy { from, to, transfer }) => {
             let (name, host) = (&transfer.source.source, &hosts[*to].destination);
             return vec![(

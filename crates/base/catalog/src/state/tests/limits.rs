@@ -1,13 +1,13 @@
 //! Limits for the instances and ports of one host.
 
 use super::*;
-use crate::{LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX};
+use crate::{INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX};
 
 const LARGE: usize = 1024;
 /// Number of large instances that a host can have beside a small one.
 const FITTING: usize = PORTS_PER_HOST_MAX / LARGE - 1;
 
-fn large(number: usize, seconds: u64, status: Status) -> Service {
+fn large(number: usize, seconds: u64, status: Status) -> InstanceRecord {
     let mut record = service("a", &format!("large-{number:02}"), at(seconds), status);
     record.ports = Some(vec![record.port_list()[0].clone(); LARGE]);
     record
@@ -24,9 +24,9 @@ fn with_large(numbers: impl Iterator<Item = usize>) -> CatalogState {
 }
 
 fn ids_without_ports(state: &CatalogState) -> Vec<&str> {
-    let services = state.snapshot().services();
-    let hidden = services.filter(|service| service.port_list().is_empty());
-    hidden.map(|service| &*service.id).collect()
+    let instances = state.snapshot().instances();
+    let hidden = instances.filter(|record| record.port_list().is_empty());
+    hidden.map(|record| &*record.id).collect()
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn largest_instances_lose_their_ports_in_any_order_of_arrival() {
         assert_eq!(ids_without_ports(&state), ["large-31", "large-32"]);
         let overloaded = Vec::from_iter(
             state
-                .hosts_at_instance_or_port_limit()
+                .hosts_at_limit()
                 .map(|(host, load)| (host, load.ports)),
         );
         assert_eq!(overloaded, [("a", 33 * LARGE + 2)]);
@@ -71,36 +71,33 @@ fn ports_stay_hidden_until_there_is_room() {
     state.mark_member_down("a", now(7));
     state.enforce_per_host_limits(now(7));
     assert_eq!(ids_without_ports(&state), ["large-31"]);
-    assert_eq!(state.hosts_at_instance_or_port_limit().count(), 0);
+    assert_eq!(state.hosts_at_limit().count(), 0);
     state.mark_member_up("a", RecordExpiryPolicy::Membership, now(8));
     assert_eq!(state.enforce_per_host_limits(now(8)), []);
     assert_eq!(ids_without_ports(&state), ["large-31"]);
 
     apply(&mut state, large(0, 9, Tombstone), now(9));
     let changes = state.enforce_per_host_limits(now(9));
-    assert!(matches!(&changes[..], [change] if *change.service == large(FITTING, 6, Unhealthy)));
+    assert!(matches!(&changes[..], [change] if *change.record == large(FITTING, 6, Unhealthy)));
     assert_eq!(ids_without_ports(&state), [""; 0]);
-    assert_eq!(state.hosts_at_instance_or_port_limit().count(), 0);
+    assert_eq!(state.hosts_at_limit().count(), 0);
 }
 
 #[test]
 fn full_host_keeps_the_instances_with_the_lowest_ids() {
-    let record = |number: usize| Service {
+    let record = |number: usize| InstanceRecord {
         ports: None,
         ..service("a", &format!("{number:05}"), at(5), Alive)
     };
     let mut state = CatalogState::new("me", "c");
     state.mark_member_up("a", RecordExpiryPolicy::Membership, now(1));
-    for number in (0..=LIVE_INSTANCES_PER_HOST_MAX).rev() {
+    for number in (0..=INSTANCES_PER_HOST_MAX).rev() {
         apply(&mut state, record(number), now(5));
     }
     state.enforce_per_host_limits(now(5));
-    assert_eq!(
-        state.snapshot().services().count(),
-        LIVE_INSTANCES_PER_HOST_MAX
-    );
-    assert_eq!(state.hosts_at_instance_or_port_limit().count(), 1);
-    let dropped = record(LIVE_INSTANCES_PER_HOST_MAX);
+    assert_eq!(state.snapshot().instances().count(), INSTANCES_PER_HOST_MAX);
+    assert_eq!(state.hosts_at_limit().count(), 1);
+    let dropped = record(INSTANCES_PER_HOST_MAX);
     let again = state.merge_record(dropped.clone(), RecordAuthor::Origin, now(6));
     assert_eq!(again, Err(RecordRejection::TooManyInstances));
     receive(&mut state, "a", "00000", Tombstone, 7);

@@ -8,7 +8,7 @@ use crate::{Digest, digest::RecordKeyHash};
 /// Event that changes a state.
 #[derive(Debug, Clone)]
 enum Step {
-    Receive(Service),
+    Receive(InstanceRecord),
     Up(String, RecordExpiryPolicy),
     Down(String),
     /// Seconds pass.
@@ -22,7 +22,7 @@ fn host() -> impl Strategy<Value = String> {
     (0..3_u8).prop_map(|number| format!("h{number}"))
 }
 
-fn record() -> impl Strategy<Value = Service> {
+fn record() -> impl Strategy<Value = InstanceRecord> {
     // Draining is left out: that it persists against Alive depends on the order, by contract with
     // peers that do not gossip their own draining.
     let status = prop_oneof![Just(Alive), Just(Tombstone), Just(Unhealthy), Just(Unknown)];
@@ -96,7 +96,7 @@ impl Model {
             Step::Expire(seconds) => {
                 self.seconds += seconds;
                 let now = super::now(self.seconds);
-                let changes = state.expire_records_and_tombstones(now);
+                let changes = state.expire_records(now);
                 assert!(state.next_expiry().is_none_or(|at| at > now.monotonic));
                 changes
             }
@@ -104,7 +104,7 @@ impl Model {
                 let limit = Timestamp::from_unix_nanos(at(10) + nanos);
                 state.forget_records_newer_than(limit, now)
             }
-            Step::ForgetOthers(host) => state.remove_records_of_other_hosts(&host, now),
+            Step::ForgetOthers(host) => state.forget_other_hosts(&host, now),
         }
     }
 
@@ -130,11 +130,11 @@ impl Model {
     }
 
     /// All data that must not depend on the time and order of receipt.
-    fn contents(&self) -> (Vec<Service>, Vec<Service>, Digest) {
+    fn contents(&self) -> (Vec<InstanceRecord>, Vec<InstanceRecord>, Digest) {
         let snapshot = self.state.snapshot();
         let visible = snapshot
-            .services()
-            .map(|record| Service::clone(record))
+            .instances()
+            .map(|record| InstanceRecord::clone(record))
             .collect();
         (
             records(&self.state),
@@ -144,13 +144,13 @@ impl Model {
     }
 }
 
-fn records(state: &CatalogState) -> Vec<Service> {
+fn records(state: &CatalogState) -> Vec<InstanceRecord> {
     let hosts = state.snapshot().hosts.keys();
     hosts
         .flat_map(|host| {
             state
                 .stored_records_of_host(host)
-                .map(|record| Service::clone(record))
+                .map(|record| InstanceRecord::clone(record))
         })
         .collect()
 }
@@ -159,13 +159,13 @@ fn records(state: &CatalogState) -> Vec<Service> {
 fn expected_digest(state: &CatalogState) -> Digest {
     let mut digest = Digest::default();
     let snapshot = state.snapshot();
-    for visible in snapshot.services().filter(|record| !record.is_tombstone()) {
+    for visible in snapshot.instances().filter(|record| !record.is_tombstone()) {
         let needs_no_refresh =
             snapshot.members.get(&*visible.hostname) == Some(&RecordExpiryPolicy::Membership);
-        let identity = RecordKeyHash::new(&visible.hostname, &visible.id);
+        let key_hash = RecordKeyHash::new(&visible.hostname, &visible.id);
         let hash =
-            identity.hash_with_status(visible.status, needs_no_refresh.then_some(visible.updated));
-        digest.replace_record_hash(identity, 0, hash);
+            key_hash.hash_with_status(visible.status, needs_no_refresh.then_some(visible.updated));
+        digest.replace_record_hash(key_hash, 0, hash);
     }
     digest
 }
@@ -176,7 +176,7 @@ fn deep_copy(state: &CatalogState) -> (String, Vec<u8>) {
 }
 
 /// The records as steps, with those of `between` inserted at positions that depend on `seed`.
-fn mixed(records: &[Service], between: &[Step], seed: u64) -> Vec<Step> {
+fn mixed(records: &[InstanceRecord], between: &[Step], seed: u64) -> Vec<Step> {
     let mut random = seed;
     let mut below = |limit: usize| {
         random = random
@@ -194,7 +194,7 @@ fn mixed(records: &[Service], between: &[Step], seed: u64) -> Vec<Step> {
     steps
 }
 
-fn shuffled_model(records: &[Service], between: &[Step], seed: u64) -> Model {
+fn shuffled_model(records: &[InstanceRecord], between: &[Step], seed: u64) -> Model {
     Model::after(&mixed(records, between, seed))
 }
 
@@ -257,21 +257,21 @@ proptest! {
 
             // Readers receive every change that they can see, and no other.
             for change in &changes {
-                let (host, id) = (&change.service.hostname, &change.service.id);
+                let (host, id) = (&change.record.hostname, &change.record.id);
                 let old = before.instance_by_host_and_id(host, id);
                 prop_assert_eq!(old.map_or(Unknown, |old| old.status), change.previous);
                 match view.instance_by_host_and_id(host, id) {
-                    Some(visible) => prop_assert_eq!(visible, &change.service),
-                    None => prop_assert!(change.service.is_tombstone()),
+                    Some(visible) => prop_assert_eq!(visible, &change.record),
+                    None => prop_assert!(change.record.is_tombstone()),
                 }
             }
-            for visible in before.services().chain(view.services()) {
+            for visible in before.instances().chain(view.instances()) {
                 let seen = |snapshot: &Snapshot| {
                     let seen = snapshot.instance_by_host_and_id(&visible.hostname, &visible.id)?;
                     (!seen.is_tombstone()).then(|| (seen.status, seen.ports.clone()))
                 };
                 let is_reported = changes.iter().any(|change| {
-                    (&change.service.hostname, &change.service.id) == (&visible.hostname, &visible.id)
+                    (&change.record.hostname, &change.record.id) == (&visible.hostname, &visible.id)
                 });
                 prop_assert!(is_reported || seen(&before) == seen(view), "{:?}", visible);
             }
@@ -285,13 +285,13 @@ proptest! {
                 let presence = state.host_membership(&host.name);
                 for (id, entry) in &host.entries {
                     prop_assert_eq!(&**id, &*entry.record.id);
-                    if entry.time_to_expiry_or_deletion(presence).is_some() {
+                    if entry.time_to_deadline(presence).is_some() {
                         deadlines.push((host.name.clone(), id.clone()));
                     }
                 }
             }
             prop_assert_eq!(state.deadlines.records_with_deadline(), deadlines);
-            prop_assert!(state.deadlines.time_and_key_indexes_match());
+            prop_assert!(state.deadlines.indexes_match());
             prop_assert!(state.deadlines.down_hosts().all(|name| !view.members.contains_key(name)));
         }
     }
@@ -319,7 +319,7 @@ proptest! {
         limit in 0..4_i128,
     ) {
         let limit = Timestamp::from_unix_nanos(at(10) + limit);
-        let older: Vec<Service> = records
+        let older: Vec<InstanceRecord> = records
             .iter()
             .filter(|record| record.updated <= limit)
             .cloned()

@@ -11,20 +11,20 @@ use tokio::{
 /// Netlink multicast group that announces nf_tables changes.
 const NFNLGRP_NFTABLES: u32 = 7;
 /// Minimum time between two notifications, for hosts whose rules change all the time.
-const CHANGE_NOTIFICATION_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const NOTIFY_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Maximum number of queued kernel messages that are merged into one notification.
 const MESSAGES_PER_NOTIFICATION_MAX: usize = 4096;
 
 /// A subscription to nf_tables change notifications.
 #[derive(Debug)]
-pub struct RulesetChangeSubscription {
+pub struct RulesetSubscription {
     /// A netlink socket, wrapped as a `UdpSocket` so that Tokio can poll it like any datagram
     /// socket.
     socket: UdpSocket,
     quiet_until: Instant,
 }
 
-impl RulesetChangeSubscription {
+impl RulesetSubscription {
     /// Subscribes, which needs `CAP_NET_ADMIN`.
     pub fn subscribe() -> io::Result<Self> {
         let socket = netlink::connect(NETLINK_NETFILTER)?;
@@ -49,6 +49,6 @@ impl RulesetChangeSubscription {
                 break;
             }
         }
-        self.quiet_until = Instant::now() + CHANGE_NOTIFICATION_INTERVAL_MIN;
+        self.quiet_until = Instant::now() + NOTIFY_INTERVAL_MIN;
     }
 }

@@ -97,7 +97,7 @@ impl ConntrackEntry {
 ///
 /// The test sends a datagram from a socket to itself, and then looks for its conntrack entry. If
 /// the datagram is tracked, that entry exists by the time the send returns.
-pub fn local_traffic_bypasses_conntrack(ip: IpAddr) -> bool {
+pub fn bypasses_conntrack(ip: IpAddr) -> bool {
     let send = || {
         let socket = UdpSocket::bind((ip, 0))?;
         let address = socket.local_addr()?;

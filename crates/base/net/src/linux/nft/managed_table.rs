@@ -6,42 +6,35 @@ use crate::linux::netlink::{NLM_F_CREATE, attributes::AttributeWriter};
 use super::{
     batch::{Batch, kind},
     socket::{NftConnection, NftError},
-    table::{
-        RuleChainsHandlesAndComments, SetElements, TableNameAndBindIp, read_rules,
-        read_set_elements,
-    },
+    table::{RuleListing, SetElements, TableSpec, read_rules, read_set_elements},
 };
 
 /// An nf_tables table that is kept in a desired state.
 #[derive(Debug)]
 pub struct ReconciledNftTable {
-    ruleset: TableNameAndBindIp,
+    ruleset: TableSpec,
     /// Name of the set or map.
     set_name: &'static str,
     /// Writes the chains, the set and the rules of a new table.
-    write_definition: fn(&TableNameAndBindIp, &mut Batch),
+    write_definition: fn(&TableSpec, &mut Batch),
     nft: Option<NftConnection>,
     /// The nf_tables generation at which the table was last known to be correct; `None` if its
     /// state is unknown.
     generation: Option<u32>,
-    rules: RuleChainsHandlesAndComments,
+    rules: RuleListing,
     /// The desired elements; `None` if the table should not exist.
     elements: Option<SetElements>,
 }
 
 impl ReconciledNftTable {
-    pub fn new(
-        ruleset: TableNameAndBindIp,
-        set: &'static str,
-        fill: fn(&TableNameAndBindIp, &mut Batch),
-    ) -> Self {
+    pub fn new(ruleset: TableSpec, set: &'static str, fill: fn(&TableSpec, &mut Batch)) -> Self {
         Self {
             ruleset,
             set_name: set,
             write_definition: fill,
             nft: None,
             generation: None,
-            rules: RuleChainsHandlesAndComments::new(),
+            rules: RuleListing::new(),
             elements: None,
         }
     }
@@ -63,7 +56,7 @@ impl ReconciledNftTable {
     }
 
     /// Rebuilds the table if another program has changed it. Returns whether it was rebuilt.
-    pub fn rebuild_if_changed_externally(&mut self) -> Result<bool, NftError> {
+    pub fn rebuild_if_changed(&mut self) -> Result<bool, NftError> {
         if self.matches_last_known_state()? {
             return Ok(false);
         }
@@ -136,7 +129,7 @@ impl ReconciledNftTable {
             .map(|element| (kind::NFT_MSG_NEWSETELEM, element));
         let commits = self.commit_in_batches(batch, added)?;
         self.rules = if wanted.is_none() {
-            RuleChainsHandlesAndComments::new()
+            RuleListing::new()
         } else {
             read_rules(self.nft_connection()?, table)?
         };

@@ -40,7 +40,7 @@ pub const PROTOCOL_AND_PORT_TYPE: SetDataType = (
 pub type SetElements = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Chain, handle and comment of each rule, as the kernel encodes them.
-pub type RuleChainsHandlesAndComments = Vec<[Option<Vec<u8>>; 3]>;
+pub type RuleListing = Vec<[Option<Vec<u8>>; 3]>;
 
 /// A callback that writes the expressions of an nf_tables rule.
 pub type RuleWriter<'a> = dyn Fn(&mut ExpressionWriter<'_, '_>) + 'a;
@@ -48,12 +48,12 @@ pub type RuleWriter<'a> = dyn Fn(&mut ExpressionWriter<'_, '_>) + 'a;
 /// The name of one of the agent's nf_tables tables, and the destination address that its rules
 /// match. That address is the one at which the proxy serves the service ports.
 #[derive(Debug, Clone)]
-pub struct TableNameAndBindIp {
+pub struct TableSpec {
     pub table: String,
     pub bind: IpAddr,
 }
 
-impl TableNameAndBindIp {
+impl TableSpec {
     pub fn address_family(&self) -> u8 {
         if self.bind.is_ipv4() {
             AF_INET
@@ -68,7 +68,7 @@ impl TableNameAndBindIp {
     }
 
     /// Returns the offset and length of the destination address in the IP header.
-    pub fn destination_offset_and_length(&self) -> (u32, u32) {
+    pub fn destination_field(&self) -> (u32, u32) {
         match self.bind {
             IpAddr::V4(_) => (16, 4),
             IpAddr::V6(_) => (24, 16),
@@ -92,7 +92,7 @@ impl TableNameAndBindIp {
     /// Appends the conditions that match packets of this transport `protocol` that are sent to the
     /// bind address, at which the proxy serves the service ports.
     pub fn match_bind_address(&self, protocol: u8, rule: &mut ExpressionWriter<'_, '_>) {
-        let (offset, length) = self.destination_offset_and_length();
+        let (offset, length) = self.destination_field();
         rule.load_meta(META_FAMILY)
             .match_equal(&[self.address_family()]);
         rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
@@ -219,15 +219,12 @@ pub fn decode_socket_address(bytes: &[u8]) -> Option<SocketAddr> {
 }
 
 /// Reads the rules of a table.
-pub fn read_rules(
-    nft: &mut NftConnection,
-    table: &str,
-) -> Result<RuleChainsHandlesAndComments, NftError> {
+pub fn read_rules(nft: &mut NftConnection, table: &str) -> Result<RuleListing, NftError> {
     let write_query = |attributes: &mut AttributeWriter<'_>| attributes.put_string(1, table);
     nft.dump_with_retry(
         kind::NFT_MSG_GETRULE,
         write_query,
-        |rules: &mut RuleChainsHandlesAndComments, rule| {
+        |rules: &mut RuleListing, rule| {
             rules.push([2, 3, 7].map(|number| rule.get_bytes(number).map(<[u8]>::to_vec)));
         },
     )

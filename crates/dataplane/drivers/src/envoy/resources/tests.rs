@@ -1,4 +1,4 @@
-use catalog::{Service, Status};
+use catalog::{InstanceRecord, Status};
 use envoy_types::pb::envoy::{
     config::{
         cluster::v3::{Cluster, cluster::ClusterDiscoveryType},
@@ -34,47 +34,47 @@ use envoy_types::pb::envoy::{
 use prost::{Message, Name};
 
 use super::*;
-use crate::envoy::names::{listener_name_for_cluster, port_from_resource_name};
+use crate::envoy::names::{listener_of_cluster, port_from_resource_name};
 use proxy::test_data;
 
 const BIND: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 168, 168));
 
-fn instance(id: &str, name: &str, mode: &str, address: &str, service_port: u16) -> Service {
+fn instance(id: &str, name: &str, mode: &str, address: &str, service_port: u16) -> InstanceRecord {
     let address: SocketAddr = address.parse().unwrap();
-    let mut service = test_data::service("far", id, name, &[(service_port, address.port())]);
-    service.ports.as_mut().unwrap()[0].ip = address.ip().to_string();
-    service.proxy_mode = mode.to_owned();
-    service
+    let mut record = test_data::instance_record("far", id, name, &[(service_port, address.port())]);
+    record.ports.as_mut().unwrap()[0].ip = address.ip().to_string();
+    record.proxy_mode = mode.to_owned();
+    record
 }
 
 /// An instance of `web:80` at 10.0.0.`host`.
-fn web(host: u8) -> Service {
+fn web(host: u8) -> InstanceRecord {
     let address = format!("10.0.0.{host}:80");
     instance(&host.to_string(), "web", "http", &address, 80)
 }
 
-fn db() -> Service {
+fn db() -> InstanceRecord {
     instance("db", "db", "tcp", "10.0.0.1:81", 81)
 }
 
-fn draining(mut service: Service) -> Service {
-    (service.status, service.updated) = (Status::Draining, service.updated.next_nanosecond());
-    service
+fn draining(mut record: InstanceRecord) -> InstanceRecord {
+    (record.status, record.updated) = (Status::Draining, record.updated.next_nanosecond());
+    record
 }
 
-fn snapshot(services: &[Service]) -> Arc<Snapshot> {
-    Arc::new(test_data::snapshot(services.to_vec()))
+fn snapshot(records: &[InstanceRecord]) -> Arc<Snapshot> {
+    Arc::new(test_data::snapshot(records.to_vec()))
 }
 
-fn follow(composer: &mut ResourceBuilder, services: &[Service]) -> bool {
-    let snapshot = snapshot(services);
+fn follow(composer: &mut ResourceBuilder, records: &[InstanceRecord]) -> bool {
+    let snapshot = snapshot(records);
     composer.update_routes(&Arc::new(Routes::from_snapshot(&snapshot)), &snapshot)
 }
 
-fn composed(services: &[Service]) -> ResourceBuilder {
+fn composed(records: &[InstanceRecord]) -> ResourceBuilder {
     let mut composer = ResourceBuilder::new(BIND);
     composer.enable_protobuf_encoding();
-    follow(&mut composer, services);
+    follow(&mut composer, records);
     composer
 }
 
@@ -254,8 +254,8 @@ fn only_failed_connects_are_retried() {
 
 #[test]
 fn weights_are_sent_only_if_they_differ() {
-    let weights = |services: &[Service]| {
-        let endpoints = endpoints(&composed(services), "web:80").into_iter();
+    let weights = |records: &[InstanceRecord]| {
+        let endpoints = endpoints(&composed(records), "web:80").into_iter();
         Vec::from_iter(endpoints.map(|(_, _, weight)| weight))
     };
     let (mut heavy, mut light, mut twin) = (web(1), web(2), web(1));
@@ -302,12 +302,12 @@ fn vacant_port_has_a_listener_in_http_mode_only() {
         ("ws", [2, 2, 1], [2, 2, 1]),
         ("tcp", [0, 0, 0], [1, 1, 0]),
     ] {
-        let mut service = instance("1", "web", mode, "10.0.0.1:80", 80);
-        service.status = Status::Unhealthy;
-        let composer = composed(&[service.clone()]);
+        let mut record = instance("1", "web", mode, "10.0.0.1:80", 80);
+        record.status = Status::Unhealthy;
+        let composer = composed(&[record.clone()]);
         assert_eq!(counts(&composer), unhealthy, "{mode}");
         assert!(mode == "tcp" || endpoints(&composer, "web:80").is_empty());
-        assert_eq!(counts(&composed(&[draining(service)])), drained, "{mode}");
+        assert_eq!(counts(&composed(&[draining(record)])), drained, "{mode}");
     }
 }
 
@@ -479,10 +479,7 @@ fn names_lead_to_ports_and_listeners() {
         ("xds_cluster", "xds_cluster", None),
     ] {
         assert_eq!(
-            (
-                listener_name_for_cluster(name),
-                port_from_resource_name(name)
-            ),
+            (listener_of_cluster(name), port_from_resource_name(name)),
             (listener, port)
         );
     }
@@ -516,10 +513,10 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
         // The port number belongs to a container.
         (BIND, PortProxyPlacement::Unserved, None),
     ] {
-        let services = [web(1), draining(web(2)), db()];
-        let mut composer = ResourceBuilder::new(bind).with_builtin_proxy_fallback(true);
+        let records = [web(1), draining(web(2)), db()];
+        let mut composer = ResourceBuilder::new(bind).with_builtin_fallback(true);
         composer.enable_protobuf_encoding();
-        follow(&mut composer, &services);
+        follow(&mut composer, &records);
         let cluster = |composer: &ResourceBuilder| {
             composer
                 .resources()
@@ -528,7 +525,7 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
                 .cloned()
         };
         let before = cluster(&composer);
-        let snapshot = snapshot(&services);
+        let snapshot = snapshot(&records);
         let mut routes = Routes::from_snapshot(&snapshot);
         for port in [80, 81] {
             let route = Route {
@@ -597,9 +594,9 @@ fn late_encoding_changes_neither_counts_nor_resources() {
     };
     for count in 1..=steps.len() {
         let (mut early, mut late) = (composed(&[]), ResourceBuilder::new(BIND));
-        for services in &steps[..count] {
-            follow(&mut early, services);
-            follow(&mut late, services);
+        for records in &steps[..count] {
+            follow(&mut early, records);
+            follow(&mut late, records);
         }
         assert!(late.resources().is_none());
         let expected = encoded(&early);

@@ -135,7 +135,7 @@ async fn first_envoy_gets_the_resources_that_were_only_counted() {
         is_main_plane: false,
     });
     plane.server = Server::start().await.server;
-    let web = test_data::service("far", "1", "web", &[(80, 8080)]);
+    let web = test_data::instance_record("far", "1", "web", &[(80, 8080)]);
     let catalog = Arc::new(test_data::snapshot([web]));
     let view = RoutingView {
         routes: Arc::new(routes::Routes::from_snapshot(&catalog)),

@@ -6,7 +6,7 @@ use super::{type_state::NACK_RETRY_BACKOFF_MIN, *};
 
 /// Simulated Envoy: applies responses, rejects configured resources, and checks the order.
 struct Client {
-    subscription: XdsClientSession,
+    session: XdsClientSession,
     /// Resources of the server.
     resources: Resources,
     now: Instant,
@@ -28,7 +28,7 @@ pub(in crate::envoy) fn apply<'a>(
     resources: &mut Resources,
     changes: impl IntoIterator<Item = Change<'a>>,
 ) -> Arc<Resources> {
-    resources.upsert_or_remove_resources(changes.into_iter().map(|(kind, name, content)| {
+    resources.apply_changes(changes.into_iter().map(|(kind, name, content)| {
         let name: Arc<str> = Arc::from(name);
         let resource = content.map(|content| Resource::new(&name, content.into()));
         (kind, name, resource)
@@ -52,7 +52,7 @@ fn request(names: impl IntoIterator<Item = impl ToString>) -> Request {
 impl Client {
     fn new(protocol: Protocol) -> Self {
         Self {
-            subscription: XdsClientSession::new(protocol),
+            session: XdsClientSession::new(protocol),
             resources: Resources::default(),
             now: Instant::now(),
             versions: Default::default(),
@@ -82,7 +82,7 @@ impl Client {
 
     /// Begins a new stream, without a subscription. The client keeps its resources.
     fn reconnect(&mut self) {
-        self.subscription = XdsClientSession::new(self.subscription.protocol);
+        self.session = XdsClientSession::new(self.session.protocol);
         self.publish([]);
     }
 
@@ -93,7 +93,7 @@ impl Client {
                 .iter()
                 .filter(|_| kind == ResourceType::Endpoints),
         );
-        if self.subscription.protocol == Protocol::Delta {
+        if self.session.protocol == Protocol::Delta {
             request.initial = self.versions[kind.index()].clone().into_iter().collect();
         }
         self.send(kind, request);
@@ -101,7 +101,7 @@ impl Client {
 
     fn publish<'a>(&mut self, changes: impl IntoIterator<Item = Change<'a>>) {
         let resources = apply(&mut self.resources, changes);
-        self.subscription.set_resources(&resources);
+        self.session.set_resources(&resources);
     }
 
     /// Makes the client reject resources of a type with the content "bad".
@@ -111,8 +111,7 @@ impl Client {
     }
 
     fn send(&mut self, kind: ResourceType, request: Request) {
-        self.subscription
-            .process_discovery_request(kind, request, self.now);
+        self.session.process_request(kind, request, self.now);
     }
 
     fn subscribe(&mut self, kind: ResourceType) {
@@ -122,7 +121,7 @@ impl Client {
     /// Receives all available responses: at most one outstanding response per resource type.
     /// Returns the type and the number of resources of each outstanding one.
     fn receive(&mut self) -> Vec<(ResourceType, usize)> {
-        while let Some(response) = self.subscription.poll_response(self.now) {
+        while let Some(response) = self.session.poll_response(self.now) {
             assert!(
                 self.unanswered
                     .iter()
@@ -138,7 +137,7 @@ impl Client {
     /// invalid.
     fn answer(&mut self) -> Option<()> {
         let response = self.unanswered.pop_front()?;
-        let (kind, is_sotw) = (response.kind, self.subscription.protocol == Protocol::Sotw);
+        let (kind, is_sotw) = (response.kind, self.session.protocol == Protocol::Sotw);
         let is_bad =
             |resource: &&Arc<Resource>| self.refuses.contains(&(kind, resource.version.clone()));
         let (bad, good): (Vec<_>, Vec<_>) = response.resources.iter().partition(is_bad);
@@ -217,15 +216,15 @@ fn empty_response_is_sent_once_routing_begins() {
         let mut client = Client::new(protocol);
         client.subscribe(ResourceType::Cluster);
         client.subscribe(ResourceType::Listener);
-        assert_eq!(client.subscription.poll_response(client.now), None);
+        assert_eq!(client.session.poll_response(client.now), None);
         client.publish([]);
         assert_eq!(
             client.receive(),
             [(ResourceType::Cluster, 0), (ResourceType::Listener, 0)]
         );
         client.settle();
-        assert!(client.subscription.is_all_sent_and_answered());
-        assert_eq!(client.subscription.poll_response(client.now), None);
+        assert!(client.session.is_all_sent_and_answered());
+        assert_eq!(client.session.poll_response(client.now), None);
     }
 }
 
@@ -277,7 +276,7 @@ fn sotw_response_on_a_new_stream_removes_nothing() {
         client.resubscribe(kind);
     }
     client.settle_with(|client| assert_eq!(client.names(ResourceType::Listener), ["a:1"]));
-    assert!(client.subscription.is_all_sent_and_answered());
+    assert!(client.session.is_all_sent_and_answered());
 }
 
 #[test]
@@ -347,7 +346,7 @@ fn rejected_resource_is_isolated_reported_once_and_retried() {
             client.names(ResourceType::Listener),
             ["a:1", "b:2", "d:4", "e:5"]
         );
-        let rejections = client.subscription.rejections();
+        let rejections = client.session.rejections();
         let rejected = Vec::from_iter(rejections.map(|rejection| (rejection.kind, rejection.name)));
         assert_eq!(rejected, [(ResourceType::Listener, "bad:3".into())]);
 
@@ -358,16 +357,16 @@ fn rejected_resource_is_isolated_reported_once_and_retried() {
         client.settle();
         assert_eq!(client.names(ResourceType::Listener).len(), 5);
         assert_eq!(client.refused_responses, refused);
-        let deadline = client.subscription.next_delayed_send_time().unwrap();
+        let deadline = client.session.next_delayed_send_time().unwrap();
         assert_eq!(deadline - client.now, NACK_RETRY_BACKOFF_MIN);
         client.now = deadline;
         client.settle();
         assert_eq!(client.refused_responses, refused + 1);
         client.refuses.clear();
-        client.now = client.subscription.next_delayed_send_time().unwrap();
+        client.now = client.session.next_delayed_send_time().unwrap();
         client.settle();
         assert_eq!(client.names(ResourceType::Listener).len(), 6);
-        assert_eq!(client.subscription.rejections().count(), 0);
+        assert_eq!(client.session.rejections().count(), 0);
     }
 }
 
@@ -383,7 +382,7 @@ fn listener_of_a_rejected_cluster_is_not_sent() {
 
     client.publish(services(&["bad:3"], None));
     client.settle();
-    assert_eq!(client.subscription.rejections().count(), 0);
+    assert_eq!(client.session.rejections().count(), 0);
     client.publish(services(&["bad:3"], Some("2")));
     client.settle();
     assert_eq!(client.names(ResourceType::Listener), ["bad:3"]);
@@ -413,7 +412,7 @@ fn resent_cluster_gets_its_endpoints_again() {
             [(ResourceType::Cluster, 1), (ResourceType::Endpoints, 1)]
         );
         client.settle();
-        assert!(client.subscription.is_all_sent_and_answered());
+        assert!(client.session.is_all_sent_and_answered());
     }
 }
 
@@ -425,10 +424,7 @@ fn dependencies_delay_a_change_for_one_second_at_most() {
     client.subscribe(ResourceType::Listener);
     assert_eq!(client.receive(), [(ResourceType::Cluster, 1)]);
     client.now += DEPENDENCY_ACK_WAIT_MAX;
-    assert_eq!(
-        client.subscription.next_delayed_send_time(),
-        Some(client.now)
-    );
+    assert_eq!(client.session.next_delayed_send_time(), Some(client.now));
     assert_eq!(
         client.receive(),
         [(ResourceType::Cluster, 1), (ResourceType::Listener, 1)]
@@ -445,13 +441,13 @@ fn no_deadline_is_due_while_waiting_for_an_acknowledgement() {
     client.publish(services(&["b:2"], Some("1")));
     for _ in 0..3 {
         client.receive();
-        let deadline = client.subscription.next_delayed_send_time();
+        let deadline = client.session.next_delayed_send_time();
         assert!(deadline.is_none_or(|due| due > client.now), "{deadline:?}");
         client.now += DEPENDENCY_ACK_WAIT_MAX;
     }
     client.settle();
     assert_eq!(client.names(ResourceType::Listener), ["a:1", "b:2"]);
-    assert_eq!(client.subscription.next_delayed_send_time(), None);
+    assert_eq!(client.session.next_delayed_send_time(), None);
 }
 
 #[derive(Debug, Clone)]
@@ -565,7 +561,7 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
             Some((_, "current")) => "-3",
             _ => "",
         };
-        client.resources.upsert_or_remove_resources(listener("a"));
+        client.resources.apply_changes(listener("a"));
         client.reconnect();
         client.resubscribe(ResourceType::Cluster);
         client.resubscribe(ResourceType::Endpoints);
@@ -582,7 +578,7 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
         assert_holds(&mut client, expected);
         client.publish(services(&["db:81"], Some("1")));
         assert_holds(&mut client, expected);
-        client.resources.upsert_or_remove_resources(listener("b"));
+        client.resources.apply_changes(listener("b"));
         client.publish([]);
         assert_holds(&mut client, after_change);
     }

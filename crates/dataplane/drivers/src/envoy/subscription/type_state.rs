@@ -17,7 +17,7 @@ pub(super) const NACK_RETRY_BACKOFF_MIN: Duration = Duration::from_secs(30);
 const NACK_RETRY_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// If a NACK's error message names at most this many resources, each of them is retried in a
 /// response of its own. If it names more, they are retried together.
-const SEPARATELY_RETRIED_RESOURCES_MAX: usize = 16;
+const SEPARATE_RETRIES_MAX: usize = 16;
 
 /// A resource name with its new content, or `None` if the resource is removed.
 pub(super) type ResourceChange = (Arc<str>, Option<Arc<Resource>>);
@@ -111,7 +111,7 @@ impl PerTypeSubscriptionState {
 
     /// Whether the client has the resource and will keep it, because no outstanding response
     /// removes it.
-    pub(super) fn client_has_and_keeps_resource(&self, name: &str) -> bool {
+    pub(super) fn client_keeps(&self, name: &str) -> bool {
         self.client_has(name) && !self.has_unacked_change(name, false)
     }
 
@@ -137,13 +137,13 @@ impl PerTypeSubscriptionState {
 
     /// Whether the resource has been held back for its dependencies for at least
     /// `DEPENDENCY_ACK_WAIT_MAX`.
-    pub(super) fn is_dependency_wait_expired(&self, name: &str, now: Instant) -> bool {
+    pub(super) fn is_wait_expired(&self, name: &str, now: Instant) -> bool {
         let since = self.waiting.get(name);
         since.is_some_and(|since| now.duration_since(*since) >= DEPENDENCY_ACK_WAIT_MAX)
     }
 
     /// Returns the times at which a held-back or rejected resource is due to be sent.
-    pub(super) fn delayed_resource_send_times(&self) -> impl Iterator<Item = Instant> {
+    pub(super) fn due_times(&self) -> impl Iterator<Item = Instant> {
         let waits = self
             .waiting
             .values()
@@ -152,7 +152,7 @@ impl PerTypeSubscriptionState {
     }
 
     /// Marks all names as possibly outdated.
-    pub(super) fn mark_all_resources_outdated(&mut self, resources: &Resources) {
+    pub(super) fn mark_all_outdated(&mut self, resources: &Resources) {
         let mut dirty: BTreeSet<_> = self.client.keys().chain(&self.names).cloned().collect();
         if self.wildcard {
             let all = resources.all(self.kind);
@@ -177,7 +177,7 @@ impl PerTypeSubscriptionState {
             Protocol::Delta => self.apply_delta_subscription(request, is_first),
         };
         if is_all_new && let Some(resources) = resources {
-            self.mark_all_resources_outdated(resources);
+            self.mark_all_outdated(resources);
         }
         self.awaits_response |= is_first;
         let (wildcard, names) = (self.wildcard, &self.names);
@@ -206,7 +206,7 @@ impl PerTypeSubscriptionState {
             self.client.remove(&name);
             self.dirty.insert(name);
         }
-        self.forget_unsubscribed_resources();
+        self.forget_unsubscribed();
         is_first || self.wildcard != was_wildcard
     }
 
@@ -242,14 +242,14 @@ impl PerTypeSubscriptionState {
             self.dirty.insert(name);
         }
         if !is_first {
-            self.forget_unsubscribed_resources();
+            self.forget_unsubscribed();
         }
         self.wildcard != was_wildcard
     }
 
     /// Drops the state of resources that the client has unsubscribed from. They need no removal
     /// message, because the client deletes them by itself.
-    fn forget_unsubscribed_resources(&mut self) {
+    fn forget_unsubscribed(&mut self) {
         if self.wildcard {
             return;
         }
@@ -336,16 +336,16 @@ impl PerTypeSubscriptionState {
         }
         let names: Vec<Arc<str>> = sets.into_iter().map(|(name, _)| name).collect();
         self.uncertain.extend(names.iter().cloned());
-        self.split_nacked_into_retry_batches(&names, message);
+        self.split_retry_batches(&names, message);
     }
 
-    fn split_nacked_into_retry_batches(&mut self, names: &[Arc<str>], message: &str) {
+    fn split_retry_batches(&mut self, names: &[Arc<str>], message: &str) {
         let (named, rest): (Vec<_>, Vec<_>) = names
             .iter()
             .cloned()
             .partition(|name| mentions_resource(message, name));
         if !named.is_empty() && !rest.is_empty() {
-            if named.len() <= SEPARATELY_RETRIED_RESOURCES_MAX {
+            if named.len() <= SEPARATE_RETRIES_MAX {
                 let singly = named.into_iter().map(|name| BTreeSet::from([name]));
                 singly.for_each(|name| self.retry_batches.push_front(name));
             } else {
@@ -364,7 +364,7 @@ impl PerTypeSubscriptionState {
     }
 
     /// Schedules rejected resources to be resent once their backoff has expired.
-    pub(super) fn schedule_due_nack_retries(&mut self, now: Instant) {
+    pub(super) fn schedule_due_retries(&mut self, now: Instant) {
         for (name, refused) in &mut self.rejected {
             if refused.retry_at <= now {
                 refused.is_retrying = true;

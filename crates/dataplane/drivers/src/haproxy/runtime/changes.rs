@@ -11,16 +11,16 @@ use crate::haproxy::{error::HaproxyError, reconciliation::ReconcileScope, socket
 
 /// Maximum number of times that commands are planned and sent in one reconciliation. Several rounds
 /// may be needed, because one round can free pre-allocated backends that the next one assigns.
-const COMMAND_PLANNING_ROUNDS_MAX: usize = 4;
+const PLANNING_ROUNDS_MAX: usize = 4;
 /// Maximum number of changed pools (pre-allocated backends) whose state is read back from HAProxy
 /// one by one. If more have changed, HAProxy's whole state is read.
-const SEPARATELY_REREAD_POOLS_MAX: usize = 8;
+const POOL_REREADS_MAX: usize = 8;
 /// Maximum number of server deletions that one reconciliation attempts.
-const SERVER_DELETIONS_PER_PASS_MAX: usize = 500;
+const DELETIONS_PER_PASS_MAX: usize = 500;
 
 /// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns
 /// the service ports for which no pre-allocated backend was free.
-pub(super) async fn apply_plan_until_converged(
+pub(super) async fn converge(
     session: &mut AdminSession,
     mut plan: plan::AdminCommandPlan,
     observed: &mut ObservedHaproxyState,
@@ -29,7 +29,7 @@ pub(super) async fn apply_plan_until_converged(
 ) -> Result<Vec<u16>, HaproxyError> {
     let mut rejection = None;
     let mut touched = BTreeSet::new();
-    for _ in 0..COMMAND_PLANNING_ROUNDS_MAX {
+    for _ in 0..PLANNING_ROUNDS_MAX {
         if plan.changes.is_empty() {
             if scope == ReconcileScope::Change {
                 plan.cleanup
@@ -47,7 +47,7 @@ pub(super) async fn apply_plan_until_converged(
             }
             touched.extend(command.pool());
         }
-        if touched.len() > SEPARATELY_REREAD_POOLS_MAX || rejection.is_some() {
+        if touched.len() > POOL_REREADS_MAX || rejection.is_some() {
             *observed = state::read(session).await?;
         } else {
             state::reread_port_map_and_pools(session, observed, &touched).await?;
@@ -67,7 +67,7 @@ async fn delete_drained_servers(
     deletions: &[AdminSocketCommand],
 ) -> Result<(), HaproxyError> {
     let lost = std::sync::LazyLock::new(unresponsive_tcp_peers);
-    for command in deletions.iter().take(SERVER_DELETIONS_PER_PASS_MAX) {
+    for command in deletions.iter().take(DELETIONS_PER_PASS_MAX) {
         let response = session.send(&command.to_string()).await?;
         match (state::parse_command_outcome(command, &response), command) {
             (CommandOutcome::Rejected(reason), _) => {

@@ -20,8 +20,8 @@ use tracing::{info, warn};
 
 use super::{
     changes,
-    layout::{HAPROXY_DESCRIPTION_PREFIX, STATISTICS_PORT, StartupLayout, StartupLayoutInputs},
-    master::WORKER_READY_POLL_INTERVAL,
+    layout::{DESCRIPTION_PREFIX, STATISTICS_PORT, StartupLayout, StartupLayoutInputs},
+    master::READY_POLL_INTERVAL,
     plan::{self, DesiredBackends, ObservedHaproxyState, PreallocatedBackend},
     published::{ListeningPorts, ports_reserved_for_containers},
     start_files,
@@ -29,10 +29,10 @@ use super::{
 };
 use crate::haproxy::{
     HaproxyConfig,
-    capacity::DescriptorAndCpuLimits,
+    capacity::ProcessLimits,
     error::HaproxyError,
     process::HaproxyProcess,
-    reconciliation::{HaproxyProcessAndStatus, ReconcileScope},
+    reconciliation::{ManagedHaproxy, ReconcileScope},
     routes_haproxy_can_serve, signals,
     socket::AdminSession,
 };
@@ -40,9 +40,9 @@ use sys::backoff::Backoff;
 use sys::lock;
 
 /// How long a running HAProxy's admin socket may refuse connections before HAProxy is replaced.
-const SOCKET_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after a reload during which the replaced worker may still answer at the socket.
-const OLD_WORKER_SOCKET_OVERLAP_MAX: Duration = Duration::from_secs(2);
+const WORKER_OVERLAP_MAX: Duration = Duration::from_secs(2);
 /// Minimum interval between planned reloads. It doubles with each failed reload, up to the maximum.
 const RELOAD_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const RELOAD_BACKOFF_MAX: Duration = Duration::from_secs(64);
@@ -59,7 +59,7 @@ type ReconcilePassResult = Result<ControlFlow<()>, HaproxyError>;
 /// Controls HAProxy in runtime mode, in which changes are sent to its admin socket.
 #[derive(Debug)]
 pub(in crate::haproxy) struct RuntimeMode {
-    settings: StartupLayoutInputs,
+    layout_inputs: StartupLayoutInputs,
     /// Ports of the agent itself.
     own_ports: Vec<u16>,
     /// Ports at which HAProxy must not listen.
@@ -89,7 +89,7 @@ impl RuntimeMode {
         own_ports: Vec<u16>,
     ) -> Self {
         Self {
-            settings: StartupLayoutInputs::new(config, bind),
+            layout_inputs: StartupLayoutInputs::new(config, bind),
             own_ports,
             reserved: BTreeSet::new(),
             lock: None,
@@ -108,7 +108,7 @@ impl RuntimeMode {
     /// Makes HAProxy serve the routes of `view`.
     pub(in crate::haproxy) async fn reconcile(
         &mut self,
-        haproxy: &mut HaproxyProcessAndStatus,
+        haproxy: &mut ManagedHaproxy,
         view: &RoutingView,
         scope: ReconcileScope,
     ) -> Result<(), HaproxyError> {
@@ -141,24 +141,18 @@ impl RuntimeMode {
 
     async fn reconcile_once(
         &mut self,
-        haproxy: &mut HaproxyProcessAndStatus,
+        haproxy: &mut ManagedHaproxy,
         scope: ReconcileScope,
     ) -> ReconcilePassResult {
         let settled = self.observed.take();
-        let Some((mut session, worker)) = self.connect_to_current_worker(&haproxy.process).await?
-        else {
+        let Some((mut session, worker)) = self.connect_to_worker(&haproxy.process).await? else {
             return self.start_haproxy(haproxy).await;
         };
         haproxy.status.is_running = Some(true);
         let layout = match &self.layout {
-            Some(layout) if layout.description_with_layout_hash() == worker.description => {
-                layout.clone()
-            }
-            _ => match self
-                .find_layout_of_running_haproxy(&haproxy.process, &worker)
-                .await?
-            {
-                Some(layout) if layout.asked == self.settings => {
+            Some(layout) if layout.description() == worker.description => layout.clone(),
+            _ => match self.find_running_layout(&haproxy.process, &worker).await? {
+                Some(layout) if layout.asked == self.layout_inputs => {
                     info!(pid = worker.pid, "taking over the running HAProxy");
                     self.set_layout(layout.clone());
                     layout
@@ -168,9 +162,7 @@ impl RuntimeMode {
                         pid = worker.pid,
                         "HAProxy runs with other settings, replacing it"
                     );
-                    let old = other.unwrap_or_else(|| {
-                        StartupLayout::assumed_for_unrecognized_haproxy(&self.settings)
-                    });
+                    let old = other.unwrap_or_else(|| StartupLayout::assumed(&self.layout_inputs));
                     let next = self.compute_layout(haproxy, Some(&old)).await?;
                     let observed = (worker.pid, state::read(&mut session).await?);
                     return self.reload(haproxy, &old, next, observed).await;
@@ -190,21 +182,15 @@ impl RuntimeMode {
             haproxy.status.repairs += differences as u64;
             warn!(differences, %first, "another program changed HAProxy's state, restoring it");
         }
-        let ports_without_pool = changes::apply_plan_until_converged(
-            &mut session,
-            plan,
-            &mut observed,
-            &self.desired,
-            scope,
-        )
-        .await?;
+        let ports_without_pool =
+            changes::converge(&mut session, plan, &mut observed, &self.desired, scope).await?;
         self.observed = Some((worker.pid, observed));
         let saved = match scope {
-            ReconcileScope::Whole => self.rewrite_start_files_if_stale(&haproxy.process),
+            ReconcileScope::Whole => self.refresh_start_files(&haproxy.process),
             ReconcileScope::Change => Ok(()),
         };
         let next = self
-            .reload_if_layout_outdated(haproxy, &layout, &worker, ports_without_pool)
+            .reload_if_outdated(haproxy, &layout, &worker, ports_without_pool)
             .await?;
         match saved {
             Err(error) if next.is_break() => Err(HaproxyError::StartFilesOutdated(Box::new(error))),
@@ -213,7 +199,7 @@ impl RuntimeMode {
     }
 
     /// Opens a session with the current worker; `None` if HAProxy has to be started.
-    async fn connect_to_current_worker(
+    async fn connect_to_worker(
         &mut self,
         process: &HaproxyProcess,
     ) -> Result<Option<(AdminSession, WorkerIdentity)>, HaproxyError> {
@@ -222,7 +208,7 @@ impl RuntimeMode {
                 Err(error) if error.is_not_listening() => {
                     let since = self.unreachable_since.get_or_insert_with(Instant::now);
                     let runs = self.layout.is_some() && process.master_pid().is_some();
-                    if runs && since.elapsed() < SOCKET_UNREACHABLE_TIMEOUT {
+                    if runs && since.elapsed() < UNREACHABLE_TIMEOUT {
                         return Err(HaproxyError::Unreachable(error));
                     }
                     return Ok(None);
@@ -234,38 +220,35 @@ impl RuntimeMode {
             // For a moment after a reload, both the old and the new worker accept connections on
             // the admin socket. If this session has reached the old worker, reconnect.
             let replaced = self.replaced_worker.filter(|(pid, _)| *pid == worker.pid);
-            if replaced.is_none_or(|(_, time)| time.elapsed() >= OLD_WORKER_SOCKET_OVERLAP_MAX) {
+            if replaced.is_none_or(|(_, time)| time.elapsed() >= WORKER_OVERLAP_MAX) {
                 return Ok(Some((session, worker)));
             }
-            tokio::time::sleep(WORKER_READY_POLL_INTERVAL).await;
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 
     /// Finds the layout (listening ports and pre-allocated backends) of a running HAProxy that this
     /// agent did not start. Another agent may have started it, or another program restarted it.
-    async fn find_layout_of_running_haproxy(
+    async fn find_running_layout(
         &self,
         process: &HaproxyProcess,
         worker: &WorkerIdentity,
     ) -> Result<Option<StartupLayout>, HaproxyError> {
         let (config, description) = (&process.config, &worker.description);
-        if !description.starts_with(HAPROXY_DESCRIPTION_PREFIX) {
+        if !description.starts_with(DESCRIPTION_PREFIX) {
             let socket = config.admin_socket().display().to_string();
             return Err(HaproxyError::Unmanaged(socket, description.clone()));
         }
         process.check_minimum_version().await?;
-        Ok(start_files::find_layout_by_description(
-            &config.dir,
-            description,
-        ))
+        Ok(start_files::find_layout(&config.dir, description))
     }
 
     /// Reloads HAProxy if its startup settings are out of date and a reload would correct them.
     /// HAProxy should listen on every wanted port, have a pre-allocated backend for each, and log
     /// only if a syslog receiver exists.
-    async fn reload_if_layout_outdated(
+    async fn reload_if_outdated(
         &mut self,
-        haproxy: &mut HaproxyProcessAndStatus,
+        haproxy: &mut ManagedHaproxy,
         layout: &StartupLayout,
         worker: &WorkerIdentity,
         ports_without_pool: Vec<u16>,
@@ -303,17 +286,20 @@ impl RuntimeMode {
 
     async fn compute_layout(
         &self,
-        haproxy: &HaproxyProcessAndStatus,
+        haproxy: &ManagedHaproxy,
         old: Option<&StartupLayout>,
     ) -> Result<StartupLayout, HaproxyError> {
-        let (settings, old, reserved) =
-            (self.settings.clone(), old.cloned(), self.reserved.clone());
+        let (settings, old, reserved) = (
+            self.layout_inputs.clone(),
+            old.cloned(),
+            self.reserved.clone(),
+        );
         let needed: BTreeSet<u16> = self.desired.keys().copied().collect();
         let mut needs = BTreeMap::new();
         for backend in self.desired.values() {
             *needs.entry(backend.kind).or_default() += 1;
         }
-        let limits = DescriptorAndCpuLimits::for_next_worker(haproxy.process.master_pid());
+        let limits = ProcessLimits::for_next_worker(haproxy.process.master_pid());
         let decide = move || {
             StartupLayout::compute(settings, old.as_ref(), &needed, &reserved, &needs, limits)
         };
@@ -328,7 +314,7 @@ impl RuntimeMode {
     /// that fails, writes the startup files again with the `old` ports and backends.
     async fn reload(
         &mut self,
-        haproxy: &mut HaproxyProcessAndStatus,
+        haproxy: &mut ManagedHaproxy,
         old: &StartupLayout,
         layout: StartupLayout,
         (worker, observed): (u32, ObservedHaproxyState),
@@ -339,9 +325,7 @@ impl RuntimeMode {
         let process = &haproxy.process;
         let reloaded = async {
             self.write_start_files(process, &layout, &observed)?;
-            process
-                .reload_and_wait_for_new_worker(worker, &layout)
-                .await
+            process.reload_and_wait(worker, &layout).await
         };
         if let Err(error) = reloaded.await {
             self.reloads.schedule_next_attempt();
@@ -357,10 +341,7 @@ impl RuntimeMode {
     }
 
     /// Starts HAProxy with all wanted services.
-    async fn start_haproxy(
-        &mut self,
-        haproxy: &mut HaproxyProcessAndStatus,
-    ) -> ReconcilePassResult {
+    async fn start_haproxy(&mut self, haproxy: &mut ManagedHaproxy) -> ReconcilePassResult {
         let process = &haproxy.process;
         let is_running = process.master_pid().is_some();
         haproxy.status.is_running = Some(is_running);
@@ -422,10 +403,7 @@ impl RuntimeMode {
         start_files::write(&process.config.dir, layout, &state)
     }
 
-    fn rewrite_start_files_if_stale(
-        &mut self,
-        process: &HaproxyProcess,
-    ) -> Result<(), HaproxyError> {
+    fn refresh_start_files(&mut self, process: &HaproxyProcess) -> Result<(), HaproxyError> {
         if self.are_start_files_stale
             && let (Some(layout), Some((_, observed))) = (&self.layout, &self.observed)
         {
@@ -442,7 +420,7 @@ impl RuntimeMode {
         process: &HaproxyProcess,
         leaving: bool,
     ) {
-        if let Err(error) = self.rewrite_start_files_if_stale(process) {
+        if let Err(error) = self.refresh_start_files(process) {
             warn!(%error, "cannot update HAProxy's files");
         }
         if leaving && self.lock.is_some() {
@@ -479,7 +457,7 @@ mod tests {
             }
         };
         let mut plane = test_script::plane_for_test(&config);
-        let view = RoutingView::from_routes_without_catalog(routes::Routes::default());
+        let view = RoutingView::from_routes(routes::Routes::default());
         tokio::join!(serving, plane.apply_routing_view(&view));
         let status = plane.report();
         let trouble = status.error.unwrap().cause;

@@ -21,8 +21,8 @@ use socket2::{Domain, Socket, Type};
 
 use super::plan::PoolKind;
 use crate::haproxy::{
-    HaproxyConfig, PreallocatedBackendCounts,
-    capacity::{DescriptorAndCpuLimits, MaxconnAndThreadLimits},
+    HaproxyConfig, HaproxyPoolCounts,
+    capacity::{HaproxyCapacity, ProcessLimits},
     error::HaproxyError,
 };
 
@@ -96,7 +96,7 @@ impl StartupLayout {
         needed: &BTreeSet<u16>,
         reserved: &BTreeSet<u16>,
         needs: &BTreeMap<PoolKind, usize>,
-        limits: DescriptorAndCpuLimits,
+        limits: ProcessLimits,
     ) -> Result<Self, HaproxyError> {
         // Use at most half of the descriptors for listeners, so that some remain for connections.
         let budget = usize::try_from(limits.descriptors / 2).unwrap_or(usize::MAX);
@@ -135,18 +135,15 @@ impl StartupLayout {
         let pools = |kind, configured: u16, had: Option<u16>| {
             let needed = needs.get(&kind).copied().unwrap_or_default();
             let mut count = configured.max(had.unwrap_or_default());
-            while usize::from(count) < needed && count < PreallocatedBackendCounts::MAX {
-                count = count
-                    .max(8)
-                    .saturating_mul(2)
-                    .min(PreallocatedBackendCounts::MAX);
+            while usize::from(count) < needed && count < HaproxyPoolCounts::MAX {
+                count = count.max(8).saturating_mul(2).min(HaproxyPoolCounts::MAX);
             }
             count
         };
-        let MaxconnAndThreadLimits {
+        let HaproxyCapacity {
             connections,
             threads,
-        } = limits.maxconn_and_threads_that_fit(open.len() as u64, PREFERRED_MAXCONN);
+        } = limits.fit_capacity(open.len() as u64, PREFERRED_MAXCONN);
         Ok(Self {
             http: pools(PoolKind::Http, settings.http, old.map(|old| old.http)),
             tcp: pools(PoolKind::Tcp, settings.tcp, old.map(|old| old.tcp)),
@@ -162,7 +159,7 @@ impl StartupLayout {
     /// Returns the layout (listening ports and pre-allocated backends) to assume for a running
     /// HAProxy whose real layout is unknown. It includes all configured ports and backends, so that
     /// none of HAProxy's ports is mistaken for another program's.
-    pub(super) fn assumed_for_unrecognized_haproxy(settings: &StartupLayoutInputs) -> Self {
+    pub(super) fn assumed(settings: &StartupLayoutInputs) -> Self {
         Self {
             open: settings.ports.clone(),
             http: settings.http,
@@ -182,21 +179,18 @@ impl StartupLayout {
 
     /// Returns the text for HAProxy's `description` setting. It contains a hash of this layout, so
     /// the agent can tell which layout a running HAProxy has.
-    pub(super) fn description_with_layout_hash(&self) -> String {
+    pub(super) fn description(&self) -> String {
         // Leave `is_silent` out of the hash. Earlier releases do not know that field, and must
         // compute the same hash to recognize the layout after a downgrade.
         let mut layout = self.clone();
         layout.is_silent = false;
         let text = serde_json::to_string(&layout).unwrap_or_default();
-        format!(
-            "{HAPROXY_DESCRIPTION_PREFIX}{:016x}",
-            sys::fnv1a(text.bytes())
-        )
+        format!("{DESCRIPTION_PREFIX}{:016x}", sys::fnv1a(text.bytes()))
     }
 }
 
 /// Prefix of the description of every HAProxy that an agent started.
-pub(super) const HAPROXY_DESCRIPTION_PREFIX: &str = "sidecar-runtime-";
+pub(super) const DESCRIPTION_PREFIX: &str = "sidecar-runtime-";
 
 /// Checks whether a listener can bind this address now.
 ///
@@ -258,7 +252,7 @@ pub(super) mod tests {
             needed.iter().copied().collect(),
             [(PoolKind::Tcp, tcp)].into(),
         );
-        let limits = DescriptorAndCpuLimits {
+        let limits = ProcessLimits {
             descriptors,
             processors: 2,
         };
@@ -298,10 +292,7 @@ pub(super) mod tests {
         let next = decide(Some(&layout), &[24_003]);
         let open = [24_000..=24_006, 24_008..=24_009, 24_020..=24_020];
         assert_eq!(next.open, open);
-        assert_ne!(
-            next.description_with_layout_hash(),
-            layout.description_with_layout_hash()
-        );
+        assert_ne!(next.description(), layout.description());
     }
 
     #[test]
@@ -312,7 +303,7 @@ pub(super) mod tests {
         let grown = decide(Some(&layout), 40);
         assert_eq!((grown.http, grown.tcp), (2, 64));
         assert_eq!(decide(Some(&grown), 1).tcp, 64);
-        assert_eq!(decide(None, 60_000).tcp, PreallocatedBackendCounts::MAX);
+        assert_eq!(decide(None, 60_000).tcp, HaproxyPoolCounts::MAX);
     }
 
     #[test]

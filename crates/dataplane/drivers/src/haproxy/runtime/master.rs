@@ -17,10 +17,10 @@ use crate::haproxy::{
 /// starts in a fraction of a second.
 const WORKER_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between connection attempts to a HAProxy that is starting.
-pub(super) const WORKER_READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Grace period before a start or reload is checked for failure. HAProxy writes its pid file only
 /// at the end of its startup.
-const FAILURE_CHECK_DELAY_AFTER_START: Duration = Duration::from_millis(500);
+const FAILURE_CHECK_DELAY: Duration = Duration::from_millis(500);
 /// Oldest version that can add servers over its socket.
 const HAPROXY_VERSION_MIN: (u32, u32) = (2, 6);
 const MASTER_SOCKET: &str = "master.sock";
@@ -42,7 +42,7 @@ impl HaproxyProcess {
     /// Reloads HAProxy from the current startup files, and waits until a new worker reports that it
     /// runs with the ports and backends in `layout`. The ports stay open. The `old` worker finishes
     /// its connections, or keeps serving if the new one fails.
-    pub(super) async fn reload_and_wait_for_new_worker(
+    pub(super) async fn reload_and_wait(
         &self,
         old: u32,
         layout: &StartupLayout,
@@ -78,7 +78,7 @@ impl HaproxyProcess {
                 // The master re-executes itself after a start or reload, and does not listen until
                 // then.
                 Err(error) if error.is_not_listening() && Instant::now() < deadline => {
-                    sleep(WORKER_READY_POLL_INTERVAL).await;
+                    sleep(READY_POLL_INTERVAL).await;
                 }
                 response => break response.map_err(HaproxyError::Master)?,
             }
@@ -106,10 +106,7 @@ impl HaproxyProcess {
         master: Option<Pid>,
         old: Option<u32>,
     ) -> Result<(), HaproxyError> {
-        let (description, socket) = (
-            layout.description_with_layout_hash(),
-            self.config.admin_socket(),
-        );
+        let (description, socket) = (layout.description(), self.config.admin_socket());
         let begun = Instant::now();
         loop {
             let worker = async {
@@ -123,8 +120,8 @@ impl HaproxyProcess {
                 Err(error) => error.to_string(),
             };
             match master {
-                _ if begun.elapsed() <= FAILURE_CHECK_DELAY_AFTER_START => {
-                    sleep(WORKER_READY_POLL_INTERVAL).await;
+                _ if begun.elapsed() <= FAILURE_CHECK_DELAY => {
+                    sleep(READY_POLL_INTERVAL).await;
                 }
                 _ if begun.elapsed() > WORKER_READY_TIMEOUT => {
                     return Err(HaproxyError::NotResponding(last_error));
@@ -139,7 +136,7 @@ impl HaproxyProcess {
                 Some(_) if self.last_reload_failed().await => {
                     return Err(HaproxyError::Reload(self.failure_reason_from_log()));
                 }
-                _ => sleep(WORKER_READY_POLL_INTERVAL * 10).await,
+                _ => sleep(READY_POLL_INTERVAL * 10).await,
             }
         }
     }

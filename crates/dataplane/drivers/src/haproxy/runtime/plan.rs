@@ -17,7 +17,7 @@ use std::{
 
 use catalog::ProxyMode;
 
-use super::super::template::replace_invalid_chars_with_hyphens;
+use super::super::template::sanitize_name;
 use routes::{Endpoint, Route, Routes};
 
 /// Path of the HAProxy map file that assigns each service port to a pool (pre-allocated backend).
@@ -186,7 +186,7 @@ fn desired_server(endpoint: &Endpoint) -> DesiredServer {
 /// Replaces every character outside `a-z0-9-` with `-`, as Go Sidecar does, and truncates the
 /// result.
 fn to_server_name(text: &str) -> String {
-    let mut name = replace_invalid_chars_with_hyphens(text);
+    let mut name = sanitize_name(text);
     name.truncate(SERVER_NAME_BYTES_MAX);
     name
 }
@@ -418,7 +418,7 @@ fn assign_pools_to_ports(
 }
 
 /// A free pool with its servers.
-type UnassignedBackendWithServers<'a> = (
+type FreePool<'a> = (
     &'a PreallocatedBackend,
     &'a BTreeMap<String, ObservedServer>,
 );
@@ -429,8 +429,8 @@ type UnassignedBackendWithServers<'a> = (
 /// 3. a pool whose servers are only finishing their connections.
 fn take_best_free_pool<'a>(
     desired_backend: &DesiredBackend,
-    empty: &mut Vec<UnassignedBackendWithServers<'a>>,
-    used: &mut Vec<UnassignedBackendWithServers<'a>>,
+    empty: &mut Vec<FreePool<'a>>,
+    used: &mut Vec<FreePool<'a>>,
 ) -> Option<PreallocatedBackend> {
     let is_wanted = |(name, server): (&String, &ObservedServer)| {
         desired_backend.targets.iter().any(|target| {
@@ -438,8 +438,8 @@ fn take_best_free_pool<'a>(
         })
     };
     let rests = |server: &ObservedServer| server.state == ServerState::Maintenance;
-    let of_kind = |(pool, _): &UnassignedBackendWithServers<'_>| pool.kind == desired_backend.kind;
-    let suits = |free: &UnassignedBackendWithServers<'_>, has_any: bool| {
+    let of_kind = |(pool, _): &FreePool<'_>| pool.kind == desired_backend.kind;
+    let suits = |free: &FreePool<'_>, has_any: bool| {
         of_kind(free)
             && (!has_any || free.1.iter().any(|server| !rests(server.1)))
             && free

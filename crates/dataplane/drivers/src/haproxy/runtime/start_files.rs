@@ -111,12 +111,12 @@ fn read_layout_file(generation: &Path) -> Option<StartupLayout> {
 /// New startup files are written to two directories in turn. Both are searched, because HAProxy may
 /// be running from the inactive one. That happens if a reload succeeded only after the agent had
 /// given up on it.
-pub(super) fn find_layout_by_description(dir: &Path, description: &str) -> Option<StartupLayout> {
+pub(super) fn find_layout(dir: &Path, description: &str) -> Option<StartupLayout> {
     let generations = [ACTIVE_CONFIG_SYMLINK]
         .into_iter()
         .chain(ALTERNATING_CONFIG_DIRS);
     let mut layouts = generations.filter_map(|generation| read_layout_file(&dir.join(generation)));
-    layouts.find(|layout| layout.description_with_layout_hash() == description)
+    layouts.find(|layout| layout.description() == description)
 }
 
 fn render_port_map(state: &ObservedHaproxyState) -> String {
@@ -161,10 +161,7 @@ fn render_config(layout: &StartupLayout, state: &ObservedHaproxyState) -> String
 }
 
 fn render_global_section(layout: &StartupLayout) -> String {
-    let mut text = format!(
-        "global\n    description {}\n",
-        layout.description_with_layout_hash()
-    );
+    let mut text = format!("global\n    description {}\n", layout.description());
     for (word, name) in [("user", &layout.asked.user), ("group", &layout.asked.group)] {
         // Only root can change the user.
         if !name.is_empty() && rustix::process::geteuid().is_root() {
@@ -290,10 +287,7 @@ mod tests {
             "backend h0\n    server a-1 10.0.0.1:80 weight 100\n    server a-1.2 [fd00::1]:80 weight 100\nbackend h1\n",
             "backend g0\n    server a-1 10.0.0.1:80 weight 100 proto h2\n",
             "backend t0\n    server b-2 10.0.0.2:5432 weight 100\n",
-            &format!(
-                "    description {}\n",
-                layout().description_with_layout_hash()
-            ),
+            &format!("    description {}\n", layout().description()),
         ] {
             assert!(text.contains(part), "{part}\n{text}");
         }
@@ -313,14 +307,10 @@ mod tests {
         write(dir.path(), &layout, &state()).unwrap();
         assert_eq!(read_active_layout(dir.path()), Some(layout.clone()));
         for written in [&layout, &first] {
-            let read =
-                find_layout_by_description(dir.path(), &written.description_with_layout_hash());
+            let read = find_layout(dir.path(), &written.description());
             assert_eq!(read.as_ref(), Some(written));
         }
-        assert_eq!(
-            find_layout_by_description(dir.path(), "sidecar-runtime-0"),
-            None
-        );
+        assert_eq!(find_layout(dir.path(), "sidecar-runtime-0"), None);
         // The previous files stay complete: HAProxy may still be reading them.
         let old = dir.path().join(before);
         let config = fs::read_to_string(old.join(CONFIG_FILE)).unwrap();

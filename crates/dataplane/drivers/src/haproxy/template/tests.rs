@@ -1,11 +1,11 @@
-use catalog::{Port, Service, Status, json};
+use catalog::{InstanceRecord, Port, Status, json};
 use serde_json::Value as Json;
 
 use super::{
     super::instances::{TemplateCatalog, TemplateOmissionReason},
     *,
 };
-use proxy::test_data::{self, assert_contains, service, snapshot};
+use proxy::test_data::{self, assert_contains, instance_record, snapshot};
 use routes::{Route, Routes};
 
 /// Output of Go's own text/template for the same templates and data.
@@ -14,14 +14,14 @@ fn now() -> Timestamp {
     test_data::now().wall
 }
 
-fn catalog(services: impl IntoIterator<Item = Service>) -> TemplateCatalog {
-    let snapshot = snapshot(services);
+fn catalog(records: impl IntoIterator<Item = InstanceRecord>) -> TemplateCatalog {
+    let snapshot = snapshot(records);
     TemplateCatalog::new(&snapshot, &Routes::from_snapshot(&snapshot))
 }
 
 /// A catalog after a change of the route of port 80.
-fn catalog_with(services: [Service; 2], change: impl FnOnce(&mut Route)) -> TemplateCatalog {
-    let snapshot = snapshot(services);
+fn catalog_with(records: [InstanceRecord; 2], change: impl FnOnce(&mut Route)) -> TemplateCatalog {
+    let snapshot = snapshot(records);
     let mut routes = Routes::from_snapshot(&snapshot);
     let mut route = (*routes.by_port[&80]).clone();
     change(&mut route);
@@ -29,8 +29,8 @@ fn catalog_with(services: [Service; 2], change: impl FnOnce(&mut Route)) -> Temp
     TemplateCatalog::new(&snapshot, &routes)
 }
 
-fn near_and_far() -> [Service; 2] {
-    ["near", "far"].map(|host| service(host, "1", "web", &[(80, 8001)]))
+fn near_and_far() -> [InstanceRecord; 2] {
+    ["near", "far"].map(|host| instance_record(host, "1", "web", &[(80, 8001)]))
 }
 
 fn reserve_first(route: &mut Route) {
@@ -44,7 +44,7 @@ fn settings() -> TemplateSettings<'static> {
         group: "",
         use_hostnames: false,
         stats_socket: Path::new("/var/run/haproxy_stats.sock"),
-        capacity: MaxconnAndThreadLimits {
+        capacity: HaproxyCapacity {
             connections: 4096,
             threads: None,
         },
@@ -60,7 +60,7 @@ fn text(source: &str, catalog: &TemplateCatalog) -> String {
 #[test]
 fn custom_templates_render_as_in_go() {
     let file: Json = serde_json::from_str(GOLDEN).unwrap();
-    let record = |name: &str| json::decode_service(file[name].to_string().as_bytes()).unwrap();
+    let record = |name: &str| json::decode_record(file[name].to_string().as_bytes()).unwrap();
     let catalog = catalog([record("service"), record("service2"), record("service3")]);
     let cases = file["cases"].as_array().unwrap();
     assert_eq!(cases.len(), 27);
@@ -84,10 +84,10 @@ fn custom_templates_render_as_in_go() {
 
 #[test]
 fn instance_with_other_ports_than_the_oldest_is_omitted() {
-    let old = service("b", "1", "web", &[(8080, 1), (9000, 2)]);
-    let young = |id: &str, ports: &[(u16, u16)]| Service {
+    let old = instance_record("b", "1", "web", &[(8080, 1), (9000, 2)]);
+    let young = |id: &str, ports: &[(u16, u16)]| InstanceRecord {
         created: now().next_nanosecond(),
-        ..service("a", id, "web", ports)
+        ..instance_record("a", id, "web", ports)
     };
     let catalog = catalog([
         old,
@@ -117,8 +117,8 @@ fn reserve_is_neither_listed_nor_reported() {
 
 #[test]
 fn all_ports_are_served_if_the_near_instance_lacks_one() {
-    let old = service("far", "1", "web", &[(80, 8001), (81, 8002)]);
-    let mut near = service("near", "2", "web", &[(80, 8003)]);
+    let old = instance_record("far", "1", "web", &[(80, 8001), (81, 8002)]);
+    let mut near = instance_record("near", "2", "web", &[(80, 8003)]);
     near.created = now().next_nanosecond();
     let catalog = catalog_with([old, near], reserve_first);
     let listed = "{{ range .Services.web }}{{ .Hostname }} {{ end }}{{ getPorts \"web\" }}";
@@ -162,17 +162,17 @@ fn builtin_template_has_keepalive_times_if_supported() {
 
 #[test]
 fn service_without_service_ports_is_listed() {
-    let catalog = catalog([service("a", "1", "batch", &[(0, 31000)])]);
+    let catalog = catalog([instance_record("a", "1", "batch", &[(0, 31000)])]);
     let source = "{{ len .Services }} {{ getPorts \"batch\" }} {{ getMode \"batch\" }}";
     assert_eq!(text(source, &catalog), "1 map[] http");
 }
 
 #[test]
 fn modes_come_from_alive_instances_and_ws_is_http() {
-    let with = |id: &str, name: &str, mode: &str, status| Service {
+    let with = |id: &str, name: &str, mode: &str, status| InstanceRecord {
         proxy_mode: mode.into(),
         status,
-        ..service("a", id, name, &[(1, 1)])
+        ..instance_record("a", id, name, &[(1, 1)])
     };
     let catalog = catalog([
         with("1", "ws", "ws", Status::Alive),
@@ -188,7 +188,7 @@ fn modes_come_from_alive_instances_and_ws_is_http() {
 #[test]
 fn text_from_the_network_stays_one_word() {
     let (host, id) = ("node a 1.2.3.4:80 # x", "id\"'\\$");
-    let mut hostile = service(host, id, "web {if TRUE}\u{2028}", &[(1, 1)]);
+    let mut hostile = instance_record(host, id, "web {if TRUE}\u{2028}", &[(1, 1)]);
     hostile.image = "image\\ \"$HOME\" #".into();
     let ports = hostile.ports.as_mut().unwrap();
     ports.push(Port {
@@ -196,7 +196,7 @@ fn text_from_the_network_stays_one_word() {
         port: 1,
         service_port: 2,
         ip: "1.2.3.4 check".into(),
-        access: catalog::PortReachability::Public,
+        reachability: catalog::PortReachability::Public,
         claim_state: catalog::ServicePortOwnership::Holding,
     });
     let catalog = catalog([hostile]);
@@ -213,10 +213,10 @@ fn text_from_the_network_stays_one_word() {
 #[test]
 fn second_owner_of_a_name_is_omitted() {
     let catalog = catalog([
-        service("a", "b-c", "web", &[(1, 1)]),
-        service("a-b", "c", "web", &[(1, 2)]),
-        service("a", "1", "x y", &[(2, 2)]),
-        service("a", "2", "x-y", &[(3, 3)]),
+        instance_record("a", "b-c", "web", &[(1, 1)]),
+        instance_record("a-b", "c", "web", &[(1, 2)]),
+        instance_record("a", "1", "x y", &[(2, 2)]),
+        instance_record("a", "2", "x-y", &[(3, 3)]),
     ]);
     let source = "{{ range .Services }}{{ range . }}{{ .Hostname }}-{{ .ID }} {{ end }}{{ end }}";
     assert_eq!(text(source, &catalog), "a-b-c a-1 ");
@@ -228,8 +228,8 @@ fn second_owner_of_a_name_is_omitted() {
 #[test]
 fn valid_host_names_replace_addresses_on_request() {
     let catalog = catalog([
-        service("node-a.lan", "1", "web", &[(1, 8001)]),
-        service("not:a:host", "2", "web", &[(1, 8002)]),
+        instance_record("node-a.lan", "1", "web", &[(1, 8001)]),
+        instance_record("not:a:host", "2", "web", &[(1, 8002)]),
     ]);
     let mut settings = settings();
     settings.use_hostnames = true;
@@ -241,8 +241,8 @@ fn valid_host_names_replace_addresses_on_request() {
 #[test]
 fn builtin_template_has_the_proxies_of_go_sidecar() {
     let catalog = catalog([
-        service("node-a", "a1b2c3d4e5f6", "Team/web", &[(10100, 32790)]),
-        service("node-b", "b1b2c3d4e5f6", "Team/web", &[(10100, 31000)]),
+        instance_record("node-a", "a1b2c3d4e5f6", "Team/web", &[(10100, 32790)]),
+        instance_record("node-b", "b1b2c3d4e5f6", "Team/web", &[(10100, 31000)]),
     ]);
     let text = text(&built_in_template(Platform::Linux), &catalog);
     let proxy = "\
@@ -269,7 +269,7 @@ backend grpc--eam-web-10100
 
 #[test]
 fn builtin_template_for_macos_has_no_tcp_user_timeout() {
-    let catalog = catalog([service("a", "1", "web", &[(10100, 32790)])]);
+    let catalog = catalog([instance_record("a", "1", "web", &[(10100, 32790)])]);
     let text = text(&built_in_template(Platform::MacOs), &catalog);
     assert!(!text.contains("tcp-ut"), "{text}");
     assert_contains(&text, " 10.0.0.1:32790 weight 100 cookie a-32790\n");
@@ -278,10 +278,10 @@ fn builtin_template_for_macos_has_no_tcp_user_timeout() {
 
 #[test]
 fn vacant_port_answers_503_and_its_service_is_not_listed() {
-    let ill = |name: &str, mode: &str, port| Service {
+    let ill = |name: &str, mode: &str, port| InstanceRecord {
         status: Status::Unhealthy,
         proxy_mode: mode.into(),
-        ..service("a", name, name, &[(port, 1)])
+        ..instance_record("a", name, name, &[(port, 1)])
     };
     let catalog = catalog([ill("Web", "http", 10100), ill("db", "tcp", 10101)]);
     let source = "{{ len .Services }} {{ vacantPorts }}";
@@ -300,9 +300,10 @@ string \"sidecar: no instance of -eb is healthy\\n\"
 
 #[test]
 fn order_of_arrival_changes_nothing() {
-    let of_host =
-        |host| [("x", 1), ("y", 2)].map(|(name, port)| service(host, name, name, &[(port, port)]));
-    let services = ["c", "a", "b"].map(of_host).concat();
-    let reversed = text(BUILT_IN_TEMPLATE, &catalog(services.iter().rev().cloned()));
-    assert_eq!(text(BUILT_IN_TEMPLATE, &catalog(services)), reversed);
+    let of_host = |host| {
+        [("x", 1), ("y", 2)].map(|(name, port)| instance_record(host, name, name, &[(port, port)]))
+    };
+    let records = ["c", "a", "b"].map(of_host).concat();
+    let reversed = text(BUILT_IN_TEMPLATE, &catalog(records.iter().rev().cloned()));
+    assert_eq!(text(BUILT_IN_TEMPLATE, &catalog(records)), reversed);
 }

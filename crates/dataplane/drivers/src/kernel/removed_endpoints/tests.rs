@@ -11,9 +11,9 @@ fn endpoint(port: u16) -> ServiceEndpoint {
 
 /// A snapshot with instances named after their ports.
 fn snapshot(instances: &[(u16, Status)]) -> Snapshot {
-    test_data::snapshot(instances.iter().map(|&(port, status)| Service {
+    test_data::snapshot(instances.iter().map(|&(port, status)| InstanceRecord {
         status,
-        ..test_data::service("here", &port.to_string(), "db", &[(PORT, port)])
+        ..test_data::instance_record("here", &port.to_string(), "db", &[(PORT, port)])
     }))
 }
 
@@ -29,9 +29,7 @@ fn after_removal(ports: &[u16], snapshot: &Snapshot) -> RemovedEndpoints {
 
 /// Ports of the lingering and of the dead endpoints.
 fn ports(removed: &RemovedEndpoints) -> (Vec<u16>, Vec<u16>) {
-    let lingering = removed
-        .removed_but_kept_open_addresses()
-        .map(|address| address.port());
+    let lingering = removed.kept_open_addresses().map(|address| address.port());
     let dead = removed.dead.keys().map(|(_, address)| address.port());
     (lingering.collect(), dead.collect())
 }
@@ -84,10 +82,10 @@ fn dead_endpoints_expire_and_are_limited() {
     for port in 1..=10_000 {
         removed.mark_dead(endpoint(port), after(port));
     }
-    removed.forget_old_dead_endpoints(after(10_000));
-    assert_eq!(removed.dead_endpoint_count(), REMEMBERED_DEAD_ENDPOINTS_MAX);
+    removed.prune_dead(after(10_000));
+    assert_eq!(removed.dead_endpoint_count(), DEAD_ENDPOINTS_MAX);
     assert!(!ports(&removed).1.contains(&1));
-    removed.forget_old_dead_endpoints(after(9_999) + DEAD_ENDPOINT_TTL);
+    removed.prune_dead(after(9_999) + DEAD_ENDPOINT_TTL);
     assert_eq!(ports(&removed).1, [10_000]);
 }
 
@@ -101,7 +99,7 @@ fn local_endpoint_behind_nat_lingers_while_its_instance_drains() {
     });
     let current = snapshot(&[(1, Status::Draining)]);
     let endpoints = [1, 2].map(|port| (endpoint(port).0, (local, port).into()));
-    removed.track_inherited_endpoints(endpoints.into(), &current, Instant::now());
+    removed.track_inherited(endpoints.into(), &current, Instant::now());
     removed.record_local_addresses(&LocalHost::default());
     removed.mark_dead_endpoints(&current, &BTreeSet::new(), Instant::now());
     assert_eq!(ports(&removed), (vec![1], vec![2]));
@@ -111,6 +109,6 @@ fn local_endpoint_behind_nat_lingers_while_its_instance_drains() {
 fn adopted_endpoints_are_compared_with_the_current_snapshot() {
     let mut removed = RemovedEndpoints::default();
     let current = snapshot(&[(1, Status::Alive), (2, Status::Draining)]);
-    removed.track_inherited_endpoints([1, 2, 3].map(endpoint).into(), &current, Instant::now());
+    removed.track_inherited([1, 2, 3].map(endpoint).into(), &current, Instant::now());
     assert_eq!(ports(&removed), (vec![1, 2], vec![3]));
 }

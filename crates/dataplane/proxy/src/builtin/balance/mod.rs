@@ -70,7 +70,7 @@ pub(super) struct InstanceSettings {
     /// [`routes::LoadBalancingSettings`].
     pub(super) token: u64,
     /// Key of the signal that closes connections to this instance: see
-    /// [`Upstream::connection_close_signal_key`].
+    /// [`Upstream::close_key`].
     pub(super) close_key: Option<u64>,
     pub(super) is_sticky_only: bool,
     /// Whether the instance keeps its share in spite of errors.
@@ -138,8 +138,7 @@ impl EndpointPool {
             };
             inner.balancer.assign(&mut entry, role);
             entry.endpoint.token = settings.token;
-            (entry.endpoint.upstream)
-                .set_instance_hash_and_signal_key(settings.token, settings.close_key);
+            (entry.endpoint.upstream).set_instance_keys(settings.token, settings.close_key);
             match settings.is_sticky_only {
                 true => inner.sticky_only.push(entry),
                 false => inner.balancer.entries.push(entry),
@@ -153,7 +152,7 @@ impl EndpointPool {
 
     /// Selects the endpoint that holds the client's sticky session, skipping those in `tried`.
     /// Returns `None` if any endpoint may serve the client.
-    pub(super) fn pick_sticky_endpoint(
+    pub(super) fn pick_sticky(
         &self,
         affinity: Option<Affinity>,
         tried: &[Destination],
@@ -262,7 +261,7 @@ impl EndpointPool {
 
     /// Returns the reserve endpoints if they are not needed, because a regular endpoint is
     /// available. Otherwise returns an empty list.
-    pub(super) fn reserve_endpoints_if_unneeded(&self, now: Instant) -> Vec<Destination> {
+    pub(super) fn unneeded_reserves(&self, now: Instant) -> Vec<Destination> {
         let balancer = &lock(&self.inner).balancer;
         if !balancer.has_regular_endpoint(now) {
             return Vec::new();
@@ -273,7 +272,7 @@ impl EndpointPool {
 
     /// Marks all endpoints as removed from the routes and closes their idle connections. The
     /// endpoints stay in this pool and can still be selected.
-    pub(super) fn mark_all_endpoints_removed(&self) {
+    pub(super) fn mark_all_removed(&self) {
         for upstream in self.upstreams() {
             upstream.mark_removed_from_routes();
         }
@@ -284,20 +283,20 @@ impl EndpointPool {
     pub(super) fn tick(&self, now: Instant) {
         lock(&self.inner).balancer.tick(now);
         for upstream in self.upstreams() {
-            upstream.close_expired_connections(now);
+            upstream.close_expired(now);
         }
     }
 
     /// Closes the idle HTTP/1.1 connections to the endpoints, except those that a client has
     /// authenticated with NTLM or Negotiate.
-    pub(super) fn close_idle_h1_connections(&self) {
+    pub(super) fn close_idle_h1(&self) {
         for upstream in self.upstreams() {
             upstream.h1_pool.close_unauthenticated_connections();
         }
     }
 
     /// Returns the endpoints, ordered by address, without those that only serve sticky sessions.
-    pub(super) fn snapshot_endpoints(&self, now: Instant) -> Vec<EndpointSnapshot> {
+    pub(super) fn snapshot(&self, now: Instant) -> Vec<EndpointSnapshot> {
         let balancer = &lock(&self.inner).balancer;
         // If none can be reached, the clients get errors, and the whole service counts as failing.
         let has_reachable = (balancer.entries.iter()).any(|one| !one.standing.is_unreachable());
@@ -357,7 +356,7 @@ impl entry::Endpoint for PooledEndpoint {
 impl SelectedEndpoint {
     /// Selects `endpoint` again, for a client that must keep using it. Returns `None` if the
     /// endpoint has left the route.
-    pub(super) fn reselect_if_still_routed(endpoint: Arc<Upstream>, now: Instant) -> Option<Self> {
+    pub(super) fn reselect(endpoint: Arc<Upstream>, now: Instant) -> Option<Self> {
         (!endpoint.is_removed_from_routes()).then(|| Self {
             ticket: Ticket::bound(&endpoint.load, now),
             endpoint,
@@ -394,7 +393,7 @@ impl SelectedEndpoint {
     }
 
     /// Returns whether the client could use another endpoint instead of this one.
-    pub(super) fn can_client_use_other_endpoint(&self) -> bool {
+    pub(super) fn has_alternative(&self) -> bool {
         !self.uses_long_timeout && !self.is_sticky
     }
 

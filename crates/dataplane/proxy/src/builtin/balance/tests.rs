@@ -133,7 +133,7 @@ fn abandoned_calls_that_stay_open_lead_to_a_report() {
             pool.record(&selected, Outcome::Answered, now);
         }
     }
-    let fault = pool.snapshot_endpoints(start)[0].fault;
+    let fault = pool.snapshot(start)[0].fault;
     assert_eq!((fault, hung.len()), (Some(FaultKind::Errors), 5));
 }
 
@@ -258,13 +258,13 @@ fn one_slow_request_costs_no_share() {
 #[test]
 fn failing_endpoint_is_reported_from_its_first_failed_trial_until_it_has_recovered() {
     let (pool, start) = proven();
-    let fault = |now| pool.snapshot_endpoints(now)[0].fault;
+    let fault = |now| pool.snapshot(now)[0].fault;
     assert_eq!(serve(&pool, 100, Outcome::Failed, start), 4);
     assert_eq!(fault(start), None);
     let now = start + PAUSE_MIN;
     assert_eq!(serve(&pool, 100, Outcome::Failed, now), 1);
     assert_eq!(fault(now), Some(FaultKind::Errors));
-    assert!(pool.snapshot_endpoints(now)[0].avoided);
+    assert!(pool.snapshot(now)[0].avoided);
     let now = now + 2 * PAUSE_MIN;
     assert_eq!(serve(&pool, 100, Outcome::Answered, now), 50);
     assert_eq!(fault(now), None);
@@ -279,7 +279,7 @@ fn record_of_an_endpoint_without_calls_expires() {
     for (seconds, fault) in [(60, Some(FaultKind::Errors)), (61, None)] {
         let now = start + Duration::from_secs(seconds);
         pool.tick(now);
-        assert_eq!(pool.snapshot_endpoints(now)[0].fault, fault);
+        assert_eq!(pool.snapshot(now)[0].fault, fault);
     }
 }
 
@@ -294,7 +294,7 @@ fn spared_endpoint_keeps_its_share_and_is_still_reported() {
     for now in [start, start + PAUSE_MIN] {
         assert_eq!(serve(&pool, 100, Outcome::Failed, now), 50);
     }
-    let first = &pool.snapshot_endpoints(start + PAUSE_MIN)[0];
+    let first = &pool.snapshot(start + PAUSE_MIN)[0];
     assert_eq!(
         (first.fault, first.avoided),
         (Some(FaultKind::SparedErrors), false)
@@ -320,7 +320,7 @@ fn errors_of_a_sticky_session_do_not_count_and_do_not_move_it() {
     };
     pool.replace_instances(&equal(&[1, 2]), &token);
     let sticky = || {
-        pool.pick_sticky_endpoint(Some(Affinity::Instance(1)), &[], now)
+        pool.pick_sticky(Some(Affinity::Instance(1)), &[], now)
             .unwrap()
     };
     (0..50).for_each(|_| pool.record(&sticky(), Outcome::Failed, now));
@@ -349,9 +349,9 @@ fn good_response_ends_an_ejection_but_leaves_the_record_of_errors() {
     (0..3).for_each(|_| pool.record(&first(), Outcome::Failed, now));
     let pooled = first();
     pool.record(&first(), Outcome::Unreachable, now);
-    assert!(pool.snapshot_endpoints(now)[0].avoided);
+    assert!(pool.snapshot(now)[0].avoided);
     pool.record(&pooled, Outcome::Answered, now);
-    assert!(!pool.snapshot_endpoints(now)[0].avoided);
+    assert!(!pool.snapshot(now)[0].avoided);
     drop(pooled);
     assert!((1..4).contains(&serve(&pool, 100, Outcome::Failed, now)));
 }
@@ -360,14 +360,11 @@ fn good_response_ends_an_ejection_but_leaves_the_record_of_errors() {
 fn endpoint_that_stays_unreachable_beside_a_reachable_one_is_reported() {
     let (pool, mut now) = pool(&[1, 2]);
     for seconds in [1, 2, 4, 8, 10] {
-        assert_eq!(pool.snapshot_endpoints(now)[0].fault, None);
+        assert_eq!(pool.snapshot(now)[0].fault, None);
         assert_eq!(serve(&pool, 10, Outcome::Unreachable, now), 1);
         now += Duration::from_secs(seconds);
     }
-    assert_eq!(
-        pool.snapshot_endpoints(now)[0].fault,
-        Some(FaultKind::Unreachable)
-    );
+    assert_eq!(pool.snapshot(now)[0].fault, Some(FaultKind::Unreachable));
 }
 
 #[test]
@@ -375,7 +372,7 @@ fn failed_endpoint_gets_no_request_while_another_is_available() {
     let (pool, now) = pool(&[1, 2]);
     let selected = pool.pick(CallKind::Request, &[], now).unwrap();
     pool.record(&selected, Outcome::Unreachable, now);
-    assert_eq!(pool.snapshot_endpoints(now)[0].ejections, 1);
+    assert_eq!(pool.snapshot(now)[0].ejections, 1);
     assert_eq!(picks_of_requests(&pool, 3, now), [2; 3]);
     assert_eq!(picks_of_requests(&pool, 2, now + PAUSE_MIN), [1, 2]);
     let last = pool.pick(CallKind::Request, &[address(2)], now).unwrap();
@@ -409,11 +406,7 @@ fn removed_endpoint_is_retired() {
     let selected = pool.pick(CallKind::Request, &[], now).unwrap();
     pool.replace_endpoints(&equal(&[2]));
     assert!(selected.upstream().is_removed_from_routes());
-    assert!(
-        !pool.snapshot_endpoints(now)[0]
-            .endpoint
-            .is_removed_from_routes()
-    );
+    assert!(!pool.snapshot(now)[0].endpoint.is_removed_from_routes());
 }
 
 #[test]
@@ -500,9 +493,9 @@ fn failed_trials_double_the_ejection_time_up_to_its_maximum() {
     for seconds in [1, 2, 4, 8, 10, 10] {
         let length = Duration::from_secs(seconds);
         let before_end = now + length - Duration::from_millis(1);
-        assert!(pool.snapshot_endpoints(before_end)[0].avoided, "{seconds}");
+        assert!(pool.snapshot(before_end)[0].avoided, "{seconds}");
         now += length;
-        assert!(!pool.snapshot_endpoints(now)[0].avoided, "{seconds}");
+        assert!(!pool.snapshot(now)[0].avoided, "{seconds}");
         pool.record(
             &pool.pick(CallKind::Connection, &[], now).unwrap(),
             Outcome::Unreachable,
@@ -518,7 +511,7 @@ fn connections_that_fail_together_count_as_one_failure() {
     for selected in &leases {
         pool.record(selected, Outcome::Unreachable, now);
     }
-    assert!(!pool.snapshot_endpoints(now + PAUSE_MIN)[0].avoided);
+    assert!(!pool.snapshot(now + PAUSE_MIN)[0].avoided);
 }
 
 #[test]

@@ -27,7 +27,7 @@ impl FuzzInput {
         Some(Self {
             choices,
             lengths,
-            text: maybe_repeat_text_section(text, stretch),
+            text: maybe_repeat_section(text, stretch),
         })
     }
 
@@ -48,7 +48,7 @@ impl FuzzInput {
 
 /// Repeats a part of `text`, so that a short input reaches the size limits of buffers, heads and
 /// frames. Only few inputs enable this, since long texts are slow.
-fn maybe_repeat_text_section(text: &[u8], [switch, at, length, times]: [u8; 4]) -> Vec<u8> {
+fn maybe_repeat_section(text: &[u8], [switch, at, length, times]: [u8; 4]) -> Vec<u8> {
     if switch != b'*' {
         return text.to_vec();
     }

@@ -20,7 +20,7 @@ use crate::{
 
 /// Maximum total length in bytes of a vectored write that is copied into one buffer instead: enough
 /// for a head and a small body.
-const COALESCED_WRITE_BYTES_MAX: usize = 2048;
+const COALESCED_BYTES_MAX: usize = 2048;
 
 /// Number of bytes that identify the protocol of an endpoint: the header of an HTTP/2 frame (RFC
 /// 9113, 4.1).
@@ -131,8 +131,8 @@ impl AsyncWrite for ByteCountingStream {
         let length: usize = bytes.iter().map(|slice| slice.len()).sum();
         let polled = match (bytes, &mut *lock(&self.stream)) {
             ([only], link) => link.socket().poll_write(cx, only),
-            (_, link) if length <= COALESCED_WRITE_BYTES_MAX => {
-                let mut gathered = [0; COALESCED_WRITE_BYTES_MAX];
+            (_, link) if length <= COALESCED_BYTES_MAX => {
+                let mut gathered = [0; COALESCED_BYTES_MAX];
                 let mut end = 0;
                 for part in bytes {
                     gathered[end..end + part.len()].copy_from_slice(part);

@@ -156,7 +156,7 @@ impl ProxyError {
         }
         response
             .headers_mut()
-            .insert(header::DATE, h2_header_rewrite::current_date_header_value());
+            .insert(header::DATE, h2_header_rewrite::current_date());
         response
     }
 }

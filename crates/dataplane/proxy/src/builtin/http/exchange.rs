@@ -40,7 +40,7 @@ use crate::builtin::{
 /// Maximum number of connections to one endpoint that a request tries. A request tries another
 /// connection when one turns out to be stale (it accepts no more requests). After this many, it
 /// goes to another endpoint.
-const STALE_CONNECTION_ATTEMPTS_MAX: usize = 4;
+const STALE_ATTEMPTS_MAX: usize = 4;
 
 /// The client's side of an exchange: the receiver of the response.
 pub(super) trait ClientSide: Send {
@@ -51,7 +51,7 @@ pub(super) trait ClientSide: Send {
     type Head;
 
     /// Sends the request on one connection to the endpoint, and relays the response.
-    fn forward_request_once(
+    fn forward_once(
         &mut self,
         request: &mut Self::Request,
         exchange: &mut HttpExchange<'_>,
@@ -60,10 +60,7 @@ pub(super) trait ClientSide: Send {
 
     /// Returns ready when the client can receive the next response head, and an error when it is
     /// gone.
-    fn poll_ready_for_response_head(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<(), AttemptError>>;
+    fn poll_ready_for_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
 
     /// Parses a response head from an HTTP/1.1 endpoint. An informational (1xx) head is relayed to
     /// the client and yields `None`. For the final head, this method may overwrite the buffer
@@ -105,7 +102,7 @@ pub(super) trait EndpointSide<C> {
 /// State of one HTTP request, shared by all attempts to forward it.
 #[derive(Debug)]
 pub(super) struct HttpExchange<'a> {
-    pub(super) attempts: RetryState<'a>,
+    pub(super) retry: RetryState<'a>,
     pub(super) caller: ConnectedClient,
     pub(super) call: CallTracker<'a>,
     /// Error to respond with instead of forwarding the request.
@@ -113,20 +110,20 @@ pub(super) struct HttpExchange<'a> {
     /// Time limit for the endpoint's response. Zero means no limit.
     pub(super) response_timeout: Duration,
     pub(super) timer: DeadlineTimer<&'a mut Sleep>,
-    pub(super) record: Option<Box<PendingAccessLogEntry>>,
+    pub(super) log_entry: Option<Box<PendingAccessLogEntry>>,
 }
 
 impl HttpExchange<'_> {
     /// Responds to a request, with an endpoint's response or an error.
     pub(super) async fn run<C: ClientSide>(&mut self, client: &mut C, request: &mut C::Request) {
-        self.attempts.port.counts.requests.fetch_add(1, Relaxed);
+        self.retry.port.counts.requests.fetch_add(1, Relaxed);
         let error = loop {
             if let Some(rejection) = self.rejection.take() {
                 break rejection;
             }
-            let attempt = match self.attempts.next_attempt() {
+            let attempt = match self.retry.next_attempt() {
                 Ok(attempt) => attempt,
-                Err(error) if box_cold_future(self.attempts.wait_for_instance(&error)).await => {
+                Err(error) if box_cold_future(self.retry.wait_for_instance(&error)).await => {
                     continue;
                 }
                 Err(error) => break error,
@@ -147,7 +144,7 @@ impl HttpExchange<'_> {
                 let outcome = tokio::select! {
                     biased;
                     () = attempt.shared.close_signals.abort_signal_for_request(attempt.upstream()) => None,
-                    outcome = client.forward_request_once(request, self, &attempt) => Some(outcome),
+                    outcome = client.forward_once(request, self, &attempt) => Some(outcome),
                 };
                 // `None` means that the request was aborted because connections to its instance had
                 // to close. Part of the response may already have been sent, so the client gets a
@@ -160,9 +157,7 @@ impl HttpExchange<'_> {
                     // The connection was stale (it accepts no more requests). That says nothing
                     // about the endpoint's health, so retry the same endpoint on another
                     // connection.
-                    Err(AttemptError::Stale)
-                        if connections_tried < STALE_CONNECTION_ATTEMPTS_MAX =>
-                    {
+                    Err(AttemptError::Stale) if connections_tried < STALE_ATTEMPTS_MAX => {
                         connections_tried += 1;
                     }
                     Err(failure) => break failure,
@@ -174,10 +169,10 @@ impl HttpExchange<'_> {
             if matches!(failure, AttemptError::HostLost) {
                 attempt.avoid_host();
             }
-            if box_cold_future(self.attempts.wait_for_unresponsive_host(&attempt, &failure)).await {
+            if box_cold_future(self.retry.wait_for_host(&attempt, &failure)).await {
                 continue;
             }
-            if let Err(error) = self.attempts.record_failure(attempt.upstream(), failure) {
+            if let Err(error) = self.retry.record_failure(attempt.upstream(), failure) {
                 break error;
             }
         };
@@ -191,16 +186,16 @@ impl HttpExchange<'_> {
                 .call
                 .record_response(error.status().as_u16(), Instant::now()),
         }
-        let port = self.attempts.port;
+        let port = self.retry.port;
         port.counts.count_generated_response(error.status());
-        if let Some(record) = &mut self.record {
-            record.record_response(error.status().as_u16(), None, self.attempts.count);
+        if let Some(record) = &mut self.log_entry {
+            record.record_response(error.status().as_u16(), None, self.retry.count);
         }
         let message = error.body_text(&port.service_name());
         if let Some(bytes) =
             box_cold_future(client.send_error_response(request, error, message)).await
         {
-            self.record_response_body_end(bytes as u64, true);
+            self.record_body_end(bytes as u64, true);
         }
     }
 
@@ -222,14 +217,14 @@ impl HttpExchange<'_> {
         let mut waiting_since = Some(now);
         let mut watch = HostWatch::new(connection, now);
         poll_fn(move |cx| {
-            let mut is_client_ready = client.poll_ready_for_response_head(cx)?.is_ready();
+            let mut is_client_ready = client.poll_ready_for_head(cx)?.is_ready();
             if endpoint.poll_request_head_sent(cx)?.is_ready() {
-                let head = upload.poll_concurrently_with(cx, |cx| {
+                let head = upload.poll_alongside(cx, |cx| {
                     while is_client_ready {
                         if let Some(head) = ready!(endpoint.poll_response_head(cx, client))? {
                             return Poll::Ready(Ok(head));
                         }
-                        is_client_ready = client.poll_ready_for_response_head(cx)?.is_ready();
+                        is_client_ready = client.poll_ready_for_head(cx)?.is_ready();
                     }
                     Poll::Pending
                 });
@@ -243,7 +238,7 @@ impl HttpExchange<'_> {
                 if head.is_ready() || !is_client_ready {
                     return head;
                 }
-                if !upload.progress.is_body_send_finished_or_failed() {
+                if !upload.progress.has_stopped() {
                     // The upload is still running. A client may pause it for any length of
                     // time, so the response timeout does not run.
                     waiting_since = None;
@@ -290,11 +285,11 @@ impl HttpExchange<'_> {
         if outcome == Outcome::Failed {
             self.call.fail();
         }
-        if let Some(record) = &mut self.record {
+        if let Some(record) = &mut self.log_entry {
             record.record_response(
                 status,
                 Some(attempt.selected.destination()),
-                self.attempts.count,
+                self.retry.count,
             );
         }
         now
@@ -317,11 +312,11 @@ impl HttpExchange<'_> {
     }
 
     /// Records the end of a response whose body had `bytes` bytes.
-    pub(super) fn record_response_body_end(&mut self, bytes: u64, is_whole: bool) {
+    pub(super) fn record_body_end(&mut self, bytes: u64, is_whole: bool) {
         if is_whole {
             self.call.finish();
         }
-        if let Some(record) = &mut self.record {
+        if let Some(record) = &mut self.log_entry {
             record.bytes = bytes;
             record.is_complete = is_whole;
         }

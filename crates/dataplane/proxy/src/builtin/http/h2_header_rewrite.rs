@@ -66,7 +66,7 @@ impl RequestRejection {
 ///
 /// # Errors
 /// When the request must not be forwarded.
-pub(super) fn rewrite_request_for_endpoint(
+pub(super) fn rewrite_request(
     head: &mut request::Parts,
     client: &HeaderValue,
     server: SocketAddr,
@@ -101,11 +101,10 @@ pub(super) fn rewrite_request_for_endpoint(
 }
 
 /// Converts an endpoint's response to one for the client.
-pub(super) fn rewrite_response_for_client(head: &mut response::Parts) {
+pub(super) fn rewrite_response(head: &mut response::Parts) {
     remove_hop_by_hop(&mut head.headers);
     if !head.headers.contains_key(header::DATE) {
-        head.headers
-            .insert(header::DATE, current_date_header_value());
+        head.headers.insert(header::DATE, current_date());
     }
     append_list_item(
         &mut head.headers,
@@ -269,7 +268,7 @@ pub(super) fn address_header_value(address: impl ToString) -> HeaderValue {
 }
 
 /// The current time as the value of Date.
-pub(super) fn current_date_header_value() -> HeaderValue {
+pub(super) fn current_date() -> HeaderValue {
     HeaderValue::from_bytes(&date::current_http_date()).unwrap_or(HeaderValue::from_static(""))
 }
 
@@ -301,8 +300,7 @@ mod tests {
     fn prepared(mut head: request::Parts) -> Result<request::Parts, RequestRejection> {
         let server = "192.168.168.168:10000".parse().unwrap();
         let relayed = crate::builtin::http::h1::tests::relayed(&head);
-        let prepared =
-            rewrite_request_for_endpoint(&mut head, &HeaderValue::from_static(CLIENT), server);
+        let prepared = rewrite_request(&mut head, &HeaderValue::from_static(CLIENT), server);
         let prepared = prepared.map(|()| head);
         assert_eq!(prepared.as_ref().err(), relayed.as_ref().err());
         if let (Ok(head), Ok((target, mut fields))) = (&prepared, relayed) {
@@ -408,7 +406,7 @@ mod tests {
         let fields = [("host", "web"), ("cookie", "a=1"), ("cookie", "b=2")];
         let mut head = request("GET", "/", &fields);
         let server = "192.168.168.168:10000".parse().unwrap();
-        rewrite_request_for_endpoint(&mut head, &HeaderValue::from_static(CLIENT), server).unwrap();
+        rewrite_request(&mut head, &HeaderValue::from_static(CLIENT), server).unwrap();
         assert_eq!(field(&head, "cookie"), ["a=1; b=2"]);
     }
 
@@ -462,7 +460,7 @@ mod tests {
             .header("transfer-encoding", "chunked")
             .header("content-length", "3");
         let mut head = response.body(()).unwrap().into_parts().0;
-        rewrite_response_for_client(&mut head);
+        rewrite_response(&mut head);
         let names: Vec<_> = head.headers.keys().map(HeaderName::as_str).collect();
         assert_eq!(names, ["content-length", "date", "via"]);
     }

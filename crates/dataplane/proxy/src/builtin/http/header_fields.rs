@@ -117,7 +117,7 @@ pub(super) fn comma_list_contains(list: &[u8], word: &[u8]) -> bool {
 /// Returns whether credentials authenticate the connection rather than the request (NTLM,
 /// Negotiate). The server then attributes all requests on the connection to this user (RFC 4559,
 /// section 6).
-pub(super) fn is_connection_based_auth_scheme(credentials: &[u8]) -> bool {
+pub(super) fn is_connection_auth(credentials: &[u8]) -> bool {
     let scheme = credentials.split(|byte| *byte == b' ').next();
     scheme.is_some_and(|scheme| {
         scheme.eq_ignore_ascii_case(b"NTLM") || scheme.eq_ignore_ascii_case(b"Negotiate")
@@ -192,7 +192,7 @@ mod tests {
             ("Bearer NTLM", false),
             ("", false),
         ] {
-            let authenticates = is_connection_based_auth_scheme(credentials.as_bytes());
+            let authenticates = is_connection_auth(credentials.as_bytes());
             assert_eq!(authenticates, expected, "{credentials}");
         }
     }

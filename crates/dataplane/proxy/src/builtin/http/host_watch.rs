@@ -89,8 +89,7 @@ impl<'a> HostWatch<'a> {
         let upstream = attempt.upstream();
         // A request that has arrived, and has nowhere else to go, is better left where it is.
         let may_move = attempt.can_fail_over
-            && (attempt.selected.can_client_use_other_endpoint()
-                || upstream.is_removed_from_routes());
+            && (attempt.selected.has_alternative() || upstream.is_removed_from_routes());
         // Other connections do not vouch for a request that has not arrived: a firewall may have
         // forgotten its connection.
         if self.silence.is_acknowledged {

@@ -93,7 +93,7 @@ async fn serve_connection(
     loop {
         match h1::serve_connection(&mut client, caller, port, meter, shared, is_new).await {
             ClientConnectionOutcome::Silent => {
-                if let Some(returned) = box_cold_future(non_http::relay_if_endpoint_speaks_first(
+                if let Some(returned) = box_cold_future(non_http::relay_if_server_first(
                     client, caller, port, meter, shared,
                 ))
                 .await

@@ -46,7 +46,7 @@ pub(super) fn is_non_http(bytes: &[u8]) -> bool {
 /// Handles a client that has sent nothing yet. Connects to an endpoint, and relays the connection
 /// if the endpoint speaks first. Otherwise returns the client's stream to the caller, or `None` if
 /// both sides stay silent until the timeout.
-pub(super) async fn relay_if_endpoint_speaks_first(
+pub(super) async fn relay_if_server_first(
     client: TcpStream,
     caller: ConnectedClient,
     port: &ServedPort,

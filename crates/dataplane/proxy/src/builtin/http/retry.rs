@@ -156,7 +156,7 @@ impl Attempt<'_> {
 /// Sticky-session data of one request, if its route has sticky sessions.
 #[derive(Debug)]
 struct RequestStickySession {
-    stickiness: Arc<StickySessionConfig>,
+    config: Arc<StickySessionConfig>,
     affinity: Option<Affinity>,
     /// Attributes of the proxy's sticky-session cookie; `None` if the route sets no cookie.
     cookie_attributes: Option<&'static str>,
@@ -219,14 +219,14 @@ impl<'a> RetryState<'a> {
     }
 
     /// Reads the sticky-session cookie or header from the request, if the route is sticky.
-    pub(super) fn read_sticky_session_key(&mut self, fields: &(impl RequestHeaders + ?Sized)) {
+    pub(super) fn read_sticky_key(&mut self, fields: &(impl RequestHeaders + ?Sized)) {
         self.sticky = self
             .port
             .stickiness()
             .map(|stickiness| RequestStickySession {
                 affinity: stickiness.request_affinity(fields),
                 cookie_attributes: stickiness.cookie_attributes(fields),
-                stickiness,
+                config: stickiness,
             });
     }
 
@@ -244,9 +244,7 @@ impl<'a> RetryState<'a> {
         if sticky.affinity == Some(Affinity::Instance(token)) {
             return None;
         }
-        let cookie = sticky
-            .stickiness
-            .format_set_cookie_header(token, attributes);
+        let cookie = sticky.config.format_set_cookie_header(token, attributes);
         Some([
             // Keep shared caches from storing the cookie, which would pin all their users to one
             // instance.
@@ -265,12 +263,11 @@ impl<'a> RetryState<'a> {
         let bound = self
             .authenticated_upstream
             .take()
-            .and_then(|upstream| SelectedEndpoint::reselect_if_still_routed(upstream, self.now));
+            .and_then(|upstream| SelectedEndpoint::reselect(upstream, self.now));
         // A request with a sticky session may be retried on its endpoint even if that endpoint has
         // already failed to respond to it. A broken connection is no reason to leave the instance
         // that has the client's session.
-        let sticky =
-            || pool.pick_sticky_endpoint(self.sticky.as_ref()?.affinity, &self.tried, self.now);
+        let sticky = || pool.pick_sticky(self.sticky.as_ref()?.affinity, &self.tried, self.now);
         let mut selected = bound
             .or_else(sticky)
             .or_else(|| pool.pick(self.kind, &excluded, self.now));
@@ -286,7 +283,7 @@ impl<'a> RetryState<'a> {
         let is_late =
             self.count > 0 && self.now - self.started >= self.shared.limits.connect_deadline;
         let Some(selected) = selected.filter(|_| !is_late) else {
-            return Err(self.error_after_last_attempt());
+            return Err(self.final_error());
         };
         if self.count > 0 {
             self.port.counts.retries.fetch_add(1, Relaxed);
@@ -321,7 +318,7 @@ impl<'a> RetryState<'a> {
 
     /// Sleeps after a failed attempt if the request should wait for the endpoint's host. Returns
     /// whether it waited.
-    pub(super) async fn wait_for_unresponsive_host(
+    pub(super) async fn wait_for_host(
         &mut self,
         attempt: &Attempt<'_>,
         failure: &AttemptError,
@@ -347,10 +344,7 @@ impl<'a> RetryState<'a> {
             selected.upstream().drop_pooled_connections();
             self.lost.clear();
         }
-        if !decision
-            .wait_until_retry_is_due(&self.port.availability_tx)
-            .await
-        {
+        if !decision.wait_until_due(&self.port.availability_tx).await {
             return false;
         }
         self.tried.clear();
@@ -361,7 +355,7 @@ impl<'a> RetryState<'a> {
     }
 
     /// Returns the error for the client when no further attempt is possible.
-    fn error_after_last_attempt(&self) -> ProxyError {
+    fn final_error(&self) -> ProxyError {
         if self.was_repeated || !self.lost.is_empty() {
             return ProxyError::ConnectionTerminated;
         }

@@ -31,11 +31,11 @@ const SOCKET_BUFFER_FILL_TIME: Duration = Duration::from_millis(250);
 /// responded. Only bytes that it reads after `SOCKET_BUFFER_FILL_TIME` count. If an endpoint reads
 /// this many and then closes the connection early, the request counts as failed. Servers that only
 /// discard a body read less before they close: Go's up to 256 KiB, the JDK's 64 KiB.
-const BYTES_READ_TO_ASSUME_BODY_WANTED: u64 = 1 << 20;
+const BODY_WANTED_BYTES_MIN: u64 = 1 << 20;
 
 /// How long an upload may stall after a success response before a warning is logged. The upload is
 /// not aborted, since an endpoint that will never read the body looks just like one that is busy.
-const UPLOAD_STALL_WARNING_AFTER: Duration = Duration::from_secs(8);
+const STALL_WARNING_DELAY: Duration = Duration::from_secs(8);
 
 /// Returns whether `status` is 2xx. After such a response, the endpoint may still need the whole
 /// request body.
@@ -44,7 +44,7 @@ pub(super) fn is_success(status: u16) -> bool {
 }
 
 /// Returns how long an upload may stall after the end of a response with this status.
-pub(super) fn stall_timeout_after_response(status: u16, limits: &ProxyLimits) -> Duration {
+pub(super) fn stall_timeout(status: u16, limits: &ProxyLimits) -> Duration {
     // Use a short timeout after an error status: some clients read the response only after they
     // have sent the whole body, and should learn of the error soon.
     if is_success(status) {
@@ -56,7 +56,7 @@ pub(super) fn stall_timeout_after_response(status: u16, limits: &ProxyLimits) ->
 
 /// Outcome of an upload that continued after its response was complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PostResponseUploadOutcome {
+pub(super) enum UploadOutcome {
     /// The whole body was written to the endpoint's connection.
     Whole,
     /// The endpoint has closed its connection, and does not want the rest. The client is still
@@ -90,12 +90,12 @@ impl<'a> RequestBodyUpload<'a> {
     /// Polls the upload and `work` concurrently. While the body is being sent, the upload is polled
     /// first. After that, the upload only watches for a client disconnect, and is polled only if
     /// `work` is pending.
-    pub(super) fn poll_concurrently_with<T>(
+    pub(super) fn poll_alongside<T>(
         &mut self,
         cx: &mut Context<'_>,
         work: impl FnOnce(&mut Context<'_>) -> Poll<Result<T, AttemptError>>,
     ) -> Poll<Result<T, AttemptError>> {
-        let had_ended = self.progress.is_body_send_finished_or_failed();
+        let had_ended = self.progress.has_stopped();
         if !had_ended {
             self.poll_send_body(cx)?;
         }
@@ -110,12 +110,11 @@ impl<'a> RequestBodyUpload<'a> {
     ///
     /// # Errors
     /// When the upload or the download fails.
-    pub(super) async fn run_alongside_response_download(
+    pub(super) async fn run_alongside(
         &mut self,
         mut download: Pin<&mut impl Future<Output = Result<(), CopyError>>>,
     ) -> Result<(), CopyError> {
-        let both =
-            poll_fn(|cx| self.poll_concurrently_with(cx, |cx| download.as_mut().poll(cx).map(Ok)));
+        let both = poll_fn(|cx| self.poll_alongside(cx, |cx| download.as_mut().poll(cx).map(Ok)));
         both.await.map_err(|failure| match failure {
             AttemptError::HostLost => CopyError::From(io::ErrorKind::TimedOut.into()),
             _ => CopyError::To(io::ErrorKind::ConnectionAborted.into()),
@@ -129,15 +128,15 @@ impl<'a> RequestBodyUpload<'a> {
         status: u16,
         stall_limit: Duration,
         attempt: &Attempt<'_>,
-    ) -> PostResponseUploadOutcome {
+    ) -> UploadOutcome {
         let (progress, responded) = (self.progress, Instant::now());
         let mut stall_deadline = pin!(sleep(stall_limit));
-        let mut stall = pin!(sleep(UPLOAD_STALL_WARNING_AFTER));
+        let mut stall = pin!(sleep(STALL_WARNING_DELAY));
         let mut should_warn = is_success(status);
         let (mut sent_bytes, mut read_bytes) = (progress.sent_bytes(), 0);
         let sending = poll_fn(|cx| {
             self.poll_send_body(cx)?;
-            if progress.is_body_send_finished_or_failed() {
+            if progress.has_stopped() {
                 return Poll::Ready(Ok(()));
             }
             let new_bytes = progress.sent_bytes() - sent_bytes;
@@ -148,7 +147,7 @@ impl<'a> RequestBodyUpload<'a> {
                     read_bytes += new_bytes;
                 }
                 stall_deadline.as_mut().reset(now + stall_limit);
-                stall.as_mut().reset(now + UPLOAD_STALL_WARNING_AFTER);
+                stall.as_mut().reset(now + STALL_WARNING_DELAY);
             }
             if should_warn && stall.as_mut().poll(cx).is_ready() {
                 should_warn = false;
@@ -160,23 +159,23 @@ impl<'a> RequestBodyUpload<'a> {
         });
         let has_client_failed = matches!(sending.await, Err(AttemptError::Final(_)));
         if progress.is_complete() {
-            return PostResponseUploadOutcome::Whole;
+            return UploadOutcome::Whole;
         }
         if has_client_failed {
-            return PostResponseUploadOutcome::Abandoned;
+            return UploadOutcome::Abandoned;
         }
         let may_be_wanted = is_success(status) && !progress.may_be_declined.load(Relaxed);
-        match (may_be_wanted, progress.is_body_send_finished_or_failed()) {
-            (false, false) => PostResponseUploadOutcome::Abandoned,
-            (false, true) => PostResponseUploadOutcome::Declined,
-            (true, false) => PostResponseUploadOutcome::Lost,
+        match (may_be_wanted, progress.has_stopped()) {
+            (false, false) => UploadOutcome::Abandoned,
+            (false, true) => UploadOutcome::Declined,
+            (true, false) => UploadOutcome::Lost,
             (true, true) => {
                 attempt
                     .port
-                    .log_endpoint_closed_during_upload(attempt.selected.destination());
-                match read_bytes < BYTES_READ_TO_ASSUME_BODY_WANTED {
-                    true => PostResponseUploadOutcome::Declined,
-                    false => PostResponseUploadOutcome::Lost,
+                    .log_incomplete_upload(attempt.selected.destination());
+                match read_bytes < BODY_WANTED_BYTES_MIN {
+                    true => UploadOutcome::Declined,
+                    false => UploadOutcome::Lost,
                 }
             }
         }
@@ -236,7 +235,7 @@ impl UploadProgress {
 
     /// Records that the endpoint will close the connection or the stream, and so may not read all
     /// of the body.
-    pub(super) fn mark_endpoint_may_stop_reading(&self) {
+    pub(super) fn mark_endpoint_closing(&self) {
         self.may_be_declined.store(true, Relaxed);
     }
 
@@ -258,7 +257,7 @@ impl UploadProgress {
     }
 
     /// Returns whether sending has stopped, because the body is complete or the transfer failed.
-    pub(super) fn is_body_send_finished_or_failed(&self) -> bool {
+    pub(super) fn has_stopped(&self) -> bool {
         self.has_ended.load(Relaxed)
     }
 

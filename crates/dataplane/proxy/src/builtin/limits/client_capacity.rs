@@ -15,37 +15,37 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const RESERVED_DESCRIPTORS: usize = 32;
 /// One in this many descriptors is set aside for splice pipes, and as many again for idle
 /// connections to endpoints.
-const PIPE_AND_IDLE_FD_SHARE_DIVISOR: usize = 16;
+const RESERVED_FD_DIVISOR: usize = 16;
 /// The proxy counts as nearly full when at most one in this many client permits is free. Idle UDP
 /// sessions are then evicted early.
-const NEARLY_FULL_FREE_SHARE_DIVISOR: usize = 8;
+const NEARLY_FULL_DIVISOR: usize = 8;
 /// At most one in this many permits may be used for additional connections of HTTP/2 clients.
-const H2_EXTRA_PERMIT_SHARE_DIVISOR: usize = 2;
+const H2_EXTRA_PERMIT_DIVISOR: usize = 2;
 
 /// Maximum number of splice pipes for a process with this descriptor limit. A pipe takes two
 /// descriptors.
 #[cfg(target_os = "linux")]
 pub(in crate::builtin) fn splice_pipes_max(descriptors: usize) -> usize {
-    descriptors / PIPE_AND_IDLE_FD_SHARE_DIVISOR / 2
+    descriptors / RESERVED_FD_DIVISOR / 2
 }
 
 /// Maximum number of idle tunnel connections in each direction. They count against the share of
 /// descriptors for idle connections.
 pub(in crate::builtin) fn idle_tunnels_max(descriptors: usize) -> usize {
-    descriptors / PIPE_AND_IDLE_FD_SHARE_DIVISOR / 2
+    descriptors / RESERVED_FD_DIVISOR / 2
 }
 
 /// Returns the maximum number of concurrent inbound tunnel handshakes for this file descriptor
 /// limit. For comparison, each peer host starts up to 64 handshakes at once, and each handshake
 /// takes about 20 kB of memory.
 pub(in crate::builtin) fn inbound_handshakes_max(descriptors: usize) -> usize {
-    (descriptors / PIPE_AND_IDLE_FD_SHARE_DIVISOR).clamp(256, 4096)
+    (descriptors / RESERVED_FD_DIVISOR).clamp(256, 4096)
 }
 
 /// Maximum number of clients for this descriptor limit and number of open ports. A port takes two
 /// descriptors: its socket, and one accepted client that waits for a permit.
 fn clients_max(descriptors: usize, ports: usize) -> usize {
-    let others = RESERVED_DESCRIPTORS + 2 * (descriptors / PIPE_AND_IDLE_FD_SHARE_DIVISOR + ports);
+    let others = RESERVED_DESCRIPTORS + 2 * (descriptors / RESERVED_FD_DIVISOR + ports);
     let left = descriptors.saturating_sub(others) / 2;
     left.max(descriptors / 8).max(1)
 }
@@ -89,7 +89,7 @@ impl ClientConnectionLimiter {
         resize_semaphore(
             &self.extra_connections,
             &self.extra_connections_size,
-            wanted / H2_EXTRA_PERMIT_SHARE_DIVISOR,
+            wanted / H2_EXTRA_PERMIT_DIVISOR,
         );
     }
 
@@ -111,7 +111,7 @@ impl ClientConnectionLimiter {
 
     /// Returns whether few permits are free.
     pub(in crate::builtin) fn is_nearly_full(&self) -> bool {
-        self.permits.available_permits() <= self.max_clients() / NEARLY_FULL_FREE_SHARE_DIVISOR
+        self.permits.available_permits() <= self.max_clients() / NEARLY_FULL_DIVISOR
     }
 
     /// Number of clients served now.

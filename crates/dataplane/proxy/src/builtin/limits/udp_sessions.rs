@@ -23,10 +23,10 @@ use crate::{builtin::cancel_flag::CancelFlag, lock};
 
 /// UDP sessions may use at most one in this many of the proxy's client permits (its slots for
 /// concurrent clients), and the same share of the host's ephemeral ports.
-const UDP_RESOURCE_SHARE_DIVISOR: usize = 2;
+const UDP_SHARE_DIVISOR: usize = 2;
 /// When the host cannot provide a socket for a new session, one in this many existing sessions is
 /// evicted.
-const EVICTED_SESSION_SHARE_DIVISOR: usize = 8;
+const EVICTION_DIVISOR: usize = 8;
 
 #[derive(Debug)]
 pub(in crate::builtin) struct UdpSessionLimiter {
@@ -37,10 +37,10 @@ pub(in crate::builtin) struct UdpSessionLimiter {
 /// The slot of one UDP session in the [`UdpSessionLimiter`]. Dropping it frees the slot.
 #[derive(Debug)]
 pub(in crate::builtin) struct UdpSessionPermit {
-    budget: Arc<UdpSessionLimiter>,
+    limiter: Arc<UdpSessionLimiter>,
     address: SocketAddr,
     number: u64,
-    usage: Arc<UdpSessionActivityTimes>,
+    activity: Arc<UdpSessionActivityTimes>,
 }
 
 /// Activity of one UDP session. Times are in microseconds since the [`UdpSessionLimiter`] was
@@ -86,8 +86,7 @@ impl UdpSessionLimiter {
         ports: &EphemeralPortRange,
         now: Instant,
     ) -> Option<UdpSessionPermit> {
-        let count_max =
-            (capacity.max_clients().min(ports.count) / UDP_RESOURCE_SHARE_DIVISOR).max(1);
+        let count_max = (capacity.max_clients().min(ports.count) / UDP_SHARE_DIVISOR).max(1);
         let mut table = lock(&self.table);
         let free = (table.count < count_max).then(|| capacity.permits.clone().try_acquire_owned());
         // If no permit is free, evict a session and take its permit without waiting for its socket
@@ -97,20 +96,20 @@ impl UdpSessionLimiter {
             .and_then(Result::ok)
             .or_else(|| table.evict_from_largest_group())?;
         let (time, number) = (self.micros_since_creation(now), table.next_number);
-        let usage = Arc::new(UdpSessionActivityTimes {
+        let activity = Arc::new(UdpSessionActivityTimes {
             last_used: time.into(),
             indexed_at: time.into(),
             evicted: CancelFlag::default(),
         });
         let group = table.groups.entry(address).or_default();
-        group.insert((time, number), (usage.clone(), permit));
+        group.insert((time, number), (activity.clone(), permit));
         table.count += 1;
         table.next_number += 1;
         Some(UdpSessionPermit {
-            budget: self.clone(),
+            limiter: self.clone(),
             address,
             number,
-            usage,
+            activity,
         })
     }
 
@@ -119,7 +118,7 @@ impl UdpSessionLimiter {
     /// descriptors.
     pub(in crate::builtin) fn evict_share_of_sessions(&self) {
         let mut table = lock(&self.table);
-        for _ in 0..table.count.div_ceil(EVICTED_SESSION_SHARE_DIVISOR) {
+        for _ in 0..table.count.div_ceil(EVICTION_DIVISOR) {
             table.evict_from_largest_group();
         }
     }
@@ -132,7 +131,7 @@ impl UdpSessionLimiter {
         let mut table = lock(&self.table);
         for address in Vec::from_iter(table.groups.keys().copied()) {
             while table
-                .evict_longest_idle_session(address, self.micros_since_creation(limit))
+                .evict_longest_idle(address, self.micros_since_creation(limit))
                 .is_some()
             {}
         }
@@ -153,12 +152,12 @@ impl UdpSessionEvictionIndex {
     /// Returns the evicted session's permit.
     fn evict_from_largest_group(&mut self) -> Option<OwnedSemaphorePermit> {
         let (address, _) = self.groups.iter().max_by_key(|(_, group)| group.len())?;
-        self.evict_longest_idle_session(*address, u64::MAX)
+        self.evict_longest_idle(*address, u64::MAX)
     }
 
     /// Evicts the longest-idle session for `address`, unless it was last used after the time
     /// `limit`. Returns its permit.
-    fn evict_longest_idle_session(
+    fn evict_longest_idle(
         &mut self,
         address: SocketAddr,
         limit: u64,
@@ -172,13 +171,13 @@ impl UdpSessionEvictionIndex {
             if used == filed {
                 break;
             }
-            let (usage, permit) = first.remove();
-            usage.indexed_at.store(used, Relaxed);
-            group.insert((used, number), (usage, permit));
+            let (activity, permit) = first.remove();
+            activity.indexed_at.store(used, Relaxed);
+            group.insert((used, number), (activity, permit));
         }
         let key = *group.keys().next().filter(|(filed, _)| *filed <= limit)?;
-        let (usage, permit) = self.remove(address, key)?;
-        usage.evicted.cancel();
+        let (activity, permit) = self.remove(address, key)?;
+        activity.evicted.cancel();
         self.evicted_total += 1;
         Some(permit)
     }
@@ -201,28 +200,28 @@ impl UdpSessionEvictionIndex {
 impl UdpSessionPermit {
     /// Records that the session has just relayed a datagram, which resets its idle time.
     pub(in crate::builtin) fn record_datagram(&self, now: Instant) {
-        self.usage
+        self.activity
             .last_used
-            .store(self.budget.micros_since_creation(now), Relaxed);
+            .store(self.limiter.micros_since_creation(now), Relaxed);
     }
 
     /// Returns the time since the session's last datagram.
     pub(in crate::builtin) fn idle_time(&self, now: Instant) -> Duration {
-        let used = self.usage.last_used.load(Relaxed);
-        Duration::from_micros(self.budget.micros_since_creation(now).saturating_sub(used))
+        let used = self.activity.last_used.load(Relaxed);
+        Duration::from_micros(self.limiter.micros_since_creation(now).saturating_sub(used))
     }
 
     /// Returns the flag that is set on eviction, upon which the session must close its socket.
     pub(in crate::builtin) fn eviction_flag(&self) -> &CancelFlag {
-        &self.usage.evicted
+        &self.activity.evicted
     }
 
     /// Frees the slot of a session that has ended.
     pub(in crate::builtin) fn release(&self) {
-        let mut table = lock(&self.budget.table);
+        let mut table = lock(&self.limiter.table);
         table.remove(
             self.address,
-            (self.usage.indexed_at.load(Relaxed), self.number),
+            (self.activity.indexed_at.load(Relaxed), self.number),
         );
     }
 }
@@ -238,7 +237,7 @@ mod tests {
     use super::*;
 
     struct Rig {
-        budget: Arc<UdpSessionLimiter>,
+        limiter: Arc<UdpSessionLimiter>,
         capacity: ClientConnectionLimiter,
         ports: EphemeralPortRange,
     }
@@ -246,7 +245,7 @@ mod tests {
     impl Rig {
         fn new(permits: usize, ports: usize) -> Self {
             Self {
-                budget: Arc::new(UdpSessionLimiter::new()),
+                limiter: Arc::new(UdpSessionLimiter::new()),
                 capacity: ClientConnectionLimiter::new(1024, permits),
                 ports: EphemeralPortRange {
                     count: ports,
@@ -256,17 +255,18 @@ mod tests {
         }
 
         fn at(&self, second: u64) -> Instant {
-            self.budget.start + Duration::from_secs(second)
+            self.limiter.start + Duration::from_secs(second)
         }
 
         fn admit(&self, port: u16, second: u64) -> Option<UdpSessionPermit> {
             let (address, now) = (([10, 0, 0, 1], port).into(), self.at(second));
-            self.budget.admit(address, &self.capacity, &self.ports, now)
+            self.limiter
+                .admit(address, &self.capacity, &self.ports, now)
         }
     }
 
-    fn evicted<const N: usize>(seats: [&UdpSessionPermit; N]) -> [bool; N] {
-        seats.map(|seat| seat.eviction_flag().is_cancelled())
+    fn evicted<const N: usize>(sessions: [&UdpSessionPermit; N]) -> [bool; N] {
+        sessions.map(|permit| permit.eviction_flag().is_cancelled())
     }
 
     #[test]
@@ -277,18 +277,18 @@ mod tests {
             let [busy, old, young] = [1, 2, 3].map(|second| rig.admit(53, second).unwrap());
             busy.record_datagram(rig.at(4));
             let new = rig.admit(53, 5).unwrap();
-            let seats = [&other, &busy, &old, &young, &new];
-            assert_eq!(evicted(seats), [false, false, true, false, false]);
+            let sessions = [&other, &busy, &old, &young, &new];
+            assert_eq!(evicted(sessions), [false, false, true, false, false]);
             assert_eq!(
                 (
                     rig.capacity.current_client_count(),
-                    rig.budget.evicted_total()
+                    rig.limiter.evicted_total()
                 ),
                 (4, 1)
             );
             drop((other, busy, old, young, new));
             assert_eq!(rig.capacity.current_client_count(), 0);
-            assert!(lock(&rig.budget.table).groups.is_empty());
+            assert!(lock(&rig.limiter.table).groups.is_empty());
         }
     }
 
@@ -298,9 +298,9 @@ mod tests {
         let _connections = rig.capacity.permits.try_acquire_many(7).unwrap();
         let [first, second] = [1, 2].map(|second| rig.admit(53, second).unwrap());
         assert_eq!(evicted([&first, &second]), [true, false]);
-        rig.budget.evict_idle(Duration::from_secs(2), rig.at(3));
+        rig.limiter.evict_idle(Duration::from_secs(2), rig.at(3));
         assert_eq!(evicted([&second]), [false]);
-        rig.budget.evict_idle(Duration::from_secs(2), rig.at(4));
+        rig.limiter.evict_idle(Duration::from_secs(2), rig.at(4));
         assert_eq!(evicted([&second]), [true]);
         let _last = rig.capacity.permits.try_acquire().unwrap();
         assert!(rig.admit(53, 5).is_none());

@@ -173,7 +173,7 @@ pub(in crate::builtin) async fn close_listeners(listeners: impl IntoIterator<Ite
 pub(in crate::builtin) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     if cfg!(target_os = "macos")
         && address.ip() == Ipv4Addr::LOCALHOST
-        && is_port_bound_on_all_addresses(address.port())
+        && has_wildcard_socket(address.port())
     {
         return Err(io::ErrorKind::AddrInUse.into());
     }
@@ -190,7 +190,7 @@ pub(in crate::builtin) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Whether a TCP socket is bound to this port on `0.0.0.0` or `::`. On macOS, `SO_REUSEADDR` would
 /// let the proxy bind 127.0.0.1 anyway, and take over that socket's local clients.
-fn is_port_bound_on_all_addresses(port: u16) -> bool {
+fn has_wildcard_socket(port: u16) -> bool {
     let probe = |address: SocketAddr| -> io::Result<()> {
         let (socket, _) = net::namespace::tcp_socket(address, None)?;
         socket.set_reuseaddr(true)?;
@@ -347,10 +347,10 @@ fn spawn_connection_task(
     shared: &Arc<ProxyState>,
     permit: Option<OwnedSemaphorePermit>,
 ) -> Option<JoinHandle<()>> {
-    let is_private = port.gate.is_private();
+    let is_private = port.access_control.is_private();
     let origin = ClientAddress {
         address,
-        arrival: None,
+        ingress: None,
     };
     if is_private && !check_private_route_access(origin, port, shared) {
         close_with_reset(client);
@@ -411,7 +411,7 @@ mod tests {
     async fn port_of_a_wildcard_listener_is_not_taken_over_on_loopback() {
         let database = std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let port = database.local_addr().unwrap().port();
-        assert!(is_port_bound_on_all_addresses(port));
+        assert!(has_wildcard_socket(port));
         let error = bind((Ipv4Addr::LOCALHOST, port).into()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }

@@ -30,10 +30,10 @@ use crate::builtin::{
 /// with 503, or refuses clients in tcp mode. The port is kept because the service is usually just
 /// restarting, and a local process that listens on the same port number must not get the service's
 /// clients.
-const UNROUTED_PORT_CLOSE_DELAY: Duration = Duration::from_secs(60);
+const UNROUTED_CLOSE_DELAY: Duration = Duration::from_secs(60);
 /// After the kernel has switched a port to a new socket, the old socket stays open for this long,
 /// so that its TCP handshakes in progress can finish.
-const OLD_SOCKET_HANDSHAKE_GRACE: Duration = Duration::from_millis(20);
+const OLD_SOCKET_GRACE: Duration = Duration::from_millis(20);
 
 /// Open sockets by service port.
 #[derive(Debug, Default)]
@@ -106,7 +106,7 @@ impl PortListeners {
                 Some(InterceptionMode::Redirected | InterceptionMode::Steered)
             ),
             steered: interception == Some(InterceptionMode::Steered),
-            is_twin_taken: self.is_secondary_address_in_use(),
+            is_twin_taken: self.is_secondary_in_use(),
             ..self.port.status(now)
         })
     }
@@ -120,7 +120,7 @@ impl PortListeners {
         match published {
             Some(published) => {
                 self.state != published.listen
-                    || self.is_secondary_address_in_use() != published.is_twin_taken
+                    || self.is_secondary_in_use() != published.is_twin_taken
                     || self.port.status_may_differ_from(published)
             }
             None => !self.is_served_by_other_plane(),
@@ -134,7 +134,7 @@ impl PortListeners {
         }
     }
 
-    fn is_secondary_address_in_use(&self) -> bool {
+    fn is_secondary_in_use(&self) -> bool {
         matches!(self.secondary, SecondaryAddressListener::Taken)
     }
 
@@ -239,9 +239,9 @@ impl PortTable {
     }
 
     /// Retries ports that did not open, closes those that have been without a route for
-    /// [`UNROUTED_PORT_CLOSE_DELAY`], and repairs the redirections after changes by other programs.
+    /// [`UNROUTED_CLOSE_DELAY`], and repairs the redirections after changes by other programs.
     pub(in crate::builtin) async fn retry_expire_and_repair_ports(&mut self, now: Instant) {
-        let is_over = |since| now.saturating_duration_since(since) >= UNROUTED_PORT_CLOSE_DELAY;
+        let is_over = |since| now.saturating_duration_since(since) >= UNROUTED_CLOSE_DELAY;
         let (mut failed, mut gone) = (Vec::new(), BTreeSet::new());
         for (key, entry) in &mut self.entries {
             drop(
@@ -251,7 +251,7 @@ impl PortTable {
             );
             if entry.port.route_removed_at().is_some_and(is_over) {
                 gone.insert(*key);
-            } else if entry.has_failed_to_open() || entry.is_secondary_address_in_use() {
+            } else if entry.has_failed_to_open() || entry.is_secondary_in_use() {
                 failed.push(*key);
             }
         }
@@ -261,8 +261,8 @@ impl PortTable {
         if !failed.is_empty() || !gone.is_empty() || self.recently_removed.len() < count_before {
             self.reconcile_sockets(&failed, &gone).await;
         }
-        self.opener.repair_steering_and_redirects();
-        self.update_redirected_port_states();
+        self.opener.repair_interception();
+        self.update_redirect_states();
     }
 
     /// Sets the route of a port. Returns whether the port may now need a different socket.
@@ -341,7 +341,7 @@ impl PortTable {
                     .map(|listener| (*key, listener)),
             );
             replaced.extend(
-                self.reconcile_secondary_address_listener(*key)
+                self.reconcile_secondary(*key)
                     .map(|listener| (*key, listener)),
             );
             consume_budget().await;
@@ -354,7 +354,7 @@ impl PortTable {
                 closed.push(entry.port);
             }
         }
-        self.sync_steering_and_redirects();
+        self.sync_interception();
         let mut has_steering_changed = false;
         for (key, listener) in &replaced {
             if listener.interception == InterceptionMode::Steered {
@@ -370,7 +370,7 @@ impl PortTable {
         // sockets close. Otherwise close them at once, since a container that is about to start may
         // need the port number.
         if has_steering_changed {
-            tokio::time::sleep(OLD_SOCKET_HANDSHAKE_GRACE).await;
+            tokio::time::sleep(OLD_SOCKET_GRACE).await;
         }
         listener::close_listeners(replaced.into_iter().map(|(_, listener)| listener)).await;
         for port in closed {
@@ -418,7 +418,7 @@ impl PortTable {
     /// Opens a port on the secondary address, but only while it is open on the primary address.
     /// Otherwise the proxy would take `localhost` clients from the process that has bound the port
     /// on the primary address. Returns the listener that is no longer needed.
-    fn reconcile_secondary_address_listener(&mut self, key: PortKey) -> Option<Listener> {
+    fn reconcile_secondary(&mut self, key: PortKey) -> Option<Listener> {
         let address = SocketAddr::new(self.secondary_bind?, key.1);
         let entry = self.entries.get_mut(&key)?;
         if entry.listener.is_none() {
@@ -439,7 +439,7 @@ impl PortTable {
         None
     }
 
-    fn sync_steering_and_redirects(&mut self) {
+    fn sync_interception(&mut self) {
         let mut ports = Vec::new();
         for (key, entry) in &self.entries {
             if let Some(listener) = &entry.listener {
@@ -456,13 +456,13 @@ impl PortTable {
         for (key, placement) in self.vacant.iter().chain(unnamed) {
             ports.push((*key, *placement, PortTrafficDestination::Vacant));
         }
-        self.opener.sync_steering_and_redirects(&ports);
-        self.update_redirected_port_states();
+        self.opener.sync_interception(&ports);
+        self.update_redirect_states();
     }
 
     /// Marks the redirected ports as failed while the nftables redirect does not work, and as
     /// listening otherwise.
-    fn update_redirected_port_states(&mut self) {
+    fn update_redirect_states(&mut self) {
         let fault = self.opener.redirects.failure_reason();
         for entry in self.entries.values_mut() {
             let listener = entry.listener.as_ref();
@@ -538,7 +538,7 @@ impl PortTable {
             .iter()
             .any(|listener| listener.interception != InterceptionMode::Direct)
         {
-            tokio::time::sleep(OLD_SOCKET_HANDSHAKE_GRACE).await;
+            tokio::time::sleep(OLD_SOCKET_GRACE).await;
         }
         listener::close_listeners(listeners).await;
         for port in ports {

@@ -25,7 +25,7 @@ use crate::{nft::redirects::Redirects, steering::SteeringBpfProgram};
 
 /// To make the kernel refuse a port's clients, they are redirected to this port number. No socket
 /// can be bound to port 0.
-const REDIRECT_PORT_FOR_REFUSAL: u16 = 0;
+const REFUSING_PORT: u16 = 0;
 
 /// Opens the sockets of service ports, and sets up steering and redirects for them in the kernel.
 #[derive(Debug)]
@@ -76,14 +76,14 @@ impl ServicePortSocketOpener {
     ) -> Option<InterceptionMode> {
         match placement.preferred_interception() {
             Some(InterceptionMode::Steered) if self.get_or_attach_steering().is_none() => {
-                placement.interception_mode_without_bpf()
+                placement.mode_without_bpf()
             }
             preferred => preferred,
         }
     }
 
     /// Opens the socket for a port. A redirected socket gets clients only after the next
-    /// [`Self::sync_steering_and_redirects`].
+    /// [`Self::sync_interception`].
     pub(super) fn open(
         &mut self,
         port: PortKey,
@@ -119,7 +119,7 @@ impl ServicePortSocketOpener {
 
     /// Configures BPF steering and nftables redirects for all ports at once. One nftables
     /// transaction per port would take seconds for a large port range.
-    pub(super) fn sync_steering_and_redirects(
+    pub(super) fn sync_interception(
         &mut self,
         ports: &[(PortKey, PortProxyPlacement, PortTrafficDestination)],
     ) {
@@ -153,13 +153,12 @@ impl ServicePortSocketOpener {
                         refused.insert(port.1);
                         port.1
                     }
-                    Some(InterceptionMode::Redirected) => REDIRECT_PORT_FOR_REFUSAL,
+                    Some(InterceptionMode::Redirected) => REFUSING_PORT,
                     Some(InterceptionMode::Direct) | None => continue,
                 },
             };
             targets.insert(port, target);
-            needs_table |=
-                placement.interception_mode_without_bpf() == Some(InterceptionMode::Redirected);
+            needs_table |= placement.mode_without_bpf() == Some(InterceptionMode::Redirected);
         }
         if let BpfSteeringAttachState::Attached(steering) = &mut self.steering {
             steering.bind_pasta_markers();
@@ -172,7 +171,7 @@ impl ServicePortSocketOpener {
     }
 
     /// Repairs steering and redirects after changes by other processes.
-    pub(super) fn repair_steering_and_redirects(&mut self) {
+    pub(super) fn repair_interception(&mut self) {
         if let BpfSteeringAttachState::Attached(steering) = &mut self.steering {
             steering.bind_pasta_markers();
         }

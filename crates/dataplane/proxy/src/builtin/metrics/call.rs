@@ -9,7 +9,7 @@ use std::{
 use super::call_meter::CallMeter;
 
 /// Time without a response after which the metrics report a request as still waiting.
-const RESPONSE_OVERDUE_THRESHOLD: Duration = Duration::from_secs(1);
+const OVERDUE_THRESHOLD: Duration = Duration::from_secs(1);
 /// A client that half-closes its connection within this time after its request has merely finished
 /// sending, as netcat does. A later half-close means that it has given up.
 pub(in crate::builtin) const HARMLESS_HALF_CLOSE_WINDOW: Duration = Duration::from_millis(50);
@@ -95,7 +95,7 @@ impl<'a> CallTracker<'a> {
     pub(in crate::builtin) fn response_overdue_at(&self) -> Option<Instant> {
         let is_expected =
             self.stage == CallResponseStage::Waiting && self.deadline != ClientDeadline::Never;
-        is_expected.then(|| self.started + RESPONSE_OVERDUE_THRESHOLD)
+        is_expected.then(|| self.started + OVERDUE_THRESHOLD)
     }
 
     pub(in crate::builtin) fn mark_response_overdue(&mut self) {

@@ -28,7 +28,7 @@ use super::{
         CallKind, EndpointPool, InstanceSettings, SelectedEndpoint,
         affinity::{Affinity, StickySessionConfig},
     },
-    client_wait::ExpectedInstanceAvailability,
+    client_wait::ExpectedAvailability,
     metrics::port_counters::{PROXY_ERROR_STATUS_CODES, PortCounters},
 };
 use crate::{calls::InstanceIdentifier, client_acl::PortAccessControlState, is_own_listener, lock};
@@ -38,10 +38,10 @@ use crate::{calls::InstanceIdentifier, client_acl::PortAccessControlState, is_ow
 pub(super) struct ServedPort {
     pub(super) address: SocketAddr,
     pub(super) pool: EndpointPool,
-    pub(super) gate: PortAccessControlState,
+    pub(super) access_control: PortAccessControlState,
     pub(super) counts: PortCounters,
     pub(super) protocol: ObservedServiceProtocol,
-    pub(super) availability_tx: watch::Sender<ExpectedInstanceAvailability>,
+    pub(super) availability_tx: watch::Sender<ExpectedAvailability>,
     /// See [`BuiltinProxyOptions::spares_failing`](super::BuiltinProxyOptions::spares_failing).
     pub(super) spares_failing: bool,
     route_info: Mutex<AppliedRouteSettings>,
@@ -77,7 +77,7 @@ impl ServedPort {
         Self {
             address,
             pool: EndpointPool::default(),
-            gate: PortAccessControlState::default(),
+            access_control: PortAccessControlState::default(),
             counts: PortCounters::default(),
             protocol: ObservedServiceProtocol::default(),
             availability_tx: watch::Sender::default(),
@@ -103,9 +103,9 @@ impl ServedPort {
     /// later route update would do so.
     pub(super) fn close_permanently(&self) {
         self.set_closed(true);
-        self.pool.mark_all_endpoints_removed();
+        self.pool.mark_all_removed();
         self.availability_tx
-            .send_replace(ExpectedInstanceAvailability::None);
+            .send_replace(ExpectedAvailability::None);
     }
 
     /// Logs that a response of `endpoint` is not relayed.
@@ -131,7 +131,7 @@ impl ServedPort {
 
     /// Logs that `endpoint` responded with a success status, but closed the connection before the
     /// upload was complete.
-    pub(super) fn log_endpoint_closed_during_upload(&self, endpoint: Destination) {
+    pub(super) fn log_incomplete_upload(&self, endpoint: Destination) {
         if lock(&self.incomplete_uploads).record_failure(Instant::now()) {
             tracing::warn!(
                 service = self.service_name(), port = self.address.port(), %endpoint,
@@ -149,7 +149,7 @@ impl ServedPort {
         let mut residences = HashMap::<_, Option<_>>::new();
         for endpoint in route.instances() {
             let residence = residences.entry(endpoint.address).or_default();
-            *residence = endpoint.residence.max(*residence);
+            *residence = endpoint.address_ownership.max(*residence);
         }
         let mut holders = HashMap::new();
         // Give the route's fallback endpoints (`reserve`) the weight 0, which means that they are
@@ -167,7 +167,7 @@ impl ServedPort {
                 };
                 let weight = weights.entry(destination).or_default();
                 *weight = wanted.max(*weight);
-                if endpoint.residence == destination.address_ownership
+                if endpoint.address_ownership == destination.address_ownership
                     || !holders.contains_key(&destination)
                 {
                     holders.insert(destination, endpoint);
@@ -196,22 +196,18 @@ impl ServedPort {
             let own = token.filter(|_| balancing.is_some_and(|balancing| balancing.closes));
             InstanceSettings {
                 token: token.unwrap_or(0),
-                close_key: own.or_else(|| route.home_hash_if_endpoint_on_home(endpoint)),
+                close_key: own.or_else(|| route.home_hash_for(endpoint)),
                 is_sticky_only: sticky_only.contains(&destination),
                 is_spared: self.spares_failing || endpoint.is_watched,
             }
         };
-        self.gate
-            .set_privacy_and_replace_endpoints(route.is_private, || {
-                self.pool.replace_instances(&weights, &settings);
-            });
-        let has_roles =
-            balancing.is_some_and(routes::LoadBalancingSettings::may_have_backup_instances);
+        self.access_control.switch_route(route.is_private, || {
+            self.pool.replace_instances(&weights, &settings);
+        });
+        let has_roles = balancing.is_some_and(routes::LoadBalancingSettings::may_have_backups);
         for upstream in self.pool.upstreams() {
             if let Some(endpoint) = holders.get(&upstream.destination) {
-                upstream.attribute_calls_to_instance(InstanceIdentifier::from_endpoint(
-                    route, endpoint,
-                ));
+                upstream.attribute_calls_to(InstanceIdentifier::from_endpoint(route, endpoint));
                 let mut silent = route.silent.iter();
                 // If a service has a primary and a standby, connections to it are delayed after a
                 // network outage, since the two may have swapped roles. Skip that delay for a
@@ -274,7 +270,7 @@ impl ServedPort {
         tried: &[Destination],
     ) -> Option<SelectedEndpoint> {
         let now = Instant::now();
-        let sticky = self.pool.pick_sticky_endpoint(affinity, tried, now);
+        let sticky = self.pool.pick_sticky(affinity, tried, now);
         sticky.or_else(|| self.pool.pick(CallKind::Connection, tried, now))
     }
 
@@ -292,13 +288,13 @@ impl ServedPort {
             || !published.faults.is_empty()
             || counts.total.load(Acquire) != published.connections_total
             || counts.requests.load(Relaxed) != published.requests_total
-            || self.gate.refused_count() != published.refused_total
+            || self.access_control.refused_count() != published.refused_total
     }
 
     pub(super) fn status(&self, now: Instant) -> PortStatus {
         let mode = self.mode();
         let is_http = mode != ProxyMode::Tcp;
-        let views = self.pool.snapshot_endpoints(now);
+        let views = self.pool.snapshot(now);
         let faults = Vec::from_iter(views.iter().filter_map(|view| {
             let kind = view.fault?;
             let InstanceIdentifier { host, id, .. } =
@@ -318,7 +314,7 @@ impl ServedPort {
             requests: is_http.then(|| view.endpoint.requests.status()),
         });
         let counts = &self.counts;
-        let mut refused_earlier = self.gate.refused_clients();
+        let mut refused_earlier = self.access_control.refused_clients();
         let last_refused = refused_earlier.pop();
         PortStatus {
             service: self.service_name(),
@@ -329,7 +325,7 @@ impl ServedPort {
             connections_open: counts.open.load(Acquire),
             connections_total: counts.total.load(Relaxed),
             connections_unserved: counts.unserved.load(Relaxed),
-            refused_total: self.gate.refused_count(),
+            refused_total: self.access_control.refused_count(),
             last_refused,
             refused_earlier,
             connect_failures: counts.connect_failures.load(Relaxed),

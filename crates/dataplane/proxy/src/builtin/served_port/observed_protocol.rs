@@ -8,7 +8,7 @@ use std::{
 
 /// How long a new client may stay silent before the proxy assumes that the server may speak first.
 /// HTTP clients send their request immediately, and people hardly notice this delay.
-const CLIENT_FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(200);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// What a service's traffic has shown about its protocol: whether it is HTTP, or the server speaks
 /// first.
@@ -27,7 +27,7 @@ impl ObservedServiceProtocol {
         } else if self.speaks_first.load(Relaxed) {
             Some(Duration::ZERO)
         } else {
-            Some(CLIENT_FIRST_BYTE_TIMEOUT)
+            Some(FIRST_BYTE_TIMEOUT)
         }
     }
 

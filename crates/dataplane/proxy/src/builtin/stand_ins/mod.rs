@@ -38,7 +38,7 @@ pub(super) struct StandIns {
     /// Directory of the socket; `None` for an agent without a state directory.
     directory: Option<PathBuf>,
     socket_state: StandInListenerState,
-    sessions: StandInAcceptor,
+    acceptor: StandInAcceptor,
 }
 
 #[derive(Debug)]
@@ -63,7 +63,7 @@ impl StandIns {
         Self {
             directory,
             socket_state: StandInListenerState::AwaitingRoutes,
-            sessions: StandInAcceptor {
+            acceptor: StandInAcceptor {
                 services: Arc::new(StandInServices::new(shared.spares_failing)),
                 shared,
                 tasks: TaskTracker::new(),
@@ -75,14 +75,14 @@ impl StandIns {
     /// Applies new routes to the stand-ins' ports. They take effect for the next connection or
     /// request.
     pub(super) fn apply_routes(&mut self, routes: &Routes) {
-        self.sessions.services.apply_scrape_targets(&routes.scrapes);
-        self.sessions.services.apply_routes(&routes.named);
+        self.acceptor.services.apply_scrape_targets(&routes.scrapes);
+        self.acceptor.services.apply_routes(&routes.named);
         // Decide whether real routes have arrived. A new proxy starts with empty routes whose
         // version number is 0. Routes inherited from the previous proxy also have the number 0, but
         // they count as real if they list any services.
         let are_known = routes.number > 0 || !routes.named.is_empty();
         if are_known && matches!(self.socket_state, StandInListenerState::AwaitingRoutes) {
-            self.listen_for_stand_in_connections();
+            self.listen_for_stand_ins();
         }
     }
 
@@ -96,38 +96,38 @@ impl StandIns {
                 .any(|directory| !directory.join(PROXY_SOCKET_FILE_NAME).exists()),
             StandInListenerState::Failed(_) => true,
         };
-        if is_due && self.sessions.services.has_compose_project_routes() {
-            self.listen_for_stand_in_connections();
+        if is_due && self.acceptor.services.has_project_routes() {
+            self.listen_for_stand_ins();
         }
     }
 
-    fn listen_for_stand_in_connections(&mut self) {
+    fn listen_for_stand_ins(&mut self) {
         let Some(directory) = &self.directory else {
             return;
         };
         self.socket_state = match stand_in::listen(directory) {
             Ok(listener) => StandInListenerState::Open(AbortOnDropHandle::new(sys::task::spawn(
-                self.sessions.clone().run_accept_loop(listener),
+                self.acceptor.clone().run_accept_loop(listener),
             ))),
             Err(error) => StandInListenerState::Failed(format!("{}: {error}", directory.display())),
         };
     }
 
     pub(super) fn ports(&self) -> Vec<Arc<ServedPort>> {
-        self.sessions.services.ports()
+        self.acceptor.services.ports()
     }
 
     /// Number of file descriptors that the stand-ins take.
     pub(super) fn descriptor_count(&self) -> usize {
-        self.sessions.services.descriptor_count()
+        self.acceptor.services.descriptor_count()
     }
 
     pub(super) fn status(&self, now: Instant) -> StandInsStatus {
-        let services = &self.sessions.services;
+        let services = &self.acceptor.services;
         StandInsStatus {
             services: services.status(now),
             failure: match &self.socket_state {
-                StandInListenerState::Failed(reason) if services.has_compose_project_routes() => {
+                StandInListenerState::Failed(reason) if services.has_project_routes() => {
                     Some(reason.clone())
                 }
                 _ => None,
@@ -139,9 +139,9 @@ impl StandIns {
     /// connections continue.
     pub(super) async fn close(&mut self) {
         self.socket_state = StandInListenerState::AwaitingRoutes;
-        self.sessions.stop.cancel();
-        self.sessions.tasks.close();
-        self.sessions.tasks.wait().await;
+        self.acceptor.stop.cancel();
+        self.acceptor.tasks.close();
+        self.acceptor.tasks.wait().await;
     }
 }
 

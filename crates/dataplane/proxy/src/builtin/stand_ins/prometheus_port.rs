@@ -30,14 +30,14 @@ use crate::builtin::{
 };
 
 /// Query parameter of a scrape request that selects the target by its
-/// [`scrape_target_query_value`].
+/// [`target_query_value`].
 const TARGET_QUERY_PARAMETER: &str = "sidecar_target";
 /// Size limits of a request head. Prometheus sends five header fields, plus the user's credentials.
 const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
 const HEADER_FIELDS_MAX: usize = 64;
 /// Maximum duration of a connection to the scrape port. By default, Prometheus gives up on a scrape
 /// after only 10 s.
-const SCRAPE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// HTTP server on the scrape port of one stand-in.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl ScrapeServer {
             let own = server.clone();
             sys::task::spawn_tracked(&server.shared.connections, async move {
                 let served = tokio::select! {
-                    served = timeout(SCRAPE_CONNECTION_TIMEOUT, own.serve(&client)) => matches!(served, Ok(Ok(()))),
+                    served = timeout(SCRAPE_TIMEOUT, own.serve(&client)) => matches!(served, Ok(Ok(()))),
                     () = own.shared.force_close.cancelled() => false,
                 };
                 if !served {
@@ -93,7 +93,7 @@ impl ScrapeServer {
             }
             let targets = self.targets_rx.borrow().get(&self.service).cloned();
             let targets = targets.unwrap_or_default();
-            match decide_scrape_request_action(&buffer[..length], &self.service, &targets) {
+            match decide_scrape_action(&buffer[..length], &self.service, &targets) {
                 ScrapeRequestAction::Read => {}
                 ScrapeRequestAction::Respond(status, body) => break (status, body),
                 ScrapeRequestAction::Forward(target, request) => match self.connect(target).await {
@@ -175,13 +175,13 @@ fn target_name(target: &ScrapeTarget) -> String {
 
 /// Returns the value of the query parameter [`TARGET_QUERY_PARAMETER`] that selects `target`. It
 /// never needs URL escaping, whatever the host name.
-fn scrape_target_query_value(target: &ScrapeTarget) -> String {
+fn target_query_value(target: &ScrapeTarget) -> String {
     let instance = routes::stable_instance_hash(&target.hostname, &target.id);
     format!("{instance:x}-{}", target.port)
 }
 
 /// Parses the bytes that a client has sent so far, and decides how to handle the request.
-fn decide_scrape_request_action<'a>(
+fn decide_scrape_action<'a>(
     bytes: &[u8],
     service: &str,
     targets: &'a [ScrapeTarget],
@@ -232,7 +232,7 @@ fn decide_scrape_request_action<'a>(
     };
     let Some(target) = targets
         .iter()
-        .find(|target| scrape_target_query_value(target) == wanted)
+        .find(|target| target_query_value(target) == wanted)
     else {
         return refuse(
             "404 Not Found",
@@ -274,10 +274,7 @@ fn targets_json(
         .filter(|target| port.is_none_or(|port| port == target.port))
     {
         let (host, version) = (quoted(&target.hostname), quoted(&target.version));
-        let (key, token) = (
-            quoted(&target_name(target)),
-            scrape_target_query_value(target),
-        );
+        let (key, token) = (quoted(&target_name(target)), target_query_value(target));
         groups.push(format!(
             r#"{{"targets":[{address}],"labels":{{"instance":{key},"project":{project},"service":{service},"host":{host},"version":{version},"__param_{TARGET_QUERY_PARAMETER}":"{token}"}}}}"#
         ));
@@ -302,13 +299,13 @@ mod tests {
         let targets = targets();
         let request = b"GET /targets?port=9100 HTTP/1.1\r\nHost: api:27777\r\n\r\n";
         let ScrapeRequestAction::Respond("200 OK", body) =
-            decide_scrape_request_action(request, "shop/api", &targets)
+            decide_scrape_action(request, "shop/api", &targets)
         else {
             panic!("no list");
         };
         let labels = json!({
             "instance": "a \"b\"/0f:9100", "project": "shop", "service": "api", "host": "a \"b\"", "version": "1.2",
-            "__param_sidecar_target": scrape_target_query_value(&targets[1]),
+            "__param_sidecar_target": target_query_value(&targets[1]),
         });
         let document: Value = serde_json::from_str(&body).unwrap();
         assert_eq!(
@@ -322,11 +319,11 @@ mod tests {
         let targets = targets();
         let request = format!(
             "GET /m?{TARGET_QUERY_PARAMETER}={}&x=1&y HTTP/1.1\r\nConnection: keep-alive\r\nAuthorization: a\r\n\r\nGET / HTTP/1.1\r\n\r\n",
-            scrape_target_query_value(&targets[1])
+            target_query_value(&targets[1])
         );
         let expected = b"GET /m?x=1&y HTTP/1.1\r\nconnection: close\r\nAuthorization: a\r\n\r\n";
         assert_eq!(
-            decide_scrape_request_action(request.as_bytes(), "shop/api", &targets),
+            decide_scrape_action(request.as_bytes(), "shop/api", &targets),
             ScrapeRequestAction::Forward(&targets[1], expected.to_vec())
         );
     }
@@ -334,7 +331,7 @@ mod tests {
     #[test]
     fn other_requests_reach_no_instance() {
         let targets = targets();
-        let token = scrape_target_query_value(&targets[0]);
+        let token = target_query_value(&targets[0]);
         let other_port = token.replace("-8000", "-22");
         for (request, expected) in [
             (
@@ -361,12 +358,12 @@ mod tests {
                 "400",
             ),
         ] {
-            let step = decide_scrape_request_action(request.as_bytes(), "shop/api", &targets);
+            let step = decide_scrape_action(request.as_bytes(), "shop/api", &targets);
             let is_refused = matches!(step, ScrapeRequestAction::Respond(status, _) if status.starts_with(expected));
             assert!(is_refused, "{request}: {step:?}");
         }
         assert_eq!(
-            decide_scrape_request_action(b"GET /targ", "shop/api", &targets),
+            decide_scrape_action(b"GET /targ", "shop/api", &targets),
             ScrapeRequestAction::Read
         );
     }

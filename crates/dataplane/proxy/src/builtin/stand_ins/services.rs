@@ -65,7 +65,7 @@ impl StandInServices {
         for (name, service) in by_name.iter() {
             if before.get(name) != routes.get(name) {
                 for (key, port) in &service.ports {
-                    apply_service_route_to_port(routes, name, *key, port);
+                    apply_service_route(routes, name, *key, port);
                 }
             }
         }
@@ -79,7 +79,7 @@ impl StandInServices {
     }
 
     /// Returns whether the routes contain any service that belongs to a Compose project.
-    pub(super) fn has_compose_project_routes(&self) -> bool {
+    pub(super) fn has_project_routes(&self) -> bool {
         !self.routes_tx.borrow().is_empty()
     }
 
@@ -148,7 +148,7 @@ impl StandInRegistration {
     /// Returns whether `serves` is true for any other service that has the same name as this one in
     /// a Docker network. Each service lists such services in its `partners`. The lists of both
     /// services are checked, since a stand-in may not list a service that was added after it.
-    pub(super) fn any_other_same_name_service_matches(
+    pub(super) fn any_same_name_service(
         &self,
         routes: &ProjectRoutesByService,
         serves: &dyn Fn(&ProjectServiceRoutes) -> bool,
@@ -191,7 +191,7 @@ impl StandInRegistration {
         let mut port = ServedPort::new((Ipv4Addr::LOCALHOST, key.1).into());
         port.spares_failing = self.services.spares_failing;
         let port = Arc::new(port);
-        apply_service_route_to_port(&self.routes_rx.borrow(), &self.name, key, &port);
+        apply_service_route(&self.routes_rx.borrow(), &self.name, key, &port);
         ports.push((key, port.clone()));
         port
     }
@@ -215,7 +215,7 @@ impl Drop for StandInRegistration {
 
 /// Applies the route of the service `name` to a port. If the service has no route for that port,
 /// applies a route without endpoints.
-fn apply_service_route_to_port(
+fn apply_service_route(
     routes: &ProjectRoutesByService,
     name: &str,
     key: PortKey,

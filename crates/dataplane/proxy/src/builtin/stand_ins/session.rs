@@ -22,8 +22,7 @@ use net::linux::{
     unix_socket::is_own_user_or_root,
 };
 use routes::{
-    PortKey, ProjectRoutesByService, ProjectServiceRoutes, ServiceAvailability,
-    choose_prometheus_targets_port,
+    PortKey, ProjectRoutesByService, ProjectServiceRoutes, ServiceAvailability, choose_targets_port,
 };
 use sys::task::sleep_until_or_forever;
 use tokio::time::{Instant, timeout};
@@ -34,22 +33,22 @@ use super::{
     services::{StandInRegistration, StandInServices},
 };
 use crate::builtin::{
-    client_wait::{ExpectedInstanceAvailability, STAND_IN_ACCEPT_QUEUE_WAIT_MAX},
+    client_wait::{ExpectedAvailability, STAND_IN_WAIT_MAX},
     listen::listener::{self, CloseableConnectionGroup, Listener, OpenSocket},
     metrics::refusals::StandInRefusalCounter,
     proxy_state::ProxyState,
     served_port::ServedPort,
-    udp::{SINGLE_DATAGRAM_IDLE_TIMEOUT, ServiceSocket},
+    udp::{SHORT_IDLE_TIMEOUT, ServiceSocket},
 };
 
 /// Time limit for a stand-in to send its hello message after it connects.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Grace period for open connections when their stand-in stops.
-const CONNECTION_GRACE_AFTER_STAND_IN_STOP: Duration = Duration::from_secs(1);
+const STAND_IN_STOP_GRACE: Duration = Duration::from_secs(1);
 
 struct StandInSession {
     channel: StandInChannel,
-    service: StandInRegistration,
+    registration: StandInRegistration,
     shared: Arc<ProxyState>,
     /// Whether the stand-in supports the message by which the proxy asks it to close a port: see
     /// [`Message::Hello`].
@@ -98,7 +97,7 @@ pub(super) async fn serve(
     let mut session = StandInSession {
         channel,
         connection_group: CloseableConnectionGroup::new(service.interruption.clone()),
-        service,
+        registration: service,
         shared,
         can_close: hello_message.can_close,
         ports: Vec::new(),
@@ -111,7 +110,7 @@ pub(super) async fn serve(
         .await;
     session.stop_scrape_server().await;
     if let Some(Err(error)) = &outcome {
-        tracing::debug!(service = session.service.name, %error, "a stand-in has ended");
+        tracing::debug!(service = session.registration.name, %error, "a stand-in has ended");
         // Close the connections before the stand-in's network namespace disappears, since clients
         // could not be notified afterwards. A stand-in that is stopped normally waits for this
         // proxy. After a kill, Docker removes the network within milliseconds.
@@ -121,12 +120,12 @@ pub(super) async fn serve(
             // connections through the service's other stand-ins. A normal stop must leave those
             // other connections open, because a stand-in is stopped whenever a service moves
             // between hosts.
-            session.service.interruption.notify_waiters();
+            session.registration.interruption.notify_waiters();
             session.connection_group.close_after(Duration::ZERO).await;
         } else {
             session
                 .connection_group
-                .close_after(CONNECTION_GRACE_AFTER_STAND_IN_STOP)
+                .close_after(STAND_IN_STOP_GRACE)
                 .await;
         }
     }
@@ -137,7 +136,7 @@ pub(super) async fn serve(
         // Keep the sockets open for a while, so that UDP sessions can send their last replies.
         let ports = session.ports;
         sys::task::spawn(async move {
-            tokio::time::sleep(SINGLE_DATAGRAM_IDLE_TIMEOUT).await;
+            tokio::time::sleep(SHORT_IDLE_TIMEOUT).await;
             drop(ports);
         });
         if session.can_close {
@@ -145,7 +144,7 @@ pub(super) async fn serve(
             // exits.
             let (channel, connections) = (session.channel, session.connection_group);
             sys::task::spawn(async move {
-                channel.shut_down_and_wait_for_peer().await;
+                channel.shut_down_and_wait().await;
                 connections.close_after(Duration::ZERO).await;
             });
         }
@@ -189,56 +188,56 @@ impl StandInSession {
     /// Opens, pauses and closes the stand-in's ports as the service's routes change, until the
     /// connection to the stand-in ends.
     async fn follow_route_updates(&mut self, open_ports: &[PortKey]) -> io::Result<()> {
-        self.choose_port_for_prometheus_scrapes().await?;
+        self.choose_scrape_port().await?;
         for port in open_ports {
-            self.request_port_socket_from_stand_in(*port).await?;
+            self.request_socket(*port).await?;
         }
         let process = self.channel.0.peer_cred().ok().and_then(|peer| peer.pid());
         let refusals = process.and_then(|process| {
-            StandInRefusalCounter::for_stand_in_process(process, &self.service.name)
+            StandInRefusalCounter::for_stand_in_process(process, &self.registration.name)
         });
         let refusals =
             refusals.map(|refusals| self.shared.meters.register_refusal_counter(refusals));
         let mut reported = None;
         let mut wait_end = None;
         loop {
-            let routes = self.service.routes_rx.borrow_and_update().clone();
-            let service = routes.get(&self.service.name).cloned().unwrap_or_default();
-            let has_targets = self.choose_port_for_prometheus_scrapes().await?;
+            let routes = self.registration.routes_rx.borrow_and_update().clone();
+            let service = routes
+                .get(&self.registration.name)
+                .cloned()
+                .unwrap_or_default();
+            let has_targets = self.choose_scrape_port().await?;
             self.failed
                 .retain(|port| service.route(*port).is_some() || *port == self.scrape_port);
             for (port, _) in &service.ports {
                 if port.0 == Protocol::Udp || service.has_accepting_endpoint(*port) {
-                    self.request_port_socket_from_stand_in(*port).await?;
+                    self.request_socket(*port).await?;
                 }
             }
             // Open the Prometheus scrape port only once there are targets, since the service may
             // turn out to need that port number itself. It then stays open, even with no targets.
             if has_targets {
-                self.request_port_socket_from_stand_in(self.scrape_port)
-                    .await?;
+                self.request_socket(self.scrape_port).await?;
             }
             let now = Instant::now();
             for port in &mut self.ports {
                 port.pause_or_resume_listener(&service, now).await;
             }
             if self.can_close {
-                self.close_ports_after_instance_wait(&service, &routes, now)
-                    .await?;
+                self.close_timed_out_ports(&service, &routes, now).await?;
                 // While a port is paused, make new clients block in `connect`. This is done only
                 // for a stand-in that reports `can_close`, because older ones would not undo the
                 // socket setting when this proxy exits.
                 self.ports
                     .iter_mut()
-                    .for_each(StandInPort::stall_new_connects_while_paused);
+                    .for_each(StandInPort::stall_connects_if_paused);
             }
             if let Some(refusals) = &refusals {
-                crate::lock(refusals).set_refusing_all_clients(
-                    self.is_down_with_no_same_name_fallback(&service, &routes),
-                );
+                crate::lock(refusals)
+                    .set_refusing_all_clients(self.is_down_without_fallback(&service, &routes));
             }
             wait_end = (service.availability == ServiceAvailability::Down)
-                .then(|| wait_end.unwrap_or(now + STAND_IN_ACCEPT_QUEUE_WAIT_MAX));
+                .then(|| wait_end.unwrap_or(now + STAND_IN_WAIT_MAX));
             // Tell the stand-in which health status to report: `Routed` if the service has an
             // instance, or `Down` once the wait for an instance has timed out. In between, send
             // nothing, so that the stand-in keeps its current status.
@@ -254,8 +253,8 @@ impl StandInSession {
             let ends = self.ports.iter().filter_map(|port| port.wait_end);
             let next_end = ends.chain(wait_end).filter(|end| *end > now).min();
             tokio::select! {
-                _ = self.service.routes_rx.changed() => {}
-                _ = self.service.scrapes_rx.changed() => {}
+                _ = self.registration.routes_rx.changed() => {}
+                _ = self.registration.scrapes_rx.changed() => {}
                 () = sleep_until_or_forever(next_end) => {}
                 received = self.channel.receive() => drop(received?),
             }
@@ -265,41 +264,39 @@ impl StandInSession {
     /// Returns whether every TCP client of this stand-in fails. That is the case if the service is
     /// down, all its TCP ports are closed, and clients cannot fall back to another service with the
     /// same name in the Docker network.
-    fn is_down_with_no_same_name_fallback(
+    fn is_down_without_fallback(
         &self,
         service: &ProjectServiceRoutes,
         routes: &ProjectRoutesByService,
     ) -> bool {
         service.availability == ServiceAvailability::Down
             && self.ports.iter().all(|port| port.key.0 != Protocol::Tcp)
-            && !self
-                .service
-                .any_other_same_name_service_matches(routes, &|other| {
-                    other.availability == ServiceAvailability::Routed
-                })
+            && !self.registration.any_same_name_service(routes, &|other| {
+                other.availability == ServiceAvailability::Routed
+            })
     }
 
     /// Sets the Prometheus scrape port to the first candidate port number that the service does not
     /// use itself. Returns whether the service has any scrape targets.
-    async fn choose_port_for_prometheus_scrapes(&mut self) -> io::Result<bool> {
+    async fn choose_scrape_port(&mut self) -> io::Result<bool> {
         let targets = self
-            .service
+            .registration
             .scrapes_rx
             .borrow_and_update()
-            .get(&self.service.name)
+            .get(&self.registration.name)
             .cloned();
         let targets = targets.unwrap_or_default();
         // The scrape port must not collide with a port of the service, so look up the service's
         // routes too. The scrape targets alone are not enough, since routes inherited from a proxy
         // of version 0.4.0 have none.
         let service = self
-            .service
+            .registration
             .routes_rx
             .borrow()
-            .get(&self.service.name)
+            .get(&self.registration.name)
             .cloned();
         let service = service.unwrap_or_default();
-        let number = choose_prometheus_targets_port(&|number| {
+        let number = choose_targets_port(&|number| {
             service.route((Protocol::Tcp, number)).is_some()
                 || targets.iter().any(|target| target.port == number)
                 || self
@@ -333,7 +330,7 @@ impl StandInSession {
     /// One rule overrides both the wait and that exception. Two services may share a name in a
     /// Docker network, and a client that one refuses then tries the other's address. So a TCP port
     /// is closed at once if only the other service has an instance for it.
-    async fn close_ports_after_instance_wait(
+    async fn close_timed_out_ports(
         &mut self,
         service: &ProjectServiceRoutes,
         routes: &ProjectRoutesByService,
@@ -346,17 +343,15 @@ impl StandInSession {
             let yields = port.key.0 == Protocol::Tcp
                 && !service.has_accepting_endpoint(port.key)
                 && self
-                    .service
-                    .any_other_same_name_service_matches(routes, &|other| {
-                        other.has_accepting_endpoint(port.key)
-                    });
+                    .registration
+                    .any_same_name_service(routes, &|other| other.has_accepting_endpoint(port.key));
             yields || (!stays && port.wait_end.is_some_and(|end| end <= now))
         };
         while let Some(index) = self.ports.iter().position(is_due) {
             self.ports[index]
                 .served
                 .availability_tx
-                .send_replace(ExpectedInstanceAvailability::None);
+                .send_replace(ExpectedAvailability::None);
             self.ports[index].listener.pause().await;
             let StandInPort { key, listener, .. } = self.ports.remove(index);
             if key.0 == Protocol::Tcp {
@@ -368,12 +363,12 @@ impl StandInSession {
             // had too many open ports, and one has just been closed.
             self.failed.clear();
         }
-        self.service.remove_unused_ports();
+        self.registration.remove_unused_ports();
         Ok(())
     }
 
     /// Requests the socket of a port from the stand-in, unless that was done before.
-    async fn request_port_socket_from_stand_in(&mut self, port: PortKey) -> io::Result<()> {
+    async fn request_socket(&mut self, port: PortKey) -> io::Result<()> {
         let is_known = self.failed.contains(&port)
             || self.ports.iter().any(|open| open.key == port)
             || (port == self.scrape_port && self.scrape_server.is_some());
@@ -388,8 +383,8 @@ impl StandInSession {
                 let listener = listener::register_with_tokio(socket.into())
                     .ok_or(io::ErrorKind::InvalidData)?;
                 let server = ScrapeServer {
-                    service: self.service.name.clone(),
-                    targets_rx: self.service.scrapes_rx.clone(),
+                    service: self.registration.name.clone(),
+                    targets_rx: self.registration.scrapes_rx.clone(),
                     shared: self.shared.clone(),
                 };
                 let task = sys::task::spawn(server.run(listener));
@@ -398,7 +393,7 @@ impl StandInSession {
             (Message::Socket, Some(socket)) => {
                 let socket =
                     register_received_socket(port.0, socket).ok_or(io::ErrorKind::InvalidData)?;
-                let served = self.service.get_or_create_port(port);
+                let served = self.registration.get_or_create_port(port);
                 let listener =
                     Listener::for_stand_in(socket, &served, &self.shared, &self.connection_group);
                 self.ports.push(StandInPort {
@@ -415,7 +410,7 @@ impl StandInSession {
             (Message::Refused(reason), _) => {
                 self.failed.push(port);
                 tracing::warn!(
-                    service = self.service.name,
+                    service = self.registration.name,
                     port = port.1,
                     reason,
                     remedy = "recreate its container",
@@ -435,19 +430,16 @@ impl StandInPort {
     async fn pause_or_resume_listener(&mut self, service: &ProjectServiceRoutes, now: Instant) {
         let is_served = service.has_accepting_endpoint(self.key);
         let is_down = !is_served && service.availability != ServiceAvailability::Starting;
-        self.wait_end = is_down.then(|| {
-            self.wait_end
-                .unwrap_or(now + STAND_IN_ACCEPT_QUEUE_WAIT_MAX)
-        });
+        self.wait_end = is_down.then(|| self.wait_end.unwrap_or(now + STAND_IN_WAIT_MAX));
         let availability = match self.wait_end {
-            _ if is_served => ExpectedInstanceAvailability::Routed,
-            Some(end) if end <= now => ExpectedInstanceAvailability::None,
-            _ => ExpectedInstanceAvailability::Expected,
+            _ if is_served => ExpectedAvailability::Routed,
+            Some(end) if end <= now => ExpectedAvailability::None,
+            _ => ExpectedAvailability::Expected,
         };
         self.served.availability_tx.send_replace(availability);
         match availability {
-            ExpectedInstanceAvailability::Expected => self.listener.pause().await,
-            ExpectedInstanceAvailability::Routed | ExpectedInstanceAvailability::None => {
+            ExpectedAvailability::Expected => self.listener.pause().await,
+            ExpectedAvailability::Routed | ExpectedAvailability::None => {
                 self.listener.resume();
             }
         }
@@ -455,7 +447,7 @@ impl StandInPort {
 
     /// Makes new clients block in `connect` while the listener is paused. If the kernel does not
     /// support that, their `connect` succeeds and they wait in the listen queue.
-    fn stall_new_connects_while_paused(&mut self) {
+    fn stall_connects_if_paused(&mut self) {
         let OpenSocket::Tcp(socket) = &self.listener.socket else {
             return;
         };

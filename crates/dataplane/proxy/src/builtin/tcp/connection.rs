@@ -25,7 +25,7 @@ use crate::{
         client_wait::{InstanceWaitTracker, RetryableFailure},
         link::{BorrowedProxyStream, ProxyStream},
         metrics::{call::CallTracker, call_meter::CallMeter},
-        proxy_state::{DESCRIPTOR_SHORTAGE_BACKOFF, ProxyState},
+        proxy_state::{FD_SHORTAGE_BACKOFF, ProxyState},
         served_port::ServedPort,
         socket_options::{SocketUse, set_socket_options, with_io_timeout},
         upstream::{
@@ -59,10 +59,10 @@ impl ConnectedClient {
     ) -> bool {
         let origin = ClientAddress {
             address: self.address,
-            arrival: None,
+            ingress: None,
         };
         self.is_admitted
-            || !port.gate.is_private()
+            || !port.access_control.is_private()
             || check_private_route_access(origin, port, shared)
     }
 }
@@ -74,14 +74,14 @@ pub(in crate::builtin) fn check_private_route_access(
     port: &ServedPort,
     shared: &ProxyState,
 ) -> bool {
-    if origin.is_evidently_on_this_host(port.address.ip()) {
+    if origin.is_evidently_local(port.address.ip()) {
         return true;
     }
     let host = *lock(&shared.host);
     if shared.client_acl.admits(origin, host) {
         return true;
     }
-    let is_first = port.gate.record_refusal(origin.ip());
+    let is_first = port.access_control.record_refusal(origin.ip());
     if is_first {
         tracing::warn!(
             service = port.service_name(), port = port.address.port(), client = %origin.ip(),
@@ -116,10 +116,7 @@ pub(in crate::builtin) async fn serve_tcp(
                 Err(unserved) => unserved,
             };
             let decision = wait.decide_retry(RetryableFailure::NoEndpoint, Instant::now());
-            if !decision
-                .wait_until_retry_is_due(&port.availability_tx)
-                .await
-            {
+            if !decision.wait_until_due(&port.availability_tx).await {
                 return Err(unserved);
             }
         }
@@ -203,10 +200,7 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
                 RetryableFailure::UnresponsiveHost(&selected),
                 Instant::now(),
             );
-            if decision
-                .wait_until_retry_is_due(&port.availability_tx)
-                .await
-            {
+            if decision.wait_until_due(&port.availability_tx).await {
                 tried.clear();
                 start = Instant::now();
             }
@@ -258,7 +252,7 @@ pub(in crate::builtin) async fn dial_endpoint(
             // descriptor and retry this one.
             Err(error) if is_resource_exhaustion(&error) && waited < limits.connect_deadline => {
                 shared.back_off_for_fd_shortage().await;
-                waited += DESCRIPTOR_SHORTAGE_BACKOFF;
+                waited += FD_SHORTAGE_BACKOFF;
             }
             attempt => break attempt,
         }
@@ -323,14 +317,13 @@ pub(in crate::builtin) async fn connect_directly(
     let range = shared.local_ports.range(Instant::now());
     let stream = instance
         .source_ports
-        .connect(&range, || create_socket_for_instance(instance, shared))
+        .connect(&range, || direct_socket(instance, shared))
         .await?;
     // Check again that the container still has its IP address. It may have exited during the
     // connect, and another container may have accepted the connection.
-    if let Err(error) = address_ownership::verify_container_owns_address(
-        instance.destination.address_ownership,
-        &stream,
-    ) {
+    if let Err(error) =
+        address_ownership::verify_ownership(instance.destination.address_ownership, &stream)
+    {
         BorrowedProxyStream::Tcp(&stream).reset_on_close();
         return Err(error);
     }
@@ -338,10 +331,7 @@ pub(in crate::builtin) async fn connect_directly(
 }
 
 /// Creates a socket for a direct connection. Returns it with the address to connect it to.
-fn create_socket_for_instance(
-    instance: &Upstream,
-    shared: &ProxyState,
-) -> io::Result<(TcpSocket, SocketAddr)> {
+fn direct_socket(instance: &Upstream, shared: &ProxyState) -> io::Result<(TcpSocket, SocketAddr)> {
     let Destination {
         address,
         address_ownership: residence,
@@ -350,8 +340,8 @@ fn create_socket_for_instance(
     let (socket, address) = tcp_socket(address, shared.namespaces.get(address.ip()))?;
     // Check that the container still has its address before connecting. That avoids a timeout on an
     // unused address, and an empty connection to another container.
-    address_ownership::verify_container_owns_address(residence, &socket)?;
-    address_ownership::bind_socket_to_container_bridge(residence, &socket, address);
+    address_ownership::verify_ownership(residence, &socket)?;
+    address_ownership::bind_to_bridge(residence, &socket, address);
     Ok((socket, address))
 }
 

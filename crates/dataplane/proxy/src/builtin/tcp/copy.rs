@@ -32,10 +32,10 @@ use crate::builtin::{
 
 /// After a write to the endpoint fails, the data that the endpoint has already sent gets this long
 /// to reach the client. The client's connection is then reset.
-const DRAIN_TIMEOUT_AFTER_WRITE_ERROR: Duration = Duration::from_secs(1);
+const ERROR_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that an endpoint gets to respond or to close the connection after the client has given up.
 /// If the endpoint does neither, the call counts as failed.
-const ENDPOINT_GRACE_AFTER_CLIENT_EOF: Duration = Duration::from_secs(1);
+const CLIENT_EOF_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of bytes moved by one read and write: large enough that the system calls cost
 /// little compared to the copy, small enough for the CPU cache. A tunnel, which cannot splice, uses
 /// [`BYTES_PER_SYSCALL_MAX`]. There is one buffer per thread.
@@ -47,12 +47,12 @@ thread_local! {
 
 /// The two byte counters for one direction: the port's and the endpoint's.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::builtin) struct PortAndEndpointByteCounters<'a> {
+pub(in crate::builtin) struct RelayByteCounters<'a> {
     pub(in crate::builtin) port: &'a AtomicU64,
     pub(in crate::builtin) endpoint: &'a AtomicU64,
 }
 
-impl PortAndEndpointByteCounters<'_> {
+impl RelayByteCounters<'_> {
     pub(in crate::builtin) fn add(self, count: usize) {
         self.port.fetch_add(count as u64, Relaxed);
         self.endpoint.fetch_add(count as u64, Relaxed);
@@ -63,15 +63,12 @@ impl PortAndEndpointByteCounters<'_> {
 pub(in crate::builtin) fn byte_counters_for_both_directions<'a>(
     counts: &'a PortCounters,
     upstream: &'a Upstream,
-) -> (
-    PortAndEndpointByteCounters<'a>,
-    PortAndEndpointByteCounters<'a>,
-) {
-    let up = PortAndEndpointByteCounters {
+) -> (RelayByteCounters<'a>, RelayByteCounters<'a>) {
+    let up = RelayByteCounters {
         port: &counts.to_endpoints_bytes,
         endpoint: &upstream.sent_bytes,
     };
-    let down = PortAndEndpointByteCounters {
+    let down = RelayByteCounters {
         port: &counts.to_clients_bytes,
         endpoint: &upstream.received_bytes,
     };
@@ -167,7 +164,7 @@ pub(in crate::builtin) async fn copy_bidirectional(
         }
     };
     let fail_if_abandoned = || {
-        let has_waited = wait.has_waited_longer_than(ENDPOINT_GRACE_AFTER_CLIENT_EOF);
+        let has_waited = wait.has_waited_longer_than(CLIENT_EOF_GRACE);
         fail_if(has_waited, Outcome::Abandoned);
     };
     let copying = async {
@@ -181,7 +178,7 @@ pub(in crate::builtin) async fn copy_bidirectional(
                     // proxy wrote after the endpoint had closed the connection gracefully.
                     fail_if(error.kind() == ErrorKind::ConnectionReset, Outcome::Failed);
                     is_broken.store(true, Relaxed);
-                    let _ = Box::pin(timeout(DRAIN_TIMEOUT_AFTER_WRITE_ERROR, down)).await;
+                    let _ = Box::pin(timeout(ERROR_DRAIN_TIMEOUT, down)).await;
                     Err(CopyError::To(error))
                 }
                 Err(error) => {
@@ -190,7 +187,7 @@ pub(in crate::builtin) async fn copy_bidirectional(
                 }
                 Ok(()) => {
                     if call.is_some() && wait.has_waited_longer_than(HARMLESS_HALF_CLOSE_WINDOW) {
-                        match Box::pin(timeout(ENDPOINT_GRACE_AFTER_CLIENT_EOF, &mut down)).await {
+                        match Box::pin(timeout(CLIENT_EOF_GRACE, &mut down)).await {
                             Ok(received) => return received,
                             Err(_) => fail_if_abandoned(),
                         }

@@ -4,7 +4,7 @@ use socket2::SockRef;
 use tokio::net::UdpSocket;
 
 use super::*;
-use crate::builtin::udp::SINGLE_DATAGRAM_IDLE_TIMEOUT;
+use crate::builtin::udp::SHORT_IDLE_TIMEOUT;
 
 pub(super) async fn bind() -> (UdpSocket, SocketAddr) {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -171,7 +171,7 @@ async fn idle_session_of_a_full_proxy_ends_early_and_leaves_no_connection() {
     assert_eq!(query(&rig.udp_client().await, "1").await, "A1");
     let has_ended = |port: &PortStatus| (port.connections_total, port.connections_open) == (1, 0);
     assert_eq!(rig.port(has_ended).await.endpoints[0].connections_open, 0);
-    assert!(start.elapsed() < SINGLE_DATAGRAM_IDLE_TIMEOUT);
+    assert!(start.elapsed() < SHORT_IDLE_TIMEOUT);
 }
 
 #[tokio::test]

@@ -131,7 +131,7 @@ async fn client_waits_through_a_change_of_proxies_and_is_closed_with_the_stand_i
     let (mut server, _) = succeed("the client", instance.accept()).await;
     pass(&mut client, &mut server, "select").await;
 
-    within_timeout("the proxy's end", channel.shut_down_and_wait_for_peer()).await;
+    within_timeout("the proxy's end", channel.shut_down_and_wait()).await;
     assert!(read_to_end(&mut client).await.0.is_empty());
     assert!(read_to_end(&mut server).await.0.is_empty());
 }
@@ -147,7 +147,7 @@ async fn kill_of_the_other_stand_in_ends_connections_and_its_stop_does_not() {
 
     let stopped = hello(&directory, 1).await;
     assert_eq!(next(&stopped).await, Message::Open(PORT));
-    within_timeout("the proxy's end", stopped.shut_down_and_wait_for_peer()).await;
+    within_timeout("the proxy's end", stopped.shut_down_and_wait()).await;
     pass(&mut client, &mut server, "select").await;
 
     let killed = hello(&directory, 1).await;

@@ -16,7 +16,7 @@ use super::{
     http::{GET, assert_status, early_responses::ACCEPTED, ok, post, read_head},
     *,
 };
-use crate::{builtin::plane::IN_AGENT_FD_SHARE_DIVISOR, test_data};
+use crate::{builtin::plane::IN_AGENT_FD_DIVISOR, test_data};
 use sys::process::descriptors;
 
 /// A proxy that accepts tunnels.
@@ -105,7 +105,7 @@ impl Host {
             TunnelTarget {
                 protocol,
                 address,
-                residence: None,
+                address_ownership: None,
             },
         );
         self.change(|tunnels| tunnels.targets.extend([target]))
@@ -492,7 +492,7 @@ async fn replaced_proxy_ends_an_invitation_by_its_own_clock() {
     member
         .rig
         .acceptor
-        .close_tunnels_of_revoked_peers(&catalog::TunnelAuthConfig {
+        .close_revoked_tunnels(&catalog::TunnelAuthConfig {
             guests: invited_for(Duration::from_millis(300)),
             ..Default::default()
         });
@@ -546,7 +546,7 @@ async fn unfinished_handshakes_lock_no_host_out() {
     let mut pair = Pair::start(ProxyMode::Tcp).await;
     let mut strangers = Vec::new();
     for _ in 0..limits::client_capacity::inbound_handshakes_max(
-        descriptors::open_files_limit() / IN_AGENT_FD_SHARE_DIVISOR,
+        descriptors::open_files_limit() / IN_AGENT_FD_DIVISOR,
     ) {
         let mut stranger = TcpStream::connect(pair.far.gossip).await.unwrap();
         stranger.write_all(&[0x16]).await.unwrap();

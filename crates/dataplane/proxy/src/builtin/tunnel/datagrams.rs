@@ -2,7 +2,7 @@
 //! a session needs no connection of its own.
 //!
 //! A message consists of a session number (4 bytes), a length (2 bytes) and a datagram. A message
-//! with the special length [`SESSION_END_LENGTH_SENTINEL`] has no datagram. From the client it ends
+//! with the special length [`SESSION_END_MARKER`] has no datagram. From the client it ends
 //! the session; from the server it reports that the instance refuses the session. Datagrams are
 //! dropped when the queue is full.
 
@@ -24,11 +24,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{TlsChannel, TunnelManager, TunnelStream};
+use super::{TlsChannel, TunnelStream, Tunnels};
 use crate::{builtin::socket_options::SocketUse, lock};
 
 /// Reserved length value that marks the end of a session instead of a datagram.
-const SESSION_END_LENGTH_SENTINEL: u16 = u16::MAX;
+const SESSION_END_MARKER: u16 = u16::MAX;
 const MESSAGE_HEADER_BYTES: usize = 6;
 /// Maximum total size in bytes of the messages that are queued for sending on one stream.
 const SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -88,7 +88,7 @@ impl TunnelUdpSession {
         (address, tag): (SocketAddr, u64),
         connect_timeout: Duration,
         refused: &CancellationToken,
-        tunnels: &Arc<TunnelManager>,
+        tunnels: &Arc<Tunnels>,
         user_timeout: Duration,
     ) -> Self {
         let (replies_tx, replies_rx) = mpsc::channel(QUEUED_REPLIES_MAX);
@@ -98,36 +98,36 @@ impl TunnelUdpSession {
             has_reply: false,
         };
         let mut slot = lock(&slot.0);
-        let join = |carrier: Arc<DatagramStream>| {
-            let number = carrier.next_number.fetch_add(1, Relaxed);
-            let mut sessions = lock(&carrier.sessions);
+        let join = |stream: Arc<DatagramStream>| {
+            let number = stream.next_number.fetch_add(1, Relaxed);
+            let mut sessions = lock(&stream.sessions);
             sessions.as_mut()?.insert(number, handle.clone());
             drop(sessions);
-            Some((number, carrier))
+            Some((number, stream))
         };
         let open = slot
             .upgrade()
-            .filter(|carrier| !carrier.is_retired.load(Relaxed));
-        let (number, carrier) = open.and_then(join).unwrap_or_else(|| {
-            let carrier = Arc::new(DatagramStream {
+            .filter(|stream| !stream.is_retired.load(Relaxed));
+        let (number, stream) = open.and_then(join).unwrap_or_else(|| {
+            let stream = Arc::new(DatagramStream {
                 sessions: Mutex::new(Some([(0, handle.clone())].into())),
                 next_number: AtomicU32::new(1),
                 ..DatagramStream::default()
             });
-            *slot = Arc::downgrade(&carrier);
-            tokio::spawn(carrier.clone().connect_and_relay(
+            *slot = Arc::downgrade(&stream);
+            tokio::spawn(stream.clone().connect_and_relay(
                 address,
                 tag,
                 connect_timeout,
                 tunnels.clone(),
                 user_timeout,
             ));
-            (0, carrier)
+            (0, stream)
         });
         let replies_rx = Mutex::new(replies_rx);
         Self {
             number,
-            stream: carrier,
+            stream: stream,
             replies_rx,
         }
     }
@@ -164,7 +164,7 @@ impl DatagramStream {
         address: SocketAddr,
         tag: u64,
         connect_timeout: Duration,
-        tunnels: Arc<TunnelManager>,
+        tunnels: Arc<Tunnels>,
         user_timeout: Duration,
     ) {
         let carrying = async {
@@ -195,8 +195,8 @@ impl DatagramStream {
                     .is_some()
             };
             tokio::select! {
-                exchanged = send_and_receive_datagram_messages(channel, &self.queue, deliver, is_done) => exchanged,
-                () = self.move_sessions_if_blackholed(&stream, &tunnels) => Ok(()),
+                exchanged = exchange_datagrams(channel, &self.queue, deliver, is_done) => exchanged,
+                () = self.migrate_if_blackholed(&stream, &tunnels) => Ok(()),
             }
         };
         if let Err(error) = carrying.await {
@@ -213,7 +213,7 @@ impl DatagramStream {
     /// that have had a reply stay until the stream fails, because moving would cost them their
     /// socket at the instance, and the outage may be temporary. Completes when no session is left
     /// on this stream.
-    async fn move_sessions_if_blackholed(&self, stream: &TunnelStream, tunnels: &TunnelManager) {
+    async fn migrate_if_blackholed(&self, stream: &TunnelStream, tunnels: &Tunnels) {
         loop {
             self.sent.notified().await;
             if !stream.is_blackholed(tunnels).await {
@@ -236,7 +236,7 @@ impl DatagramStream {
 
 /// Sends the messages in `queue`, and passes received ones to `deliver`. Ends when the peer ends
 /// the stream, or when `is_done` returns `true` after a write.
-pub(in crate::builtin) async fn send_and_receive_datagram_messages(
+pub(in crate::builtin) async fn exchange_datagrams(
     channel: &TlsChannel,
     queue: &OutgoingDatagramQueue,
     mut deliver: impl FnMut(u32, Option<&[u8]>),
@@ -280,8 +280,8 @@ pub(in crate::builtin) async fn send_and_receive_datagram_messages(
 /// Removes the first message from `bytes`, if it is complete.
 pub(super) fn take_next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
     let (&[number @ .., high, low], rest) = bytes.split_first_chunk::<MESSAGE_HEADER_BYTES>()?;
-    let length = Some(u16::from_be_bytes([high, low]))
-        .filter(|length| *length != SESSION_END_LENGTH_SENTINEL);
+    let length =
+        Some(u16::from_be_bytes([high, low])).filter(|length| *length != SESSION_END_MARKER);
     let (datagram, rest) = rest.split_at_checked(length.map_or(0, usize::from))?;
     *bytes = rest;
     Some((u32::from_be_bytes(number), length.map(|_| datagram)))
@@ -290,7 +290,7 @@ pub(super) fn take_next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option
 impl OutgoingDatagramQueue {
     /// Adds a datagram, or the end of a session. Returns `false` if the queue is full.
     pub(in crate::builtin) fn push(&self, number: u32, datagram: Option<&[u8]>) -> bool {
-        let length = datagram.map_or(Ok(SESSION_END_LENGTH_SENTINEL), |datagram| {
+        let length = datagram.map_or(Ok(SESSION_END_MARKER), |datagram| {
             u16::try_from(datagram.len())
         });
         let mut bytes = lock(&self.bytes);

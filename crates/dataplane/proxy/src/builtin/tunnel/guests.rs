@@ -10,7 +10,7 @@ use std::{
 use catalog::{Fingerprint, GuestTunnelAuthorization, Timestamp};
 use net::bind_address;
 
-use super::{TlsChannel, TunnelManager, tls_channel::PeerIdentity};
+use super::{TlsChannel, Tunnels, tls_channel::PeerIdentity};
 use crate::{
     builtin::socket_options::{SocketUse, set_socket_options},
     lock,
@@ -19,7 +19,7 @@ use crate::{
 /// TCP user timeout while a guest rechecks its connections: the peer must acknowledge data or a
 /// keep-alive probe within this time. It counts from the start of an outage, so it has to cover a
 /// short outage plus the backoff before the next retransmission.
-const GUEST_RECHECK_TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
+const RECHECK_USER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum idle time of a guest's pooled connection. It is shorter than the TCP keep-alive time, so
 /// idle connections send no probes.
 const GUEST_IDLE_TIME_MAX: Duration = Duration::from_secs(50);
@@ -34,14 +34,10 @@ pub(super) fn unexpired_guest_access(
     (Timestamp::from(SystemTime::now()) < access.until).then_some(access)
 }
 
-impl TunnelManager {
+impl Tunnels {
     /// Returns whether the peer of `channel` may open a stream to the instance port that `tag`
     /// identifies. Only guests may use targets on other hosts.
-    pub(in crate::builtin) fn may_peer_open_stream_to_target(
-        &self,
-        channel: &TlsChannel,
-        tag: u64,
-    ) -> bool {
+    pub(in crate::builtin) fn may_open_stream(&self, channel: &TlsChannel, tag: u64) -> bool {
         let settings = lock(&self.settings).clone();
         let PeerIdentity::Guest(guest) = lock(&channel.peer).identity else {
             return settings.targets.contains_key(&tag);
@@ -72,12 +68,12 @@ impl TunnelManager {
 
 /// Handle to the tunnel connections from a guest (an invited machine) to the cluster's hosts.
 #[derive(Debug, Clone)]
-pub struct GuestTunnels(pub(in crate::builtin) Arc<TunnelManager>);
+pub struct GuestTunnels(pub(in crate::builtin) Arc<Tunnels>);
 
 impl GuestTunnels {
     /// Closes idle tunnel connections before they would start sending keep-alive probes. This
     /// matters because a burst of clients may leave hundreds of idle connections.
-    pub fn close_long_idle_connections(&self) {
+    pub fn close_long_idle(&self) {
         for pool in lock(&self.0.pools).values() {
             pool.close_older_than(GUEST_IDLE_TIME_MAX);
         }
@@ -86,23 +82,20 @@ impl GuestTunnels {
     /// Call this after the machine has slept or changed networks. New clients then get new tunnel
     /// connections. Open connections that no longer work are closed, since their clients would
     /// otherwise wait for minutes.
-    pub fn recheck_after_network_change(&self) {
+    pub fn recheck_connections(&self) {
         let channels = self.0.open_channels();
         for channel in &channels {
             channel.mark_not_reusable();
             let own = channel.tcp().local_addr();
             if own.is_ok_and(|own| bind_address::host_has_address(own.ip())) {
-                set_socket_options(
-                    channel.tcp(),
-                    SocketUse::Urgent(GUEST_RECHECK_TCP_USER_TIMEOUT),
-                );
+                set_socket_options(channel.tcp(), SocketUse::Urgent(RECHECK_USER_TIMEOUT));
             } else {
                 channel.force_close();
             }
         }
         let rechecked = Vec::from_iter(channels.iter().map(Arc::downgrade));
         sys::task::spawn(async move {
-            tokio::time::sleep(2 * GUEST_RECHECK_TCP_USER_TIMEOUT).await;
+            tokio::time::sleep(2 * RECHECK_USER_TIMEOUT).await;
             // Connections that are still open have worked. Restore their options, as they
             // may be idle for hours.
             for channel in rechecked.iter().filter_map(Weak::upgrade) {

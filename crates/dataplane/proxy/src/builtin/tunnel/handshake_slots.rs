@@ -41,7 +41,7 @@ pub(in crate::builtin) struct HandshakeSlots {
 #[derive(Debug)]
 pub(in crate::builtin) struct HandshakeSlot {
     slots: Arc<HandshakeSlots>,
-    key: HandshakeEvictionOrderKey,
+    key: EvictionKey,
     pub(in crate::builtin) evicted: CancellationToken,
 }
 
@@ -55,11 +55,11 @@ pub(in crate::builtin) enum HandshakeStage {
 
 /// Sort key of a handshake: its stage, the time at which it reached that stage, and a unique
 /// number.
-type HandshakeEvictionOrderKey = (HandshakeStage, Instant, u64);
+type EvictionKey = (HandshakeStage, Instant, u64);
 
 #[derive(Debug, Default)]
 struct RunningHandshakes {
-    running: BTreeMap<HandshakeEvictionOrderKey, (IpAddr, CancellationToken)>,
+    running: BTreeMap<EvictionKey, (IpAddr, CancellationToken)>,
     counts: HashMap<IpAddr, usize>,
     next_number: u64,
     evicted_total: u64,
@@ -129,7 +129,7 @@ impl RunningHandshakes {
     ///
     /// # Errors
     /// If there is none. The error is the time at which the oldest handshake counts as stalled.
-    fn eviction_candidate(&self, now: Instant) -> Result<HandshakeEvictionOrderKey, Instant> {
+    fn eviction_candidate(&self, now: Instant) -> Result<EvictionKey, Instant> {
         let first @ (stage, since, _) = *self
             .running
             .keys()
@@ -145,7 +145,7 @@ impl RunningHandshakes {
         oldest.map(|(key, _)| *key).ok_or(stalled)
     }
 
-    fn remove(&mut self, key: HandshakeEvictionOrderKey) -> Option<CancellationToken> {
+    fn remove(&mut self, key: EvictionKey) -> Option<CancellationToken> {
         let (peer, evicted) = self.running.remove(&key)?;
         let count = self.counts.get_mut(&peer)?;
         *count -= 1;

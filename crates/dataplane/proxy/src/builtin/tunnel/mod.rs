@@ -86,7 +86,7 @@ pub(super) enum OpenStreamResponse {
 
 /// State of all inbound and outbound tunnels of one proxy: keys, connections and counters.
 #[derive(Debug, Default)]
-pub(super) struct TunnelManager {
+pub(super) struct Tunnels {
     /// Source IP address for connections to other hosts; `None` unless gossip is bound to a
     /// specific address.
     source: Option<IpAddr>,
@@ -130,7 +130,7 @@ impl OpenStreamRequest {
     }
 }
 
-impl TunnelManager {
+impl Tunnels {
     pub(super) fn new(options: &BuiltinProxyOptions, descriptors: usize) -> Self {
         Self {
             source: options.gossip_ip,
@@ -150,10 +150,7 @@ impl TunnelManager {
     }
 
     /// Applies the TLS keys and the trust settings that came with new routes.
-    pub(super) fn apply_keys_and_trust_settings(
-        self: &Arc<Self>,
-        settings: &Arc<routes::TunnelProxyConfig>,
-    ) {
+    pub(super) fn apply_settings(self: &Arc<Self>, settings: &Arc<routes::TunnelProxyConfig>) {
         let before = std::mem::replace(&mut *lock(&self.settings), settings.clone());
         let host_key = settings.trust.host_key.as_ref();
         let has_other_identity = before.trust.host_key.as_ref() != host_key;
@@ -172,15 +169,14 @@ impl TunnelManager {
                 .for_each(|open| open.mark_not_reusable());
         }
         if have_keys_changed || before.trust != settings.trust {
-            self.recheck_peer_trust_of_connections(have_keys_changed);
+            self.recheck_peer_trust(have_keys_changed);
         }
     }
 
     /// Closes expired connections, and forgets those that are already closed.
-    pub(super) fn close_expired_connections(&self, now: Instant) {
+    pub(super) fn close_expired(&self, now: Instant) {
         self.disconnect_expired_guests();
-        lock(&self.pools)
-            .retain(|_, pool| pool.close_expired_connections(now) || Arc::strong_count(pool) > 1);
+        lock(&self.pools).retain(|_, pool| pool.close_expired(now) || Arc::strong_count(pool) > 1);
         lock(&self.channels).retain(|channel| channel.strong_count() > 0);
         lock(&self.key_proofs_by_host).retain(|_, passes| passes.strong_count() > 0);
     }

@@ -1,7 +1,7 @@
 //! Client side of tunnels: opens streams, and keeps idle connections to each host.
 //!
 //! A firewall may lose its state for these connections and drop their packets. The remote host then
-//! seems dead, but still accepts a new connection. [`TunnelManager::is_blackholed`] detects that
+//! seems dead, but still accepts a new connection. [`Tunnels::is_blackholed`] detects that
 //! case.
 
 use std::{
@@ -19,12 +19,12 @@ use std::{
 use tokio::{net::TcpStream, runtime::Handle, time::timeout};
 
 use super::{
-    OpenStreamRequest, OpenStreamResponse, TlsChannel, TunnelManager,
+    OpenStreamRequest, OpenStreamResponse, TlsChannel, Tunnels,
     outbound_handshakes::OutboundHandshakeLimiter, tls_channel::PeerIdentity,
 };
 use crate::{
     builtin::socket_options::{
-        IDLE_TIME_TO_RESET_KEEPALIVE, SocketUse, set_socket_options, with_io_timeout,
+        KEEPALIVE_RESET_DELAY, SocketUse, set_socket_options, with_io_timeout,
     },
     lock,
 };
@@ -32,7 +32,7 @@ use crate::{
 /// Maximum time that an idle tunnel connection stays in the pool.
 pub(in crate::builtin) const POOLED_TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum number of idle connections to one host.
-const IDLE_CONNECTIONS_PER_HOST_MAX: usize = 512;
+const IDLE_PER_HOST_MAX: usize = 512;
 /// Maximum number of new connections to try for opening one stream. Retries are needed because an
 /// exiting agent or proxy closes the connections that it has just accepted.
 const CONNECTS_PER_STREAM_MAX: usize = 3;
@@ -40,13 +40,13 @@ const CONNECTS_PER_STREAM_MAX: usize = 3;
 const STREAM_FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of bytes that the tunnel server can always forward without waiting for the instance to
 /// read. It equals the smallest send buffer that Linux gives a socket.
-const SERVER_SEND_BUFFER_BYTES_MIN: usize = 16 * 1024;
+const SERVER_BUFFER_BYTES_MIN: usize = 16 * 1024;
 /// If a peer has not responded after this time, the connection is checked for missing TCP ACKs.
 /// Most responses arrive earlier, so the check rarely runs.
 const MISSING_ACK_CHECK_DELAY: Duration = Duration::from_millis(200);
 /// When a host turns out to have closed one pooled connection, its other idle connections are
 /// dropped too, except those used within this time.
-const ASSUMED_ALIVE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
+const ASSUMED_ALIVE_TIME: Duration = Duration::from_secs(1);
 /// How long a failed handshake is shown in the proxy's status. A successful handshake clears it
 /// earlier.
 const HANDSHAKE_FAILURE_TTL: Duration = Duration::from_secs(30);
@@ -82,7 +82,7 @@ struct IdlePooledTlsChannel {
     since: Instant,
 }
 
-impl TunnelManager {
+impl Tunnels {
     /// Opens a stream through the tunnel to the host at `address`. `tag` identifies the target port
     /// of an instance there. `step_timeout` applies to each round trip separately. A single overall
     /// timeout would be either too short for a distant host or too slow to detect a dead one.
@@ -112,7 +112,7 @@ impl TunnelManager {
                 None => {
                     attempts += 1;
                     // Boxed, so that the handshake does not enlarge the task of every connection.
-                    Box::pin(self.connect_or_take_from_pool(address, &pool, step_timeout)).await
+                    Box::pin(self.connect_or_reuse(address, &pool, step_timeout)).await
                 }
             };
             let requested = async {
@@ -143,7 +143,7 @@ impl TunnelManager {
                     // Create the `TunnelStream` even if the server has rejected the request,
                     // because dropping that value is what returns the connection to the pool.
                     let stream = TunnelStream { channel, pool };
-                    return match error_for_stream_response(response_code) {
+                    return match response_error(response_code) {
                         Some(error) => Err(error),
                         None => Ok(stream),
                     };
@@ -151,7 +151,7 @@ impl TunnelManager {
                 Err(error) if is_closed_by_peer(&error) && attempts < CONNECTS_PER_STREAM_MAX => {
                     // Drop the older pooled connections too: a firewall may reset each of them, and
                     // finding out would cost one round trip each.
-                    pool.close_older_than(ASSUMED_ALIVE_IDLE_TIME_MAX);
+                    pool.close_older_than(ASSUMED_ALIVE_TIME);
                 }
                 Err(error) => {
                     // Close the pooled connections to this host, since they may be dead too. Keep
@@ -202,7 +202,7 @@ impl TunnelManager {
 
     /// Opens a new connection, unless a pooled one becomes idle while this call waits behind other
     /// handshakes.
-    async fn connect_or_take_from_pool(
+    async fn connect_or_reuse(
         &self,
         address: SocketAddr,
         pool: &TunnelPool,
@@ -225,7 +225,7 @@ impl TunnelManager {
     pub(super) async fn connect(
         &self,
         address: SocketAddr,
-        queue: &OutboundHandshakeLimiter,
+        limiter: &OutboundHandshakeLimiter,
         step_timeout: Duration,
     ) -> io::Result<Arc<TlsChannel>> {
         let mut rejection =
@@ -248,15 +248,12 @@ impl TunnelManager {
                 Err(error) => return Err(error),
             };
             set_socket_options(&tcp, SocketUse::Passive);
-            match queue
-                .wait_for_handshake_response(
-                    step_timeout,
-                    TlsChannel::establish(tcp, client, address),
-                )
+            match limiter
+                .wait_for_response(step_timeout, TlsChannel::establish(tcp, client, address))
                 .await
             {
                 Ok(channel) => {
-                    let channel = self.register_channel_if_peer_trusted(channel)?;
+                    let channel = self.register_if_trusted(channel)?;
                     if matches!(lock(&channel.peer).identity, PeerIdentity::Unproven(_)) {
                         self.send_key_proofs(&channel).await?;
                     }
@@ -288,7 +285,7 @@ impl TunnelManager {
         request: OpenStreamRequest,
     ) -> io::Result<u8> {
         channel.write(&request.encode()).await?;
-        self.read_and_verify_key_proofs(channel).await?;
+        self.verify_key_proofs(channel).await?;
         let [response_code] = channel
             .read_array()
             .await?
@@ -307,7 +304,7 @@ async fn has_overdue_acks(channel: &TlsChannel) -> bool {
     false
 }
 
-fn error_for_stream_response(response_code: u8) -> Option<io::Error> {
+fn response_error(response_code: u8) -> Option<io::Error> {
     let reason = match response_code {
         _ if response_code == OpenStreamResponse::Connected as u8 => return None,
         _ if response_code == OpenStreamResponse::Unknown as u8 => "its host does not announce it",
@@ -331,8 +328,8 @@ impl TunnelStream {
     }
 
     /// Detects that a firewall drops the packets of this stream: see
-    /// [`TunnelManager::is_blackholed`].
-    pub(super) async fn is_blackholed(&self, tunnels: &TunnelManager) -> bool {
+    /// [`Tunnels::is_blackholed`].
+    pub(super) async fn is_blackholed(&self, tunnels: &Tunnels) -> bool {
         tunnels.is_blackholed(&self.channel, &self.pool).await
     }
 }
@@ -346,8 +343,8 @@ impl Drop for TunnelStream {
         // instance, which would delay the next request on this connection. So open an extra, empty
         // stream, and pool the connection only after the server has ended that stream too. The
         // server does so only once it has forwarded all the data.
-        let is_long = self.channel.sent_bytes() > SERVER_SEND_BUFFER_BYTES_MIN;
-        let mut release = ConnectionReturningToPool {
+        let is_long = self.channel.sent_bytes() > SERVER_BUFFER_BYTES_MIN;
+        let mut release = ReturningConnection {
             channel: self.channel.clone(),
             pool: self.pool.clone(),
             streams: if is_long { 2 } else { 1 },
@@ -366,14 +363,14 @@ impl Drop for TunnelStream {
 
 /// A tunnel connection whose stream was dropped. It returns to the pool once the server has ended
 /// that stream too.
-struct ConnectionReturningToPool {
+struct ReturningConnection {
     channel: Arc<TlsChannel>,
     pool: Arc<TunnelPool>,
     /// Number of streams that still have to finish before the connection can be reused.
     streams: usize,
 }
 
-impl ConnectionReturningToPool {
+impl ReturningConnection {
     /// Completes when the connection is in the pool, or has failed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while self.streams > 0 {
@@ -412,8 +409,8 @@ impl TunnelPool {
 
     fn put(&self, channel: Arc<TlsChannel>) {
         let mut idle = lock(&self.idle);
-        let has_capacity = idle.len() < IDLE_CONNECTIONS_PER_HOST_MAX
-            && IDLE_CONNECTION_COUNT.load(Relaxed) < self.idle_max;
+        let has_capacity =
+            idle.len() < IDLE_PER_HOST_MAX && IDLE_CONNECTION_COUNT.load(Relaxed) < self.idle_max;
         if has_capacity && !channel.is_marked_not_reusable() {
             IDLE_CONNECTION_COUNT.fetch_add(1, Relaxed);
             let since = Instant::now();
@@ -439,14 +436,14 @@ impl TunnelPool {
     /// Closes connections that have expired or that the server has closed, and restores the default
     /// keep-alive on the others. Returns whether the pool still has a connection or a failure to
     /// report.
-    pub(super) fn close_expired_connections(&self, now: Instant) -> bool {
+    pub(super) fn close_expired(&self, now: Instant) -> bool {
         let mut idle = lock(&self.idle);
         idle.retain(|idle| {
             now.saturating_duration_since(idle.since) < POOLED_TUNNEL_IDLE_TIMEOUT
                 && idle.channel.is_reusable()
         });
         for IdlePooledTlsChannel { channel, since } in idle.iter() {
-            if now.saturating_duration_since(*since) >= IDLE_TIME_TO_RESET_KEEPALIVE {
+            if now.saturating_duration_since(*since) >= KEEPALIVE_RESET_DELAY {
                 channel.set_options(SocketUse::Passive);
             }
         }

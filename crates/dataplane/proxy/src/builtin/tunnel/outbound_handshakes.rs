@@ -20,7 +20,7 @@ use crate::lock;
 /// Maximum number of concurrent outbound TLS handshakes with one host.
 pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 64;
 /// Maximum wait for the response to one handshake, even if other handshakes with the host succeed.
-const HANDSHAKE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(super) struct OutboundHandshakeLimiter {
@@ -61,7 +61,7 @@ impl OutboundHandshakeLimiter {
     /// # Errors
     /// Any error of `response`; `TimedOut` if no handshake has succeeded during the last
     /// `stall_timeout` of the wait.
-    pub(super) async fn wait_for_handshake_response<T>(
+    pub(super) async fn wait_for_response<T>(
         &self,
         stall_timeout: Duration,
         response: impl Future<Output = io::Result<T>>,
@@ -72,8 +72,7 @@ impl OutboundHandshakeLimiter {
             if let Ok(response) = timeout_at(deadline, &mut response).await {
                 return response;
             }
-            deadline =
-                (*lock(&self.last_success) + stall_timeout).min(start + HANDSHAKE_RESPONSE_TIMEOUT);
+            deadline = (*lock(&self.last_success) + stall_timeout).min(start + RESPONSE_TIMEOUT);
         }
         Err(ErrorKind::TimedOut.into())
     }
@@ -123,7 +122,7 @@ mod tests {
         let wait = async || {
             let (start, never) = (Instant::now(), std::future::pending::<io::Result<()>>());
             queue
-                .wait_for_handshake_response(STALL_TIMEOUT, never)
+                .wait_for_response(STALL_TIMEOUT, never)
                 .await
                 .unwrap_err();
             start.elapsed()

@@ -24,7 +24,7 @@ use sys::backoff::Backoff;
 use tokio::time::{sleep_until, timeout};
 
 use super::{
-    TlsChannel, TunnelManager,
+    TlsChannel, Tunnels,
     guests::unexpired_guest_access,
     outbound_handshakes::OutboundHandshakeLimiter,
     tls_channel::{PeerIdentity, SharedGossipKeyProofs},
@@ -35,8 +35,8 @@ use crate::lock;
 /// removed. After that, those connections are closed.
 const NEW_KEY_PROOF_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 4 } else { 9 });
 /// Initial and maximum backoff between attempts within `NEW_KEY_PROOF_TIMEOUT`.
-const NEW_KEY_PROOF_BACKOFF_MIN: Duration = Duration::from_millis(100);
-const NEW_KEY_PROOF_BACKOFF_MAX: Duration = Duration::from_secs(1);
+const PROOF_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const PROOF_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Result of checking a tunnel peer's identity against the current keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,15 +47,15 @@ enum PeerTrust {
     Expelled,
 }
 
-impl TunnelManager {
-    fn check_identity_against_current_keys(&self, identity: &PeerIdentity) -> PeerTrust {
+impl Tunnels {
+    fn check_identity(&self, identity: &PeerIdentity) -> PeerTrust {
         let Some(keyring) = self.keyring() else {
             return PeerTrust::Unverified;
         };
         let is_valid = match identity {
             PeerIdentity::Shared(pair) => keyring.has_shared_key(*pair),
             PeerIdentity::Unproven(host) | PeerIdentity::Host(host, _)
-                if self.is_host_expelled_from_cluster(*host) =>
+                if self.is_host_expelled(*host) =>
             {
                 return PeerTrust::Expelled;
             }
@@ -77,10 +77,10 @@ impl TunnelManager {
 
     fn trust_of_channel_peer(&self, channel: &TlsChannel) -> PeerTrust {
         let identity = lock(&channel.peer).identity.clone();
-        self.check_identity_against_current_keys(&identity)
+        self.check_identity(&identity)
     }
 
-    fn is_host_expelled_from_cluster(&self, host: Fingerprint) -> bool {
+    fn is_host_expelled(&self, host: Fingerprint) -> bool {
         lock(&self.settings).trust.expelled.contains(&host)
     }
 
@@ -94,10 +94,7 @@ impl TunnelManager {
     ///
     /// # Errors
     /// `PermissionDenied` if its peer is not trusted.
-    pub(super) fn register_channel_if_peer_trusted(
-        &self,
-        channel: TlsChannel,
-    ) -> io::Result<Arc<TlsChannel>> {
+    pub(super) fn register_if_trusted(&self, channel: TlsChannel) -> io::Result<Arc<TlsChannel>> {
         let channel = Arc::new(channel);
         lock(&self.channels).push(Arc::downgrade(&channel));
         // Check trust only after adding the connection to the list, so that no concurrent key
@@ -124,7 +121,7 @@ impl TunnelManager {
         &self,
         channel: TlsChannel,
     ) -> io::Result<Arc<TlsChannel>> {
-        match self.read_and_verify_key_proofs(&channel).await {
+        match self.verify_key_proofs(&channel).await {
             Ok(true) => self.send_key_proofs(&channel).await?,
             Ok(false) => {}
             Err(error) => {
@@ -135,7 +132,7 @@ impl TunnelManager {
                 return Err(error);
             }
         }
-        self.register_channel_if_peer_trusted(channel)
+        self.register_if_trusted(channel)
     }
 
     /// Sends this host's proofs of a gossip key, preceded by their count.
@@ -159,10 +156,7 @@ impl TunnelManager {
     /// # Errors
     /// `PermissionDenied` if the peer is not trusted, or refuses this host. Any other if the
     /// connection fails.
-    pub(super) async fn read_and_verify_key_proofs(
-        &self,
-        channel: &TlsChannel,
-    ) -> io::Result<bool> {
+    pub(super) async fn verify_key_proofs(&self, channel: &TlsChannel) -> io::Result<bool> {
         let PeerIdentity::Unproven(host) = lock(&channel.peer).identity else {
             return Ok(false);
         };
@@ -186,12 +180,12 @@ impl TunnelManager {
             PeerIdentity::Host(host, Arc::new(Mutex::new(received.clone())));
         self.require_trusted_peer(channel)?;
         lock(&channel.peer).identity =
-            PeerIdentity::Host(host, self.replace_host_gossip_key_proofs(host, received));
+            PeerIdentity::Host(host, self.replace_key_proofs(host, received));
         Ok(true)
     }
 
     /// Replaces a host's stored proofs of a gossip key, for all its connections.
-    fn replace_host_gossip_key_proofs(
+    fn replace_key_proofs(
         &self,
         host: Fingerprint,
         received: Vec<GossipKeyProof>,
@@ -205,11 +199,11 @@ impl TunnelManager {
     }
 
     /// Applies a change of the keys or of the expelled hosts to the open connections.
-    pub(super) fn recheck_peer_trust_of_connections(self: &Arc<Self>, have_keys_changed: bool) {
+    pub(super) fn recheck_peer_trust(self: &Arc<Self>, have_keys_changed: bool) {
         let mut to_call = BTreeMap::<SocketAddr, Vec<Weak<TlsChannel>>>::new();
         for channel in self.open_channels() {
             let peer = lock(&channel.peer).clone();
-            match self.check_identity_against_current_keys(&peer.identity) {
+            match self.check_identity(&peer.identity) {
                 PeerTrust::Expelled => channel.force_close(),
                 PeerTrust::Unverified => {
                     channel.mark_not_reusable();
@@ -245,9 +239,7 @@ impl TunnelManager {
             // the shared key. That key does not identify the peer, so any of them may belong to the
             // expelled host.
             let is_suspect = has_expelled && matches!(identity, PeerIdentity::Shared(_));
-            if is_suspect
-                || self.check_identity_against_current_keys(&identity) == PeerTrust::Expelled
-            {
+            if is_suspect || self.check_identity(&identity) == PeerTrust::Expelled {
                 channel.force_close();
             }
         }
@@ -267,12 +259,12 @@ impl TunnelManager {
             )
         };
         let renewing = async {
-            let mut retries = Backoff::new(NEW_KEY_PROOF_BACKOFF_MIN, NEW_KEY_PROOF_BACKOFF_MAX);
+            let mut retries = Backoff::new(PROOF_BACKOFF_MIN, PROOF_BACKOFF_MAX);
             loop {
                 // Keep trying after a rejection, since the peer's proxy may receive the new keys in
                 // a moment.
-                if let Ok(identity) = self.connect_to_verify_peer_identity(address).await {
-                    self.set_identity_of_keyless_peers(&invalid(), &identity);
+                if let Ok(identity) = self.probe_peer_identity(address).await {
+                    self.identify_keyless_peers(&invalid(), &identity);
                     if invalid().is_empty() {
                         return;
                     }
@@ -291,19 +283,16 @@ impl TunnelManager {
 
     /// Makes a connection only to exchange key proofs. Returns the identity that the host at
     /// `address` has proved.
-    async fn connect_to_verify_peer_identity(
-        &self,
-        address: SocketAddr,
-    ) -> io::Result<PeerIdentity> {
+    async fn probe_peer_identity(&self, address: SocketAddr) -> io::Result<PeerIdentity> {
         let queue = OutboundHandshakeLimiter::new();
         let channel = self.connect(address, &queue, NEW_KEY_PROOF_TIMEOUT).await?;
-        self.read_and_verify_key_proofs(&channel).await?;
+        self.verify_key_proofs(&channel).await?;
         Ok(lock(&channel.peer).identity.clone())
     }
 
     /// Sets the peer identity of those `channels` whose peer has no host key. They get the identity
     /// `proved`, which the host at their address has just proved on a new connection.
-    fn set_identity_of_keyless_peers(&self, channels: &[Arc<TlsChannel>], proved: &PeerIdentity) {
+    fn identify_keyless_peers(&self, channels: &[Arc<TlsChannel>], proved: &PeerIdentity) {
         // If `proved` is a host key, it normally applies to the older connections too, since their
         // host may have been upgraded from a proxy without a host key. That is unsafe once any host
         // has been expelled from the cluster: the older connections could belong to the expelled

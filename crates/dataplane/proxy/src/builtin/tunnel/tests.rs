@@ -78,15 +78,14 @@ async fn server_rejects_a_client_without_a_private_key() {
         (&stranger, &stranger, false),
         (&stranger, &member, false),
     ] {
-        let [_, seen] =
-            handshake(cluster.client_with_mismatched_key(own, presented), &cluster).await;
+        let [_, seen] = handshake(cluster.impostor_client(own, presented), &cluster).await;
         let is_valid =
             matches!(seen, Some(PeerIdentity::Shared(pair)) if cluster.has_shared_key(pair));
         assert_eq!(is_valid, is_accepted);
     }
     let cluster = keyring(&["cluster"], Some(1));
     let [_, seen] = handshake(
-        cluster.client_with_mismatched_key(&host_pair(3), &host_pair(2)),
+        cluster.impostor_client(&host_pair(3), &host_pair(2)),
         &cluster,
     )
     .await;

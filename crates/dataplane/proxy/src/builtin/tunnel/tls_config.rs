@@ -28,14 +28,13 @@ pub(super) const ALPN_HOST_KEY: &[u8] = b"sidecar-tunnel/2";
 const ALPN_SHARED_KEY: &[u8] = b"sidecar-tunnel/1";
 /// Hint by which a server asks for the client's host key: the CA name `CN=host` in DER, sent in the
 /// certificate request.
-const HOST_KEY_REQUEST_CA_NAME_DER: &[u8] =
-    b"\x30\x0f\x31\x0d\x30\x0b\x06\x03\x55\x04\x03\x0c\x04host";
+const HOST_KEY_HINT_DER: &[u8] = b"\x30\x0f\x31\x0d\x30\x0b\x06\x03\x55\x04\x03\x0c\x04host";
 
 /// The TLS client and server configurations for this host's key and the valid gossip keys.
 #[derive(Debug)]
 pub(in crate::builtin) struct Keyring {
     keys: Vec<TunnelKey>,
-    pairs: Arc<ServerKeyResolver>,
+    resolver: Arc<ServerKeyResolver>,
     /// TLS client configuration for each shared key pair, the preferred one first.
     clients: Vec<(ServerName<'static>, Arc<ClientConfig>)>,
     server: Arc<ServerConfig>,
@@ -63,20 +62,20 @@ impl Keyring {
     /// If rustls rejects a setting.
     pub(super) fn new(keys: &[TunnelKey], host_key: Option<&TunnelKey>) -> io::Result<Self> {
         let named = |pair: KeyPair| (format!("key-{:016x}", xxh3_64(pair.public_key_der())), pair);
-        let pairs = Arc::new(ServerKeyResolver {
+        let resolver = Arc::new(ServerKeyResolver {
             host: host_key.map(KeyPair::new),
             shared: keys.iter().map(KeyPair::new).map(named).collect(),
         });
         let (protocols, hints): (&[&[u8]], _) = match host_key {
             Some(_) => (
                 &[ALPN_HOST_KEY, ALPN_SHARED_KEY],
-                vec![HOST_KEY_REQUEST_CA_NAME_DER.to_vec().into()],
+                vec![HOST_KEY_HINT_DER.to_vec().into()],
             ),
             None => (&[ALPN_SHARED_KEY], Vec::new()),
         };
         let mut clients = Vec::new();
-        for (name, shared) in pairs.shared.clone() {
-            let host = pairs.host.clone();
+        for (name, shared) in resolver.shared.clone() {
+            let host = resolver.host.clone();
             let config = client_config(Arc::new(ClientKeyResolver { host, shared }), protocols)?;
             let name = ServerName::try_from(name).map_err(io::Error::other)?;
             clients.push((name, config));
@@ -84,8 +83,8 @@ impl Keyring {
         Ok(Self {
             keys: keys.to_vec(),
             clients,
-            server: server_config(pairs.clone(), protocols, hints)?,
-            pairs,
+            server: server_config(resolver.clone(), protocols, hints)?,
+            resolver,
         })
     }
 
@@ -113,7 +112,7 @@ impl Keyring {
 
     /// Returns this host's proofs of possession for `keys`; none if it has no host key.
     pub(super) fn gossip_key_proofs_for(&self, keys: &[TunnelKey]) -> Vec<GossipKeyProof> {
-        let Some(host) = &self.pairs.host else {
+        let Some(host) = &self.resolver.host else {
             return Vec::new();
         };
         let pass = |key| GossipKeyProof::new(key, host.fingerprint);
@@ -129,7 +128,7 @@ impl Keyring {
 
     /// Returns whether `fingerprint` is that of the shared key pair of a valid gossip key.
     pub(super) fn has_shared_key(&self, fingerprint: Fingerprint) -> bool {
-        let mut shared = self.pairs.shared.iter();
+        let mut shared = self.resolver.shared.iter();
         shared.any(|(_, pair)| pair.fingerprint == fingerprint)
     }
 }
@@ -156,7 +155,7 @@ impl ResolvesClientCert for ClientKeyResolver {
         let host = self
             .host
             .as_ref()
-            .filter(|_| hints.contains(&HOST_KEY_REQUEST_CA_NAME_DER));
+            .filter(|_| hints.contains(&HOST_KEY_HINT_DER));
         Some(host.unwrap_or(&self.shared).certified.clone())
     }
 
@@ -173,11 +172,7 @@ impl ResolvesClientCert for ClientKeyResolver {
 impl Keyring {
     /// Returns a TLS client that impersonates another host: it presents the public key of
     /// `presented`, but signs with `own`. It asks the server for this keyring's first key.
-    pub(super) fn client_with_mismatched_key(
-        &self,
-        own: &KeyPair,
-        presented: &KeyPair,
-    ) -> rustls::Connection {
+    pub(super) fn impostor_client(&self, own: &KeyPair, presented: &KeyPair) -> rustls::Connection {
         use rustls::client::AlwaysResolvesClientRawPublicKeys;
         let (name, config) = self.clients[0].clone();
         let public = presented.certified.cert.clone();

@@ -17,7 +17,7 @@ use crate::builtin::{
     tcp::copy::byte_counters_for_both_directions,
     tunnel::{
         TlsChannel,
-        datagrams::{OutgoingDatagramQueue, send_and_receive_datagram_messages},
+        datagrams::{OutgoingDatagramQueue, exchange_datagrams},
     },
     udp::{
         connect_udp_socket, is_endpoint_unreachable, receive_reply, send_to_instance,
@@ -31,7 +31,7 @@ use crate::builtin::{
 struct UdpSocketToInstance {
     destination: routes::Destination,
     socket: UdpSocket,
-    seat: UdpSessionPermit,
+    permit: UdpSessionPermit,
 }
 
 /// Serves the UDP sessions of one stream until the client ends it. Each session gets its own socket
@@ -56,7 +56,7 @@ pub(super) async fn serve(
         let known = sessions
             .get(&number)
             .and_then(|(session, _)| session.upgrade());
-        let known = known.filter(|session| !session.seat.eviction_flag().is_cancelled());
+        let known = known.filter(|session| !session.permit.eviction_flag().is_cancelled());
         let session = known.or_else(|| {
             // Look up the destination again, since it may have changed after the stream was opened.
             let destination = shared.tunnel_targets.get(tag)?.1.destination;
@@ -66,20 +66,15 @@ pub(super) async fn serve(
             let session = Arc::new(UdpSocketToInstance {
                 socket: connect_udp_socket(destination, shared).ok()?,
                 destination,
-                seat: shared.admit_udp_session(address)?,
+                permit: shared.admit_udp_session(address)?,
             });
-            let replies = relay_udp_replies_into_tunnel(
-                session.clone(),
-                number,
-                queue.clone(),
-                shared.clone(),
-            );
+            let replies = relay_replies(session.clone(), number, queue.clone(), shared.clone());
             let task = AbortOnDropHandle::new(tokio::spawn(replies));
             sessions.insert(number, (Arc::downgrade(&session), task));
             Some(session)
         });
         let sent = session.map(|session| {
-            session.seat.record_datagram(Instant::now());
+            session.permit.record_datagram(Instant::now());
             send_to_instance(&session.socket, session.destination, datagram)
         });
         match sent {
@@ -90,18 +85,18 @@ pub(super) async fn serve(
             _ => drop(queue.push(number, None)),
         }
     };
-    send_and_receive_datagram_messages(channel, &queue, deliver, || false).await
+    exchange_datagrams(channel, &queue, deliver, || false).await
 }
 
-async fn relay_udp_replies_into_tunnel(
+async fn relay_replies(
     session: Arc<UdpSocketToInstance>,
     number: u32,
     queue: Arc<OutgoingDatagramQueue>,
     shared: Arc<ProxyState>,
 ) {
-    let UdpSocketToInstance { socket, seat, .. } = &*session;
+    let UdpSocketToInstance { socket, permit, .. } = &*session;
     let pass = |reply: &[u8]| {
-        seat.record_datagram(Instant::now());
+        permit.record_datagram(Instant::now());
         if queue.push(number, Some(reply)) {
             shared
                 .tunnels
@@ -126,6 +121,6 @@ async fn relay_udp_replies_into_tunnel(
     tokio::select! {
         biased;
         () = relaying => {}
-        () = seat.eviction_flag().cancelled() => {}
+        () = permit.eviction_flag().cancelled() => {}
     }
 }

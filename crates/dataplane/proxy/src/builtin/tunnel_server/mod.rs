@@ -42,7 +42,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLIENT_HELLO_BYTES_MIN: usize = 64;
 /// Maximum idle time of an inbound tunnel connection. Longer than the client's limit, so that the
 /// client closes first.
-const INBOUND_TUNNEL_IDLE_TIMEOUT: Duration =
+const INBOUND_IDLE_TIMEOUT: Duration =
     outbound::POOLED_TUNNEL_IDLE_TIMEOUT.saturating_add(Duration::from_secs(60));
 
 /// Passes connections that arrive at the gossip port to the built-in proxy's tunnel server.
@@ -90,7 +90,7 @@ impl TunnelAcceptor {
 
     /// Closes the tunnels of peers that `trust` no longer allows. Used by an old proxy that gets no
     /// further route updates.
-    pub fn close_tunnels_of_revoked_peers(&self, trust: &catalog::TunnelAuthConfig) {
+    pub fn close_revoked_tunnels(&self, trust: &catalog::TunnelAuthConfig) {
         self.0.tunnels.apply_host_and_guest_revocations(trust);
     }
 }
@@ -186,7 +186,7 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
         if tunnels.idle_inbound.load(Relaxed) >= tunnels.idle_max as u64 {
             return Ok(());
         }
-        idle_timeout = INBOUND_TUNNEL_IDLE_TIMEOUT;
+        idle_timeout = INBOUND_IDLE_TIMEOUT;
     }
 }
 
@@ -196,7 +196,7 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
     counts.total.fetch_add(1, Relaxed);
     let target = shared.tunnel_targets.get(tag);
     let Some((protocol, upstream)) =
-        target.filter(|_| shared.tunnels.may_peer_open_stream_to_target(channel, tag))
+        target.filter(|_| shared.tunnels.may_open_stream(channel, tag))
     else {
         return reject_stream(channel, counts, OpenStreamResponse::Unknown).await;
     };
@@ -249,7 +249,7 @@ async fn reject_stream(
 /// relay ends in any other way, the connection to the instance is reset.
 async fn relay(
     channel: &TlsChannel,
-    link: &ProxyStream,
+    stream: &ProxyStream,
     upstream: &Upstream,
     shared: &ProxyState,
 ) -> io::Result<()> {
@@ -262,12 +262,12 @@ async fn relay(
         }
     }
     let client = BorrowedProxyStream::Tunnel(channel);
-    let instance = link.socket();
+    let instance = stream.socket();
     // Use a drop guard for the reset, since this future is dropped when the proxy force-closes its
     // connections.
     let mut unfinished = ResetOnDrop(Some(instance));
     client.write(&[OpenStreamResponse::Connected as u8]).await?;
-    link.set_options(SocketUse::Relayed);
+    stream.set_options(SocketUse::Relayed);
     let counts = &shared.tunnels.counts;
     let mut copying = pin!(copy::copy_bidirectional(
         client, instance, counts, upstream, None

@@ -16,7 +16,7 @@ use super::Upstream;
 use crate::{
     builtin::{
         link::ProxyStream,
-        socket_options::{IDLE_TIME_TO_RESET_KEEPALIVE, SocketUse},
+        socket_options::{KEEPALIVE_RESET_DELAY, SocketUse},
     },
     lock,
 };
@@ -25,17 +25,17 @@ use crate::{
 const IDLE_CONNECTIONS_MAX: usize = 1024;
 /// Maximum idle time of a connection. Endpoints close idle connections themselves, many after 60 s;
 /// the pool should close them earlier.
-const POOLED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A request that cannot be retried reuses only a connection that has been idle for less than this.
 /// No server closes an idle connection so soon, so the request cannot race with the close.
-const RACE_FREE_IDLE_TIME_DEFAULT: Duration = Duration::from_millis(100);
+const RACE_FREE_IDLE_DEFAULT: Duration = Duration::from_millis(100);
 /// If the endpoint announces its idle timeout, half of that timeout is used instead of
-/// `RACE_FREE_IDLE_TIME_DEFAULT`, but no more than this.
+/// `RACE_FREE_IDLE_DEFAULT`, but no more than this.
 const RACE_FREE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum idle time of a connection that a client has authenticated. Normally the client
 /// disconnects or the endpoint closes it before then.
-const AUTHENTICATED_CONN_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+const AUTH_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Connection-based authentication (NTLM, Negotiate) of a client at an endpoint. Only this client's
 /// requests use the connection, which is closed when this value is dropped.
@@ -50,7 +50,7 @@ impl Drop for AuthenticatedConnectionGuard {
         let number = Some(self.number);
         self.upstream
             .h1_pool
-            .close_matching(|link| link.login == number);
+            .close_matching(|link| link.auth_id == number);
     }
 }
 
@@ -67,28 +67,28 @@ struct IdleConnection {
     safe_until: Instant,
     /// Time at which to switch to infrequent keep-alive probes; `None` once that is done.
     relax_keepalive_at: Option<Instant>,
-    login: Option<u64>,
+    auth_id: Option<u64>,
 }
 
 impl IdleConnection {
     fn new(
         stream: ProxyStream,
-        login: Option<u64>,
+        auth_id: Option<u64>,
         KeepAliveTimeout(secs): KeepAliveTimeout,
         now: Instant,
     ) -> Self {
         // Cap the announced timeout, which may be any number, at the longest time that a connection
         // is ever kept.
-        let kept = secs.map(|secs| Duration::from_secs(secs).min(AUTHENTICATED_CONN_IDLE_TIMEOUT));
+        let kept = secs.map(|secs| Duration::from_secs(secs).min(AUTH_IDLE_TIMEOUT));
         // Expire the connection before the endpoint's keep-alive timeout, since a request takes a
         // while to reach the endpoint.
-        let idle_limit = match login {
-            None => kept.map_or(POOLED_CONNECTION_IDLE_TIMEOUT, |kept| {
-                (kept * 4 / 5).min(POOLED_CONNECTION_IDLE_TIMEOUT)
+        let idle_limit = match auth_id {
+            None => kept.map_or(POOL_IDLE_TIMEOUT, |kept| {
+                (kept * 4 / 5).min(POOL_IDLE_TIMEOUT)
             }),
-            Some(_) => AUTHENTICATED_CONN_IDLE_TIMEOUT,
+            Some(_) => AUTH_IDLE_TIMEOUT,
         };
-        let safe_idle_limit = kept.map_or(RACE_FREE_IDLE_TIME_DEFAULT, |kept| {
+        let safe_idle_limit = kept.map_or(RACE_FREE_IDLE_DEFAULT, |kept| {
             (kept / 2).min(RACE_FREE_IDLE_TIME_MAX)
         });
         Self {
@@ -98,10 +98,8 @@ impl IdleConnection {
             // Keep the frequent keep-alive probes on a connection that a client has authenticated,
             // so that a dead peer is noticed. That matters because such a connection gets requests
             // that cannot be retried, no matter how long it has been idle.
-            relax_keepalive_at: Some(
-                now + login.map_or(IDLE_TIME_TO_RESET_KEEPALIVE, |_| idle_limit),
-            ),
-            login,
+            relax_keepalive_at: Some(now + auth_id.map_or(KEEPALIVE_RESET_DELAY, |_| idle_limit)),
+            auth_id,
         }
     }
 }
@@ -122,12 +120,12 @@ impl H1Pool {
         &self,
         now: Instant,
         skip_near_expiry: bool,
-        login: Option<u64>,
+        auth_id: Option<u64>,
         user_timeout: Duration,
     ) -> Option<ProxyStream> {
         loop {
             let mut links = lock(&self.idle_connections);
-            let at = links.iter().rposition(|link| link.login == login)?;
+            let at = links.iter().rposition(|link| link.auth_id == auth_id)?;
             if skip_near_expiry && links[at].safe_until < now {
                 return None;
             }
@@ -147,14 +145,14 @@ impl H1Pool {
     pub(in crate::builtin) fn put(
         &self,
         stream: ProxyStream,
-        login: Option<u64>,
+        auth_id: Option<u64>,
         keep_alive: KeepAliveTimeout,
         now: Instant,
         upstream: &Upstream,
     ) {
         let mut links = lock(&self.idle_connections);
         if links.len() < IDLE_CONNECTIONS_MAX {
-            links.push(IdleConnection::new(stream, login, keep_alive, now));
+            links.push(IdleConnection::new(stream, auth_id, keep_alive, now));
         }
         drop(links);
         // Check again after adding the connection, since the endpoint may have left the routes in
@@ -167,7 +165,7 @@ impl H1Pool {
     /// Closes all idle connections, except those that a client has authenticated, since that client
     /// would have to log in again.
     pub(in crate::builtin) fn close_unauthenticated_connections(&self) {
-        self.close_matching(|link| link.login.is_none());
+        self.close_matching(|link| link.auth_id.is_none());
     }
 
     /// Closes all connections.
@@ -220,7 +218,7 @@ mod tests {
         links.put(stream, None, KeepAliveTimeout(None), now, &upstream);
         links.close_expired_connections(now);
         assert_eq!(probe_secs(), 5);
-        let later = now + IDLE_TIME_TO_RESET_KEEPALIVE;
+        let later = now + KEEPALIVE_RESET_DELAY;
         links.close_expired_connections(later);
         assert_eq!(probe_secs(), 60);
         assert!(links.take(later, false, None, UNHEARD_MAX).is_some());

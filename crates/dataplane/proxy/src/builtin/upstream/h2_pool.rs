@@ -28,15 +28,15 @@ use crate::{
 };
 
 /// Maximum idle time of an HTTP/2 connection to an endpoint while its client is connected.
-const POOLED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum idle time of a connection after its client has disconnected. It is short because a
 /// firewall may lose its state for a connection that is idle for longer. The next request on that
 /// connection would be lost, and often could not be retried.
-const ORPHANED_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(1);
+const ORPHAN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Once an endpoint has failed the HTTP/2 handshake, the proxy uses only HTTP/1.1 with it for this
-/// long. The shorter `H2_RETRY_DELAY_AFTER_EARLY_CLOSE` applies after [`NoHttp2::Closed`].
-const H2_RETRY_DELAY_IF_UNSUPPORTED: Duration = Duration::from_secs(60);
-const H2_RETRY_DELAY_AFTER_EARLY_CLOSE: Duration = Duration::from_secs(1);
+/// long. The shorter `EARLY_CLOSE_RETRY_DELAY` applies after [`NoHttp2::Closed`].
+const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
+const EARLY_CLOSE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How an endpoint has failed the HTTP/2 handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,8 +179,8 @@ impl H2Pool {
     /// Records a failed handshake, after which requests use HTTP/1.1 for a while.
     pub(in crate::builtin) fn fall_back_to_http1(&self, reason: NoHttp2) {
         let delay = match reason {
-            NoHttp2::Closed => H2_RETRY_DELAY_AFTER_EARLY_CLOSE,
-            NoHttp2::OtherProtocol | NoHttp2::Silent => H2_RETRY_DELAY_IF_UNSUPPORTED,
+            NoHttp2::Closed => EARLY_CLOSE_RETRY_DELAY,
+            NoHttp2::OtherProtocol | NoHttp2::Silent => UNSUPPORTED_RETRY_DELAY,
         };
         let mut state = lock(&self.state);
         state.http1_only = Some((reason, Instant::now() + delay));
@@ -255,8 +255,8 @@ impl H2Pool {
                 link.used = now;
             }
             let idle_max = match link.client.strong_count() {
-                0 => ORPHANED_CONNECTION_IDLE_MAX,
-                _ => POOLED_CONNECTION_IDLE_TIMEOUT,
+                0 => ORPHAN_IDLE_TIMEOUT,
+                _ => POOL_IDLE_TIMEOUT,
             };
             link.is_open() && (is_used || waited <= idle_max)
         });

@@ -52,10 +52,10 @@ pub(super) struct Upstream {
     /// [`routes::LoadBalancingSettings`].
     instance_token: AtomicU64,
     /// Key of the signal that closes the connections to this endpoint when its instance fails or
-    /// its data moves; 0 if there is none. See [`Self::connection_close_signal_key`].
+    /// its data moves; 0 if there is none. See [`Self::close_key`].
     close_key: AtomicU64,
     /// Fires when the endpoint first gets a signal for force-closing its connections: see
-    /// [`Self::connection_close_signal_key`].
+    /// [`Self::close_key`].
     pub(super) got_close_key: CancelFlag,
     created: Instant,
     /// Time of the last sign of life, in milliseconds after `created`.
@@ -105,20 +105,20 @@ impl Upstream {
     }
 
     /// Closes idle connections that have expired or that the endpoint has closed.
-    pub(super) fn close_expired_connections(&self, now: Instant) {
+    pub(super) fn close_expired(&self, now: Instant) {
         self.h1_pool.close_expired_connections(now);
         self.h2_pool.close_expired_connections(now);
     }
 
     /// Attributes future calls to this endpoint to the instance `name`.
-    pub(super) fn attribute_calls_to_instance(&self, name: InstanceIdentifier) {
+    pub(super) fn attribute_calls_to(&self, name: InstanceIdentifier) {
         let mut holder = lock(&self.instance);
         if holder.as_ref().is_none_or(|holder| holder.name != name) {
             *holder = Some(InstanceWithCallMeter { name, meter: None });
         }
     }
 
-    pub(super) fn set_instance_hash_and_signal_key(&self, token: u64, close_key: Option<u64>) {
+    pub(super) fn set_instance_keys(&self, token: u64, close_key: Option<u64>) {
         self.instance_token.store(token, Relaxed);
         self.close_key.store(close_key.unwrap_or(0), Relaxed);
         if close_key.is_some() {
@@ -133,7 +133,7 @@ impl Upstream {
     /// Returns the key of the signal that force-closes this endpoint's connections when its
     /// instance fails or its data moves; `None` if it has no such signal. See
     /// [`super::close_on_failure`].
-    pub(super) fn connection_close_signal_key(&self) -> Option<u64> {
+    pub(super) fn close_key(&self) -> Option<u64> {
         Some(self.close_key.load(Relaxed)).filter(|token| *token != 0)
     }
 

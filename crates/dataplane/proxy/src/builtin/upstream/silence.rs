@@ -3,7 +3,7 @@
 //!
 //! If a service has a backup instance or `OnUnhealthy=close`, its primary and standby may have
 //! swapped roles during the outage. Its endpoints therefore get no connection for
-//! [`CONNECT_DELAY_AFTER_HOST_RETURNS`] after their host returns. Otherwise all waiting clients
+//! [`RETURNED_HOST_DELAY`] after their host returns. Otherwise all waiting clients
 //! could write to the former primary.
 
 use std::{
@@ -27,7 +27,7 @@ pub(in crate::builtin) const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_m
 /// to services with a primary and a standby. The host needs this time to sync its service records
 /// with its peers and to run a health check again. Until then, it may not know that its primary has
 /// become a standby.
-const CONNECT_DELAY_AFTER_HOST_RETURNS: Duration = Duration::from_secs(3);
+const RETURNED_HOST_DELAY: Duration = Duration::from_secs(3);
 
 /// Reachability of the host of one endpoint.
 #[derive(Debug, Default)]
@@ -87,7 +87,7 @@ impl EndpointHostReachability {
         *state = match *state {
             // Ignore results just after the host's return: an attempt that began during the outage
             // may time out only now.
-            HostResponsiveness::Returned(at) if now < at + CONNECT_DELAY_AFTER_HOST_RETURNS => {
+            HostResponsiveness::Returned(at) if now < at + RETURNED_HOST_DELAY => {
                 return;
             }
             HostResponsiveness::DeclaredUnresponsive => return,
@@ -109,7 +109,7 @@ impl EndpointHostReachability {
             | HostResponsiveness::Missed(_) => true,
             HostResponsiveness::DeclaredUnresponsive => false,
             HostResponsiveness::Returned(at) => {
-                now >= at + CONNECT_DELAY_AFTER_HOST_RETURNS || !self.has_roles.load(Relaxed)
+                now >= at + RETURNED_HOST_DELAY || !self.has_roles.load(Relaxed)
             }
         }
     }
@@ -145,7 +145,7 @@ mod tests {
             silence.set_host_silence_and_role_flags(false, has_roles, now);
             silence.record_connect_result(true, now);
             assert_eq!(silence.allows_new_connections(now), !has_roles);
-            assert!(silence.allows_new_connections(now + CONNECT_DELAY_AFTER_HOST_RETURNS));
+            assert!(silence.allows_new_connections(now + RETURNED_HOST_DELAY));
         }
     }
 }

@@ -32,7 +32,7 @@ const TIME_WAIT_PERIOD: Duration = Duration::from_secs(60);
 /// The share is small because the kernel's search for a free port gets slow once half of the range
 /// is used. Up to four such shares can be in TIME_WAIT at once: those of two periods, for both
 /// local clients and tunnels.
-const KERNEL_CHOSEN_PORT_SHARE_DIVISOR: usize = 8;
+const KERNEL_PORTS_DIVISOR: usize = 8;
 /// Number of source ports that a connection tries to bind before it lets the kernel pick one.
 const BIND_ATTEMPTS_MAX: usize = 8;
 
@@ -41,7 +41,7 @@ pub(in crate::builtin) struct SourcePortAllocator(Mutex<SourcePortState>);
 
 #[derive(Debug, Default)]
 struct SourcePortState {
-    period: Option<KernelAssignedSourcePortCount>,
+    window: Option<TimeWaitWindow>,
     /// Index in [`EphemeralPortRange::explicit_source_ports`] of the source port that was tried
     /// last.
     next: usize,
@@ -49,7 +49,7 @@ struct SourcePortState {
 
 /// Counts the connections in one period whose source port the kernel picked.
 #[derive(Debug)]
-struct KernelAssignedSourcePortCount {
+struct TimeWaitWindow {
     start: Instant,
     count: usize,
     /// Source address of the latest connection. Explicit source ports are bound on this IP, since
@@ -85,7 +85,7 @@ impl SourcePortAllocator {
         let (socket, destination) = create()?;
         let stream = socket.connect(destination).await?;
         let source = stream.local_addr()?;
-        lock(&self.0).count_kernel_assigned_source_port(source, Instant::now());
+        lock(&self.0).count_kernel_port(source, Instant::now());
         Ok(stream)
     }
 }
@@ -105,36 +105,33 @@ impl SourcePortState {
         range: &EphemeralPortRange,
         now: Instant,
     ) -> Option<SocketAddr> {
-        let period = self.port_count_in_current_time_wait(now)?;
-        if period.count < range.count / KERNEL_CHOSEN_PORT_SHARE_DIVISOR {
+        let window = self.current_window(now)?;
+        if window.count < range.count / KERNEL_PORTS_DIVISOR {
             return None;
         }
-        let mut source = period.source;
+        let mut source = window.source;
         self.next = (self.next + 1).checked_rem(range.explicit_source_ports.len())?;
         source.set_port(range.explicit_source_ports[self.next]);
         Some(source)
     }
 
     /// Counts a connection whose source port the kernel has chosen.
-    fn count_kernel_assigned_source_port(&mut self, source: SocketAddr, now: Instant) {
+    fn count_kernel_port(&mut self, source: SocketAddr, now: Instant) {
         let (start, count) = self
-            .port_count_in_current_time_wait(now)
-            .map_or((now, 0), |period| (period.start, period.count));
-        self.period = Some(KernelAssignedSourcePortCount {
+            .current_window(now)
+            .map_or((now, 0), |window| (window.start, window.count));
+        self.window = Some(TimeWaitWindow {
             start,
             count: count + 1,
             source,
         });
     }
 
-    fn port_count_in_current_time_wait(
-        &self,
-        now: Instant,
-    ) -> Option<&KernelAssignedSourcePortCount> {
-        let is_current = |period: &&KernelAssignedSourcePortCount| {
-            now.saturating_duration_since(period.start) < TIME_WAIT_PERIOD
+    fn current_window(&self, now: Instant) -> Option<&TimeWaitWindow> {
+        let is_current = |window: &&TimeWaitWindow| {
+            now.saturating_duration_since(window.start) < TIME_WAIT_PERIOD
         };
-        self.period.as_ref().filter(is_current)
+        self.window.as_ref().filter(is_current)
     }
 }
 
@@ -145,7 +142,7 @@ mod tests {
     #[test]
     fn system_chooses_a_share_of_the_range_in_each_period() {
         let range = EphemeralPortRange {
-            count: 2 * KERNEL_CHOSEN_PORT_SHARE_DIVISOR,
+            count: 2 * KERNEL_PORTS_DIVISOR,
             explicit_source_ports: vec![7, 5],
         };
         let (mut state, start) = (SourcePortState::default(), Instant::now());
@@ -153,7 +150,7 @@ mod tests {
         for now in [start, start + TIME_WAIT_PERIOD] {
             for port in [2, 4] {
                 assert_eq!(state.next_address_to_bind(&range, now), None);
-                state.count_kernel_assigned_source_port(at(port), now);
+                state.count_kernel_port(at(port), now);
             }
             let sources =
                 [(); 4].map(|()| state.next_address_to_bind(&range, now + TIME_WAIT_PERIOD / 2));

@@ -415,25 +415,25 @@ const PORT_IN_USE_REASON: &str = "another program listens there, or on this port
 // The next two strings are sent between proxies and agents of different versions, in place of enum
 // variants. Do not reword them.
 /// Reason given for a port that a container or process on this host needs.
-const PORT_PUBLISHED_BY_CONTAINER_REASON: &str =
+const PUBLISHED_PORT_REASON: &str =
     "a container of this host publishes this port, and answers there itself";
 /// Prefix of the reason given when a port's socket is open but its nftables redirect does not work.
-const NOT_REDIRECTED_REASON_PREFIX: &str = "packets are not redirected to the proxy";
+const NOT_REDIRECTED_PREFIX: &str = "packets are not redirected to the proxy";
 
 impl std::fmt::Display for ListenError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.to_problem_without_service_name().fmt(f)
+        self.to_unnamed_problem().fmt(f)
     }
 }
 
 impl ListenError {
     fn problem(&self, service: &str) -> Problem {
-        let mut problem = self.to_problem_without_service_name();
+        let mut problem = self.to_unnamed_problem();
         problem.what = format!("the proxy {} for {service}", problem.what);
         problem
     }
 
-    fn to_problem_without_service_name(&self) -> Problem {
+    fn to_unnamed_problem(&self) -> Problem {
         let (address, cause, remedy) = match self {
             Self::InUse { address } => (
                 address,
@@ -450,18 +450,16 @@ impl ListenError {
                 "no interface of this host has the address",
                 "add it again",
             ),
-            Self::Other { address, reason } if reason == PORT_PUBLISHED_BY_CONTAINER_REASON => (
+            Self::Other { address, reason } if reason == PUBLISHED_PORT_REASON => (
                 address,
-                PORT_PUBLISHED_BY_CONTAINER_REASON,
+                PUBLISHED_PORT_REASON,
                 "to balance its requests, give the agent the capability NET_ADMIN, or publish another port",
             ),
-            Self::Other { address, reason } if reason.starts_with(NOT_REDIRECTED_REASON_PREFIX) => {
-                (
-                    address,
-                    &**reason,
-                    "exempt the bind address from the firewall's NOTRACK rules, or give the service a ServicePort that no container publishes and no instance has as its real port",
-                )
-            }
+            Self::Other { address, reason } if reason.starts_with(NOT_REDIRECTED_PREFIX) => (
+                address,
+                &**reason,
+                "exempt the bind address from the firewall's NOTRACK rules, or give the service a ServicePort that no container publishes and no instance has as its real port",
+            ),
             Self::Other { address, reason } => (address, &**reason, ""),
         };
         Problem::failed("services", format!("cannot listen on {address}"))
@@ -470,12 +468,12 @@ impl ListenError {
     }
 
     pub(crate) fn port_published_by_container(address: SocketAddr) -> Self {
-        let reason = PORT_PUBLISHED_BY_CONTAINER_REASON.to_owned();
+        let reason = PUBLISHED_PORT_REASON.to_owned();
         Self::Other { address, reason }
     }
 
     pub(crate) fn not_redirected(address: SocketAddr, cause: &str) -> Self {
-        let reason = format!("{NOT_REDIRECTED_REASON_PREFIX}: {cause}");
+        let reason = format!("{NOT_REDIRECTED_PREFIX}: {cause}");
         Self::Other { address, reason }
     }
 

@@ -88,9 +88,7 @@ impl KernelStatus {
                     sum_ms: None,
                     avoided: false,
                 };
-                traffic
-                    .port_entry(*number)
-                    .add_endpoint_and_update_totals(endpoint, true);
+                traffic.port_entry(*number).add_endpoint(endpoint, true);
             }
         }
     }

@@ -16,38 +16,38 @@ use sys::text::format_list;
 
 use super::task::RolloutTask;
 use crate::{
-    deploy::effects::{AgentApi, ContainerEngine},
+    deploy::effects::{AgentApi, DaemonApi},
     project::LocalContainer,
 };
 
 /// Maximum number of placeholder containers, which occupy free IP addresses, in one deploy step.
 /// The number is limited because each one takes time to start.
-const PLACEHOLDER_CONTAINERS_MAX: usize = 32;
+const PLACEHOLDERS_MAX: usize = 32;
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     /// Runs `task`, which replaces the containers of `services`, in such a way that the new
     /// containers get the old IP addresses. Docker assigns the lowest free address, so placeholder
     /// containers occupy the lower free addresses while `task` runs.
-    pub(super) async fn with_container_ips_preserved(
+    pub(super) async fn with_ips_preserved(
         &self,
         services: &[&str],
         task: Pin<Box<dyn Future<Output = Result<(), Error>> + '_>>,
     ) -> Result<(), Error> {
         let mut placeholders = Vec::new();
-        for (network, known) in self.caller_cached_ips_by_network(services) {
+        for (network, known) in self.cached_ips_by_network(services) {
             self.begin_progress_action(
-                &self.release.progress_label(services),
+                &self.version.progress_label(services),
                 "reserve its IP address",
             );
             self.warn_if_failed(
-                self.occupy_free_addresses_below(&network, &known, &mut placeholders)
+                self.occupy_free_ips_below(&network, &known, &mut placeholders)
                     .await,
             );
         }
         let outcome = task.await;
         let ends = placeholders
             .into_iter()
-            .map(|one| self.engine.stop_ip_placeholder(one));
+            .map(|one| self.daemon.stop_ip_placeholder(one));
         join_all(ends).await;
         outcome
     }
@@ -57,13 +57,13 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) fn record_container_ips(&self, containers: &[LocalContainer]) {
         let mut present = BTreeMap::<_, Vec<IpAddr>>::new();
         for container in containers {
-            if container.is_up() && self.release.should_record_ip_addresses(&container.service) {
+            if container.is_up() && self.version.should_record_ips(&container.service) {
                 let addresses = present.entry(container.service.clone()).or_default();
                 addresses.extend(&container.addresses);
             }
         }
-        let recorded = &mut self.release_record_mut().addresses;
-        recorded.retain(|name, _| self.release.should_record_ip_addresses(name));
+        let recorded = &mut self.record_mut().addresses;
+        recorded.retain(|name, _| self.version.should_record_ips(name));
         recorded.extend(present);
     }
 
@@ -80,11 +80,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Returns how many new containers to start so that the service again has all the IP addresses
     /// that callers may have cached. The count is capped so that the service does not exceed its
     /// replica count.
-    pub(super) fn vacant_cached_address_count(
-        &self,
-        name: &str,
-        serving: &[LocalContainer],
-    ) -> usize {
+    pub(super) fn vacant_cached_ip_count(&self, name: &str, serving: &[LocalContainer]) -> usize {
         let changes = self.deploy_changes();
         let is_vacant =
             |address: &&IpAddr| !serving.iter().any(|one| one.addresses.contains(address));
@@ -98,20 +94,17 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         vacant
             .max()
             .unwrap_or(0)
-            .min(self.release.replica_count(name).saturating_sub(permanent))
+            .min(self.version.replica_count(name).saturating_sub(permanent))
     }
 
     /// Returns, by network, the services' IP addresses that may be cached by containers which call
     /// them without a stand-in. Static addresses are left out, because a new container gets those
     /// anyway.
-    fn caller_cached_ips_by_network(
-        &self,
-        services: &[&str],
-    ) -> BTreeMap<String, BTreeSet<IpAddr>> {
+    fn cached_ips_by_network(&self, services: &[&str]) -> BTreeMap<String, BTreeSet<IpAddr>> {
         let changes = self.deploy_changes();
         let mut known = BTreeMap::<_, BTreeSet<_>>::new();
         for name in services {
-            let containers = self.release.containers_before_deploy(name);
+            let containers = self.version.containers_before_deploy(name);
             let is_fixed = |address: &IpAddr| {
                 let mut fixed = containers.clone().flat_map(|old| &old.fixed_addresses);
                 fixed.any(|fixed| fixed == address)
@@ -130,7 +123,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         known
     }
 
-    async fn occupy_free_addresses_below(
+    async fn occupy_free_ips_below(
         &self,
         network: &str,
         known: &BTreeSet<IpAddr>,
@@ -140,12 +133,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             let mut above = known.range(address..);
             !known.contains(address) && above.any(|above| above.is_ipv4() == address.is_ipv4())
         };
-        while placeholders.len() < PLACEHOLDER_CONTAINERS_MAX {
-            let (placeholder, addresses) = self.engine.start_ip_placeholder(network).await?;
+        while placeholders.len() < PLACEHOLDERS_MAX {
+            let (placeholder, addresses) = self.daemon.start_ip_placeholder(network).await?;
             if !addresses.iter().any(is_below) {
                 // All lower addresses are taken now. Stop this last placeholder: if the old
                 // container is already gone, it may hold the very address that is wanted.
-                self.engine.stop_ip_placeholder(placeholder).await;
+                self.daemon.stop_ip_placeholder(placeholder).await;
                 break;
             }
             placeholders.push(placeholder);
@@ -156,10 +149,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Warns about containers that call a local service directly and may have cached an IP address
     /// that it no longer has.
     pub(super) async fn warn_of_lost_addresses(&self, name: &str) {
-        if !self.deploy_changes().has_address_caching_callers(name) {
+        if !self.deploy_changes().has_caching_callers(name) {
             return;
         }
-        let Ok(containers) = self.engine.containers(name).await else {
+        let Ok(containers) = self.daemon.containers(name).await else {
             return;
         };
         let changes = self.deploy_changes();
@@ -177,7 +170,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .any(|network| network.was_down)
         {
             "was down, and may have a new IP address"
-        } else if self.release.declares_or_listens_on_port(name, &changes) {
+        } else if self.version.has_any_port(name, &changes) {
             "has a new IP address"
         } else {
             return;

@@ -10,7 +10,7 @@ use catalog::Timestamp;
 
 use super::task::{BECOME_HEALTHY_TIMEOUT, RolloutTask};
 use crate::{
-    deploy::effects::{AgentApi, ContainerEngine},
+    deploy::effects::{AgentApi, DaemonApi},
     project::LocalContainer,
 };
 
@@ -24,7 +24,7 @@ pub(super) fn is_in_crash_loop(container: &LocalContainer) -> bool {
     container.restarts >= CRASH_LOOP_RESTARTS_MIN
 }
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     /// Whether a container that has just crashed should fail its move before the timeout.
     pub(super) async fn should_abandon_move(&self, container: &LocalContainer) -> bool {
         let name = &container.service;
@@ -38,10 +38,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             return false;
         }
         // A crash from before this stage may have been the fault of a callee that was not up yet.
-        let mut earlier = self.release.containers_before_deploy(name);
+        let mut earlier = self.version.containers_before_deploy(name);
         let has_crashed_again =
             earlier.all(|own| own.id != container.id || own.restarts < container.restarts);
-        let start_period = self.release.service(name).start_period();
+        let start_period = self.version.service(name).start_period();
         self.began.elapsed() >= MOVED_CRASH_LOOP_TIMEOUT.max(start_period)
             && is_in_crash_loop(container)
             && has_crashed_again
@@ -52,7 +52,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Whether each service that `name` depends on or refers to had a healthy instance when this
     /// stage began. A new one does not count: a database opens its port before it has recovered.
     fn are_callees_ready(&self, name: &str) -> bool {
-        let (plan, project) = (self.release.plan, self.release.plan.project);
+        let (plan, project) = (self.version.plan, self.version.plan.project);
         let is_callee = |other: &&String| {
             let is_used = project.services[name].depends_on.contains_key(*other)
                 || project.mentions_hostname_of(name, other);
@@ -69,13 +69,13 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         plan.service_names().filter(is_callee).all(|callee| {
             let mut instances = plan
                 .cluster
-                .instances_of(self.release.qualified_name(callee));
+                .instances_of(self.version.qualified_name(callee));
             instances.any(is_ready)
         })
     }
 
     async fn may_have_answered_calls(&self, container: &LocalContainer) -> bool {
-        let service = self.release.qualified_name(&container.service);
+        let service = self.version.qualified_name(&container.service);
         let Ok(stats) = self.agent.call_stats(&service).await else {
             return true;
         };

@@ -14,11 +14,11 @@ use sys::text::format_list;
 
 use super::task::RolloutTask;
 use crate::{
+    daemon::forwarder::ForwarderSpec,
     deploy::{
-        changes::NetworkSharedWithDirectCallers,
-        effects::{ActionOutcome, AgentApi, ContainerEngine},
+        changes::NeighbourNetwork,
+        effects::{ActionOutcome, AgentApi, DaemonApi},
     },
-    engine::forwarder::ForwarderSpec,
     project::LocalContainer,
 };
 
@@ -30,7 +30,7 @@ enum AddressForwardingOutcome {
     Lost,
 }
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     /// Runs `replacement`, which serves from temporary containers for a while. Then forwards the IP
     /// addresses of those containers to the service.
     ///
@@ -43,18 +43,18 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     ) -> Result<(), Error> {
         // Create the forwarder image up front: that takes seconds the first time, and no address
         // should be unreachable for that long.
-        self.warn_if_failed(self.engine.ensure_forwarder_image().await);
-        for network in self.networks_shared_with_callers(name) {
+        self.warn_if_failed(self.daemon.ensure_forwarder_image().await);
+        for network in self.neighbour_networks(name) {
             for id in &network.forwarders {
-                self.warn_if_failed(self.engine.remove(id).await);
+                self.warn_if_failed(self.daemon.remove(id).await);
             }
         }
         let outcome = replacement.await;
         self.end_action(ActionOutcome::from_result(&outcome));
-        let mut serving = self.engine.containers(name).await.unwrap_or_default();
+        let mut serving = self.daemon.containers(name).await.unwrap_or_default();
         serving.retain(LocalContainer::is_up);
         let mut misled = BTreeSet::new();
-        for network in self.networks_shared_with_callers(name) {
+        for network in self.neighbour_networks(name) {
             let forwarded = self.start_forwarders(&network, &serving).await;
             if forwarded != Ok(AddressForwardingOutcome::Kept) {
                 misled.extend(network.neighbours);
@@ -74,7 +74,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Records the IP addresses of these temporary containers, so that they can be forwarded to the
     /// service once the containers are removed. An address that the service already had before the
     /// deploy is not recorded.
-    pub(super) fn record_temporary_addresses(&self, containers: &[LocalContainer]) {
+    pub(super) fn record_temporary_ips(&self, containers: &[LocalContainer]) {
         for network in &mut self.deploy_changes_mut().shared_networks {
             let own = containers
                 .iter()
@@ -87,7 +87,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         }
     }
 
-    fn networks_shared_with_callers(&self, name: &str) -> Vec<NetworkSharedWithDirectCallers> {
+    fn neighbour_networks(&self, name: &str) -> Vec<NeighbourNetwork> {
         self.deploy_changes()
             .neighbour_networks_of(name)
             .cloned()
@@ -96,7 +96,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     async fn start_forwarders(
         &self,
-        network: &NetworkSharedWithDirectCallers,
+        network: &NeighbourNetwork,
         serving: &[LocalContainer],
     ) -> Result<AddressForwardingOutcome, Error> {
         let mut targets = Vec::from_iter(serving.iter().flat_map(|one| one.addresses.clone()));
@@ -130,13 +130,13 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                 targets: &targets,
                 ports: &ports,
             };
-            let started = self.engine.start_forwarder(&forwarder).await?;
+            let started = self.daemon.start_forwarder(&forwarder).await?;
             if !started.addresses.contains(&address) {
                 // The forwarder did not get the wanted address, because another container has taken
                 // or freed an address meanwhile.
                 self.end_action(ActionOutcome::Failed);
                 return self
-                    .engine
+                    .daemon
                     .remove(&started.id)
                     .await
                     .map(|()| AddressForwardingOutcome::Lost);
@@ -145,7 +145,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         }
         self.end_action(ActionOutcome::Done);
         let mut declared = self
-            .release
+            .version
             .plan
             .project
             .declared_and_implied_ports(service)
@@ -163,8 +163,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     fn forwarded_ports(&self, containers: &[LocalContainer]) -> BTreeSet<u16> {
         let (mut open, mut exposed) = (Vec::new(), Vec::new());
         for container in containers {
-            let listeners = self.engine.listening_sockets(container);
-            open.extend(self.release.open_ports(container, listeners.as_ref()));
+            let listeners = self.daemon.listening_sockets(container);
+            open.extend(self.version.open_ports(container, listeners.as_ref()));
             exposed.extend(&container.exposed);
         }
         let mut ports = BTreeSet::new();

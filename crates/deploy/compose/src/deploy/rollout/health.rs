@@ -15,22 +15,22 @@ use super::{
 };
 use crate::{
     deploy::{
-        effects::{ActionOutcome, AgentApi, ContainerEngine, HealthCheckResult},
+        effects::{ActionOutcome, AgentApi, DaemonApi, HealthCheckResult},
         logs, ports,
-        release::progress_label_for_containers,
+        version::containers_label,
     },
     project::LocalContainer,
 };
 
 /// How long to wait for a dependency on another host to become healthy. That host may still be
 /// pulling its images.
-const DEPENDENCY_HEALTHY_TIMEOUT: Duration = Duration::from_secs(600);
+const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A `healthcheck` interval of at least this length triggers a note about the slow first check.
-const SLOW_HEALTHCHECK_INTERVAL: Duration = Duration::from_secs(10);
+const SLOW_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The longest time that Docker takes to run the first check of a `healthcheck` with a
 /// `start_period`. It follows from Docker's default `start_interval` of 5 s.
-const FIRST_HEALTHCHECK_DELAY_MAX: Duration = Duration::from_secs(6);
+const FIRST_CHECK_DELAY_MAX: Duration = Duration::from_secs(6);
 
 /// Which failures are tolerated while waiting for a container to become healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +52,7 @@ enum HealthIssue {
     Final(String),
 }
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     /// Waits until containers are healthy, and then watches for a while that they stay healthy.
     /// Crashes are detected by comparing with the restart counts in `containers`.
     pub(super) async fn wait_until_stable(
@@ -60,7 +60,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         containers: &[LocalContainer],
         tolerance: RestartTolerance,
     ) -> Result<(), Error> {
-        let subject = progress_label_for_containers(containers);
+        let subject = containers_label(containers);
         self.begin_progress_action(&subject, "wait until healthy");
         let deadline = self.health_deadline();
         loop {
@@ -72,10 +72,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                     &format!("watch for {}", format_duration(watch)),
                 );
             }
-            match self
-                .watch_for_unhealthy_container(&healthy, tolerance, watch)
-                .await?
-            {
+            match self.watch_for_unhealthy(&healthy, tolerance, watch).await? {
                 None => return Ok(()),
                 Some((container, HealthIssue::Pending(reason) | HealthIssue::Port(reason)))
                     if Instant::now() < deadline =>
@@ -105,11 +102,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .iter()
             .filter(|container| container.is_up() && !container.is_stand_in);
         let times = running.map(|container| {
-            self.deploy_changes().options.watch.unwrap_or_else(|| {
-                self.release
-                    .service(&container.service)
-                    .configured_monitor_period()
-            })
+            self.deploy_changes()
+                .options
+                .watch
+                .unwrap_or_else(|| self.version.service(&container.service).monitor_period())
         });
         times.max().unwrap_or_default()
     }
@@ -126,7 +122,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             let present = self.reinspect_containers(&known).await?;
             present
                 .iter()
-                .for_each(|container| self.report_long_healthcheck_interval(container, began));
+                .for_each(|container| self.report_slow_healthcheck(container, began));
             let Some((container, issue)) =
                 self.worst_health_issue(&known, &present, tolerance).await
             else {
@@ -155,12 +151,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     /// Explains, once per service, that the deploy is waiting for a long `healthcheck` interval.
-    fn report_long_healthcheck_interval(&self, container: &LocalContainer, began: Instant) {
+    fn report_slow_healthcheck(&self, container: &LocalContainer, began: Instant) {
         let name = &container.service;
         if let Some(interval) = container
             .first_check_after
-            .filter(|interval| *interval >= SLOW_HEALTHCHECK_INTERVAL)
-            && began.elapsed() >= FIRST_HEALTHCHECK_DELAY_MAX
+            .filter(|interval| *interval >= SLOW_CHECK_INTERVAL)
+            && began.elapsed() >= FIRST_CHECK_DELAY_MAX
             && self.deploy_changes_mut().slow_checks.insert(name.clone())
         {
             self.info(&format!("the deploy waits for the first health check of {name}, which Docker runs after the `interval` of {}; \
@@ -169,7 +165,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     }
 
     /// Polls healthy containers for `time`, and returns the first one that becomes unhealthy.
-    async fn watch_for_unhealthy_container(
+    async fn watch_for_unhealthy(
         &self,
         containers: &[LocalContainer],
         tolerance: RestartTolerance,
@@ -202,10 +198,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     ) -> Option<(LocalContainer, HealthIssue)> {
         let mut pending = None;
         for (earlier, container) in earlier.iter().zip(present) {
-            match self
-                .diagnose_container_health(earlier, container, tolerance)
-                .await
-            {
+            match self.diagnose_health(earlier, container, tolerance).await {
                 None => {}
                 Some(issue @ (HealthIssue::CrashLoop(_) | HealthIssue::Final(_))) => {
                     return Some((container.clone(), issue));
@@ -219,7 +212,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         pending
     }
 
-    async fn diagnose_container_health(
+    async fn diagnose_health(
         &self,
         earlier: &LocalContainer,
         container: &LocalContainer,
@@ -230,7 +223,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             // A renamed service is not allowed to crash and restart, because the working container
             // that it replaces is down in the meantime.
             let is_successor = !self.is_marked_for_replacement(container)
-                && self.release.orphan_containers().any(|orphan| {
+                && self.version.orphan_containers().any(|orphan| {
                     orphan.is_up() && orphan.shares_name_port_or_static_ip(container)
                 });
             return match tolerance {
@@ -245,7 +238,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 RestartTolerance::Restarts
                     if container.has_succeeded()
                         && self
-                            .release
+                            .version
                             .plan
                             .project
                             .may_run_to_completion(&container.service) =>
@@ -270,9 +263,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 // If the container passed an earlier deploy, a failed check may only mean that it
                 // is busy, so keep waiting.
                 let has_passed = !self.is_marked_for_replacement(container)
-                    && !self.release.is_created_by_this_run(container)
+                    && !self.version.is_created_by_this_run(container)
                     && !self
-                        .release_record_mut()
+                        .record_mut()
                         .unfinished
                         .contains_key(&container.service);
                 return Some(if has_passed {
@@ -288,18 +281,18 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             }
             _ => {}
         }
-        if !self.release.has_user_health_check(container)
-            && let Some(listeners) = self.engine.listening_sockets(container)
+        if !self.version.has_user_health_check(container)
+            && let Some(listeners) = self.daemon.listening_sockets(container)
             && let Some(reason) = self.required_ports(container).describe_mismatch(&listeners)
         {
             return Some(HealthIssue::Port(reason));
         }
-        self.agent_health_check_failure(container)
+        self.agent_check_failure(container)
             .await
             .map(HealthIssue::Pending)
     }
 
-    async fn agent_health_check_failure(&self, container: &LocalContainer) -> Option<String> {
+    async fn agent_check_failure(&self, container: &LocalContainer) -> Option<String> {
         if !self.is_announced_instance(container) {
             return None;
         }
@@ -310,7 +303,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             }
             Ok(HealthCheckResult::Fails(_))
                 if !self.must_pass_agent_check(container)
-                    || self.is_standby_of_remote_primary(container).await =>
+                    || self.is_standby_of_remote(container).await =>
             {
                 None
             }
@@ -330,18 +323,18 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     /// are exempt, because the agent's default check probes the exposed ports, which a worker may
     /// merely have inherited from its image.
     pub(super) fn must_pass_agent_check(&self, container: &LocalContainer) -> bool {
-        self.release.has_user_health_check(container) || !self.required_ports(container).is_empty()
+        self.version.has_user_health_check(container) || !self.required_ports(container).is_empty()
     }
 
     pub(super) fn listens_on_no_port(&self, container: &LocalContainer) -> bool {
-        match self.engine.listening_sockets(container) {
+        match self.daemon.listening_sockets(container) {
             Some(listeners) => ports::reachable_ports(&listeners).is_empty(),
             None => self.required_ports(container).is_empty(),
         }
     }
 
     /// Runs `task`, and fails as soon as one of these containers exits.
-    pub(super) async fn run_failing_if_container_exits<T>(
+    pub(super) async fn run_unless_exited<T>(
         &self,
         containers: &[LocalContainer],
         task: impl Future<Output = Result<T, Error>>,
@@ -372,22 +365,22 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     pub(super) async fn await_dependencies(&self, services: &[&str]) -> Result<(), Error> {
         let of_all = services
             .iter()
-            .flat_map(|name| self.release.service(name).dependencies_required_healthy());
+            .flat_map(|name| self.version.service(name).healthy_prerequisites());
         let dependencies: Vec<_> = of_all.filter(|name| !services.contains(name)).collect();
         let mut containers = self.list_service_containers(&dependencies).await?;
         containers.retain(|container| !container.health.is_passing());
-        let subject = self.release.progress_label(services);
+        let subject = self.version.progress_label(services);
         let (began, timeout) = (Instant::now(), self.deploy_changes().options.timeout);
         for container in containers {
             let is_failing = container.health == HealthState::Unhealthy && !container.is_stand_in;
             let limit = timeout.unwrap_or(if is_failing {
                 BECOME_HEALTHY_TIMEOUT
             } else {
-                DEPENDENCY_HEALTHY_TIMEOUT
+                DEPENDENCY_TIMEOUT
             });
             self.begin_progress_action(&subject, &format!("wait for {}", container.service));
             if self
-                .wait_for_healthy_dependency(&container.id, began + limit)
+                .wait_for_dependency(&container.id, began + limit)
                 .await?
             {
                 continue;
@@ -401,7 +394,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                     )
                     .await);
             }
-            let service = self.release.qualified_name(&container.service);
+            let service = self.version.qualified_name(&container.service);
             let problem = Problem::failed(
                 "deploy",
                 format!("{subject} timed out after {limit} waiting for a dependency"),
@@ -409,7 +402,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             .with_cause(no_healthy_instance_message(&service))
             .with_remedy(format!(
                 "deploy {service} first; if it is already deployed, run this on {}",
-                self.release.plan.cluster.hostname
+                self.version.plan.cluster.hostname
             ))
             .with_command(format!("sidecar explain {service}"));
             return Err(Error::new(CommandExitCode::Unhealthy, problem));
@@ -418,24 +411,20 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     }
 
     /// Waits for a dependency's container, and returns whether it became healthy before `deadline`.
-    async fn wait_for_healthy_dependency(
-        &self,
-        id: &str,
-        deadline: Instant,
-    ) -> Result<bool, Error> {
+    async fn wait_for_dependency(&self, id: &str, deadline: Instant) -> Result<bool, Error> {
         let began = Instant::now();
         let verdict = async || {
-            let container = self.engine.inspect(id).await?;
-            self.report_long_healthcheck_interval(&container, began);
+            let container = self.daemon.inspect(id).await?;
+            self.report_slow_healthcheck(&container, began);
             if container.health.is_passing() {
                 return Ok(Some(true));
             }
             if container.is_stand_in {
                 self.show_progress_detail(&no_healthy_instance_message(
-                    &self.release.qualified_name(&container.service),
+                    &self.version.qualified_name(&container.service),
                 ));
             } else if let Some(issue @ (HealthIssue::CrashLoop(_) | HealthIssue::Final(_))) = self
-                .diagnose_container_health(&container, &container, RestartTolerance::Restarts)
+                .diagnose_health(&container, &container, RestartTolerance::Restarts)
                 .await
             {
                 return Err(self.health_error(&container, issue).await);
@@ -496,8 +485,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
 
     pub(super) async fn show_log(&self, id: &str, name: &str) {
         let lines = logs::redact_secrets(
-            self.engine.last_log_lines(id).await,
-            &logs::collect_secrets(self.release.plan.project),
+            self.daemon.last_log_lines(id).await,
+            &logs::collect_secrets(self.version.plan.project),
         );
         self.rollout.progress.show_log(name, &lines);
     }
@@ -520,9 +509,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         if self.is_restart_tolerated(container) {
             return None;
         }
-        let last_run = self.engine.container_last_run(&container.id).await;
+        let last_run = self.daemon.container_last_run(&container.id).await;
         let has_port = !self.required_ports(container).is_empty();
-        let baseline = self.fetch_pre_deploy_baseline(&container.service).await;
+        let baseline = self.fetch_baseline(&container.service).await;
         if baseline.classify_exit(&last_run, has_port) != ContainerExitVerdict::Crash {
             let restart = (container.id.clone(), container.restarts);
             self.deploy_changes_mut().tolerated_restarts.insert(restart);
@@ -539,9 +528,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     }
 
     async fn describe_instant_exit(&self, container: &LocalContainer) -> Option<String> {
-        let last_run = self.engine.container_last_run(&container.id).await;
+        let last_run = self.daemon.container_last_run(&container.id).await;
         let has_port = !self.required_ports(container).is_empty();
-        let baseline = self.fetch_pre_deploy_baseline(&container.service).await;
+        let baseline = self.fetch_baseline(&container.service).await;
         let exit = baseline.explain_instant_exit(&last_run, has_port)?;
         Some(format!("the container {exit}"))
     }

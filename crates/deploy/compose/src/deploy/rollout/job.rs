@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::task::{CONTAINER_POLL_INTERVAL, RolloutTask};
 use crate::{
-    deploy::effects::{AgentApi, ContainerEngine, RecreatePolicy},
+    deploy::effects::{AgentApi, DaemonApi, RecreatePolicy},
     files::MountedFileUpdatePhase,
     project::LocalContainer,
 };
@@ -18,7 +18,7 @@ use crate::{
 /// Interval between polls of the lock container's log.
 const LOG_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) async fn run_job(&self, job: &str) -> Result<(), Error> {
         self.await_dependencies(&[job]).await?;
         let earlier = self.list_service_containers(&[job]).await?;
@@ -33,12 +33,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let ended = self.await_job_exit(job).await?;
         let Some(failed) = ended.iter().find(|container| !container.has_succeeded()) else {
             return self
-                .engine
+                .daemon
                 .update_mounted_files(&[job], MountedFileUpdatePhase::Success);
         };
         // Restore the previous bind-mounted files, which the old containers may mount too.
         self.warn_if_failed(
-            self.engine
+            self.daemon
                 .update_mounted_files(&[job], MountedFileUpdatePhase::Rollback),
         );
         let exit = describe_exit(failed.exit_code, failed.is_out_of_memory);
@@ -51,7 +51,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     async fn start_job(&self, job: &str) -> Result<(), Error> {
-        let Some(lock) = self.release.job_lock_helper_name(job) else {
+        let Some(lock) = self.version.job_lock_helper_name(job) else {
             self.begin_progress_action(job, "start");
             return self
                 .compose_up(&[job], RecreatePolicy::ReplaceOutdated)
@@ -66,12 +66,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let Err(error) = started else {
             return Ok(());
         };
-        for container in self.engine.containers(&lock).await? {
+        for container in self.daemon.containers(&lock).await? {
             // A lock container left running would keep requesting the lock, and then block the
             // other hosts.
-            self.engine.stop(&container, None).await?;
+            self.daemon.stop(&container, None).await?;
             if container.status == ContainerState::Exited && container.exit_code != 0 {
-                let reason = self.engine.last_log_lines(&container.id).await.pop();
+                let reason = self.daemon.last_log_lines(&container.id).await.pop();
                 let reason = reason.unwrap_or_else(|| error.to_string());
                 return Err(Error::msg(reason.trim_start_matches("sidecar: ")));
             }
@@ -83,10 +83,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     async fn follow_log(&self, service: &str) -> Result<(), Error> {
         let show = async || {
             // Ignore errors, since Compose may be replacing the container at this moment.
-            let containers = self.engine.containers(service).await.unwrap_or_default();
+            let containers = self.daemon.containers(service).await.unwrap_or_default();
             if let Some(container) = containers.iter().find(|container| container.is_up()) {
                 let line = self
-                    .engine
+                    .daemon
                     .last_log_lines(&container.id)
                     .await
                     .pop()
@@ -106,7 +106,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             container.is_up() || (container.is_running && Instant::now() < deadline)
         };
         let ended = async || {
-            let containers = self.engine.containers(job).await?;
+            let containers = self.daemon.containers(job).await?;
             Ok((!containers.iter().any(is_unfinished)).then_some(containers))
         };
         self.poll_until_some(CONTAINER_POLL_INTERVAL, ended).await

@@ -37,8 +37,8 @@ use problem::{CommandExitCode, Error};
 use self::{health::RestartTolerance, task::RolloutTask};
 use super::{
     changes::DeployChanges,
-    effects::{ActionOutcome, AgentApi, ContainerEngine, ProgressReporter, RecreatePolicy},
-    release::{DeployStep, ProjectReleaseOnHost, ServiceReplacement},
+    effects::{ActionOutcome, AgentApi, DaemonApi, ProgressReporter, RecreatePolicy},
+    version::{DeployStep, ProjectVersion, ServiceReplacement},
 };
 use crate::{
     files::MountedFileUpdatePhase, project::LocalContainer, rules::verification::VerificationScope,
@@ -46,8 +46,8 @@ use crate::{
 
 /// The state of one deploy on this host, from its first change onwards.
 pub struct Rollout<'a, E, A> {
-    pub release: ProjectReleaseOnHost<'a>,
-    pub engine: &'a E,
+    pub version: ProjectVersion<'a>,
+    pub daemon: &'a E,
     pub agent: &'a A,
     pub progress: &'a dyn ProgressReporter,
     /// The outdated containers, the state to store for the next deploy, and the snapshots of old
@@ -67,23 +67,23 @@ impl<E, A> fmt::Debug for Rollout<'_, E, A> {
     }
 }
 
-impl<E: ContainerEngine, A: AgentApi> Rollout<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> Rollout<'_, E, A> {
     pub async fn run(&self, steps: &[DeployStep<'_>]) -> Result<(), Error> {
         let task = RolloutTask::new(self, 0);
-        task.refresh_ports_of_up_to_date_containers();
-        task.record_container_ips(self.release.plan.containers);
+        task.refresh_recorded_ports();
+        task.record_container_ips(self.version.plan.containers);
         let outcome = match Box::pin(task.execute_steps(steps)).await {
             Ok(()) => {
-                task.clear_records_of_departed_services();
+                task.forget_departed_services();
                 Ok(())
             }
             Err(error) => {
-                let error = Box::pin(task.remove_failed_moved_in_services(error)).await;
-                task.record_new_portless_services().await;
+                let error = Box::pin(task.remove_failed_incoming(error)).await;
+                task.record_portless_services().await;
                 Err(Box::pin(task.restore_orphans(error)).await)
             }
         };
-        task.warn_if_failed(task.save_record_and_prune_snapshots().await);
+        task.warn_if_failed(task.save_record().await);
         let concluded = async {
             outcome?;
             task.finish_successful_run().await
@@ -114,19 +114,18 @@ impl<E: ContainerEngine, A: AgentApi> Rollout<'_, E, A> {
     }
 }
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     async fn execute_steps(&self, steps: &[DeployStep<'_>]) -> Result<(), Error> {
         for (position, step) in steps.iter().enumerate() {
             self.check_interrupted()?;
             if position > 0 && matches!(step, DeployStep::Replace(_) | DeployStep::Remove { .. }) {
-                self.verify_services_stay_stable(VerificationScope::Crashes)
-                    .await?;
+                self.verify_stable(VerificationScope::Crashes).await?;
             }
             self.record_step_start(step).await?;
             match step {
                 DeployStep::Start(services) => {
                     self.run_and_keep_traffic_withheld(
-                        &self.services_moving_to_this_host(),
+                        &self.incoming_services(),
                         &[],
                         Box::pin(self.start_services(services)),
                     )
@@ -146,18 +145,16 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     async fn start_services(&self, services: &[&str]) -> Result<(), Error> {
         self.await_dependencies(services).await?;
         let start = async {
-            self.begin_progress_action(&self.release.progress_label(services), "start");
+            self.begin_progress_action(&self.version.progress_label(services), "start");
             self.compose_up(services, RecreatePolicy::ReplaceOutdated)
                 .await
         };
         // When a service moves between hosts, its container replaces its stand-in or the reverse,
         // and should get the same IP address.
-        let outcome = self
-            .with_container_ips_preserved(services, Box::pin(start))
-            .await;
+        let outcome = self.with_ips_preserved(services, Box::pin(start)).await;
         for name in services
             .iter()
-            .filter(|name| self.release.is_real_service_container(name))
+            .filter(|name| self.version.runs_real_service(name))
         {
             self.warn_of_lost_addresses(name).await;
         }
@@ -167,9 +164,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Runs `docker compose up`. A failed start gets the same exit code as a container that turns
     /// unhealthy.
     async fn compose_up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error> {
-        self.engine
+        self.daemon
             .update_mounted_files(services, MountedFileUpdatePhase::Start)?;
-        let started = self.engine.compose_up(services, existing).await;
+        let started = self.daemon.compose_up(services, existing).await;
         for name in services {
             self.warn_if_failed(self.restore_container_names(name).await);
         }
@@ -179,23 +176,23 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     async fn check_health(&self, services: &[&str]) -> Result<(), Error> {
         let containers = self.list_service_containers(services).await?;
         let stable = Box::pin(self.wait_until_stable(&containers, RestartTolerance::Restarts));
-        self.with_traffic_withheld(&self.services_moving_to_this_host(), &[], stable)
+        self.with_traffic_withheld(&self.incoming_services(), &[], stable)
             .await?;
         let mut running = self.reinspect_containers(&containers).await?;
         running.retain(LocalContainer::is_up);
         let routed = self
-            .run_failing_if_container_exits(&running, self.await_routes(&running))
+            .run_unless_exited(&running, self.await_routes(&running))
             .await;
-        self.downgrade_unrouted_error_to_warning(routed)?;
-        self.watch_incoming_error_rates(&running).await?;
-        self.record_services_passed_checks(services, &running).await;
+        self.warn_if_unconfirmed(routed)?;
+        self.watch_incoming_errors(&running).await?;
+        self.record_passed(services, &running).await;
         Ok(())
     }
 
     /// Scales a service down to `kept` containers. It prefers to keep containers that are running
     /// and up to date, and among those, the ones whose IP address a caller may have cached.
     async fn scale_down(&self, service: &str, kept: usize) -> Result<(), Error> {
-        let mut containers = self.engine.containers(service).await?;
+        let mut containers = self.daemon.containers(service).await?;
         containers.sort_by_key(|container| {
             let is_good = container.is_up() && !self.is_marked_for_replacement(container);
             (!is_good, !self.has_caller_cached_ip(container))

@@ -10,45 +10,45 @@ use problem::Error;
 use super::task::RolloutTask;
 use crate::{
     deploy::{
-        effects::{AgentApi, ContainerEngine},
-        release::format_service_names,
+        effects::{AgentApi, DaemonApi},
+        version::format_service_names,
     },
     options::DeployStageKind,
     project::LocalContainer,
 };
 
-impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
+impl<'a, E: DaemonApi, A: AgentApi> RolloutTask<'a, E, A> {
     /// Returns the services that the current part of the deploy starts on this host while another
     /// host serves them.
-    pub(super) fn services_moving_to_this_host(&self) -> Vec<&'a str> {
-        let (release, changes) = (self.release, self.deploy_changes());
+    pub(super) fn incoming_services(&self) -> Vec<&'a str> {
+        let (version, changes) = (self.version, self.deploy_changes());
         let Some(stage) = changes
             .stage
             .as_ref()
-            .filter(|stage| stage.kind == DeployStageKind::Release)
+            .filter(|stage| stage.kind == DeployStageKind::Rollout)
         else {
             return Vec::new();
         };
         let is_newcomer = |name: &&str| {
             stage.subjects.iter().any(|subject| subject == name)
-                && !release.is_job(name)
-                && release.can_roll_back(&[name])
-                && release
+                && !version.is_job(name)
+                && version.can_roll_back(&[name])
+                && version
                     .containers_before_deploy(name)
                     .all(|container| container.is_stand_in)
-                && release.plan.remote_instances(name).any(Instance::is_alive)
+                && version.plan.remote_instances(name).any(Instance::is_alive)
         };
-        release.services().filter(is_newcomer).collect()
+        version.services().filter(is_newcomer).collect()
     }
 
     /// Watches the error rate of services that start here while another host serves them, and of
     /// services that moved here with their data.
-    pub(super) async fn watch_incoming_error_rates(
+    pub(super) async fn watch_incoming_errors(
         &self,
         running: &[LocalContainer],
     ) -> Result<(), Error> {
         let (newcomers, moving) = (
-            self.services_moving_to_this_host(),
+            self.incoming_services(),
             self.deploy_changes()
                 .stage
                 .clone()
@@ -66,10 +66,10 @@ impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
 
     /// Removes the services that were moving to this host but did not pass their checks. Adds the
     /// outcome to `error`.
-    pub(super) async fn remove_failed_moved_in_services(&self, error: Error) -> Error {
+    pub(super) async fn remove_failed_incoming(&self, error: Error) -> Error {
         self.begin_rollback();
-        let mut failed = self.services_moving_to_this_host();
-        failed.retain(|name| self.release_record_mut().unfinished.contains_key(*name));
+        let mut failed = self.incoming_services();
+        failed.retain(|name| self.record_mut().unfinished.contains_key(*name));
         let mut containers = self
             .list_service_containers(&failed)
             .await

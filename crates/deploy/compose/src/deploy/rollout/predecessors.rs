@@ -8,30 +8,30 @@ use problem::Error;
 use super::task::RolloutTask;
 use crate::{
     deploy::{
-        effects::{ActionOutcome, AgentApi, ContainerEngine},
-        ports::{self, Ports, ReleasePortUsage, RequiredListeningPorts},
+        effects::{ActionOutcome, AgentApi, DaemonApi},
+        ports::{self, PortUsage, Ports, RequiredListeningPorts},
         record::StateForNextDeploy,
-        release::{DeployStep, ReplacementStrategy},
+        version::{DeployStep, ReplacementStrategy},
     },
     files::MountedFileUpdatePhase,
     options::DeployStageKind,
     project::LocalContainer,
 };
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
-    pub(super) fn release_record_mut(&self) -> RefMut<'_, StateForNextDeploy> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
+    pub(super) fn record_mut(&self) -> RefMut<'_, StateForNextDeploy> {
         RefMut::map(self.deploy_changes_mut(), |changes| &mut changes.record)
     }
 
     pub(super) fn is_kept_for_rollback(&self, container: &LocalContainer) -> bool {
-        self.release_record_mut()
+        self.record_mut()
             .rollback_container_ids(&container.service)
             .contains(&container.id)
     }
 
     pub(super) fn required_ports(&self, container: &LocalContainer) -> RequiredListeningPorts {
         let earlier = self
-            .release_record_mut()
+            .record_mut()
             .ports
             .get(&container.service)
             .cloned()
@@ -41,15 +41,15 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let declared = if self.is_marked_for_replacement(container) {
             earlier.declared.clone()
         } else {
-            self.release.declared_ports(&container.service)
+            self.version.declared_ports(&container.service)
         };
         earlier.required_ports(&declared, &container.exposed)
     }
 
     /// Refreshes the recorded ports of up-to-date containers. A process may have opened ports after
     /// its deploy, or `up` may have replaced the container.
-    pub(super) fn refresh_ports_of_up_to_date_containers(&self) {
-        for container in self.release.plan.containers {
+    pub(super) fn refresh_recorded_ports(&self) {
+        for container in self.version.plan.containers {
             let open = self
                 .deploy_changes()
                 .listeners
@@ -57,7 +57,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                 .map(|listeners| ports::reachable_ports(listeners));
             let is_settled = !self.is_marked_for_replacement(container)
                 && !self
-                    .release_record_mut()
+                    .record_mut()
                     .unfinished
                     .contains_key(&container.service);
             if let Some(open) = open.filter(|open| is_settled && !open.is_empty()) {
@@ -71,9 +71,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             DeployStep::Start(services) => {
                 for name in services
                     .iter()
-                    .filter(|name| self.release.is_real_service_container(name))
+                    .filter(|name| self.version.runs_real_service(name))
                 {
-                    self.release_record_mut()
+                    self.record_mut()
                         .unfinished
                         .entry((*name).to_owned())
                         .or_default();
@@ -81,8 +81,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                     // listens on no port. The deploy may fail on another host before this service
                     // is checked, and the record would then be missing. The agent corrects the
                     // record as soon as the container listens.
-                    if self.release.plan.project.may_be_background_worker(name) {
-                        self.release_record_mut()
+                    if self.version.plan.project.may_be_background_worker(name) {
+                        self.record_mut()
                             .ports
                             .entry((*name).to_owned())
                             .or_default();
@@ -92,43 +92,43 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             DeployStep::Replace(replacements) => {
                 for replacement in replacements {
                     for name in &replacement.services {
-                        self.record_containers_for_rollback(name).await?;
+                        self.record_predecessors(name).await?;
                         if replacement.strategy == ReplacementStrategy::ViaTemporary {
-                            self.record_ips_cached_by_callers(name);
+                            self.record_cached_ips(name);
                         }
                     }
                 }
             }
-            DeployStep::Retire(orphan) if self.release.can_roll_back(&[orphan]) => {
+            DeployStep::Retire(orphan) if self.version.can_roll_back(&[orphan]) => {
                 let ids = self
-                    .release
+                    .version
                     .containers_before_deploy(orphan)
                     .map(|container| container.id.clone());
                 self.deploy_changes_mut().outdated.extend(ids);
-                self.record_containers_for_rollback(orphan).await?;
+                self.record_predecessors(orphan).await?;
             }
             DeployStep::Retire(_)
             | DeployStep::Check(_)
             | DeployStep::Job(_)
             | DeployStep::Remove { .. } => {}
         }
-        self.save_record_and_prune_snapshots().await
+        self.save_record().await
     }
 
     /// After a failed run, records which of the services that it started for the first time listen
     /// on no port. The agent would otherwise probe such a worker at the ports that its image
     /// exposes, and report it as down.
-    pub(super) async fn record_new_portless_services(&self) {
-        let unfinished = Vec::from_iter(self.release_record_mut().unfinished.keys().cloned());
+    pub(super) async fn record_portless_services(&self) {
+        let unfinished = Vec::from_iter(self.record_mut().unfinished.keys().cloned());
         for name in unfinished {
-            if self.release_record_mut().ports.contains_key(&name)
-                || !self.release.declared_ports(&name).is_empty()
+            if self.record_mut().ports.contains_key(&name)
+                || !self.version.declared_ports(&name).is_empty()
             {
                 continue;
             }
-            let containers = self.engine.containers(&name).await.unwrap_or_default();
+            let containers = self.daemon.containers(&name).await.unwrap_or_default();
             let is_idle = |container: &&LocalContainer| {
-                self.engine
+                self.daemon
                     .listening_sockets(container)
                     .is_some_and(|listeners| {
                         ports::reachable_ports(&listeners).is_empty()
@@ -141,15 +141,15 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         }
     }
 
-    fn record_ips_cached_by_callers(&self, service: &str) {
+    fn record_cached_ips(&self, service: &str) {
         let cached = self.deploy_changes().ips_cached_by_callers(service);
-        let mut record = self.release_record_mut();
+        let mut record = self.record_mut();
         let earlier = record.pending_addresses.insert(service.to_owned(), cached);
         let names = record.pending_names.entry(service.to_owned()).or_default();
         // Keep the names that an unfinished run recorded, because the current containers may be
         // temporary ones with other names.
         if earlier.is_none() || names.is_empty() {
-            let old = self.release.containers_before_deploy(service);
+            let old = self.version.containers_before_deploy(service);
             *names = old.map(|old| old.name.clone()).collect();
         }
     }
@@ -159,10 +159,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     ///
     /// An unfinished deploy may already have recorded predecessors. That record is overwritten only
     /// if other healthy containers have replaced them since.
-    async fn record_containers_for_rollback(&self, name: &str) -> Result<(), Error> {
-        let mut old = self.engine.containers(name).await?;
+    async fn record_predecessors(&self, name: &str) -> Result<(), Error> {
+        let mut old = self.daemon.containers(name).await?;
         old.retain(|container| container.is_up() && self.is_marked_for_replacement(container));
-        let is_unfinished = self.release_record_mut().unfinished.contains_key(name);
+        let is_unfinished = self.record_mut().unfinished.contains_key(name);
         if is_unfinished {
             self.deploy_changes_mut().resumed.insert(name.to_owned());
             let has_others = !old.is_empty()
@@ -174,34 +174,26 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             }
         }
         let ids = old.iter().map(|container| container.id.clone()).collect();
-        self.release_record_mut()
-            .unfinished
-            .insert(name.to_owned(), ids);
+        self.record_mut().unfinished.insert(name.to_owned(), ids);
         let ports = self.ports_of_old_containers(name, &old).await;
         // Keep the recorded ports if the old container is hung and listens on none.
         if !ports.open.is_empty() {
-            self.release_record_mut()
-                .ports
-                .insert(name.to_owned(), ports);
+            self.record_mut().ports.insert(name.to_owned(), ports);
         }
         Ok(())
     }
 
-    async fn ports_of_old_containers(
-        &self,
-        name: &str,
-        old: &[LocalContainer],
-    ) -> ReleasePortUsage {
-        let recorded = self.release_record_mut().ports.get(name).cloned();
+    async fn ports_of_old_containers(&self, name: &str, old: &[LocalContainer]) -> PortUsage {
+        let recorded = self.record_mut().ports.get(name).cloned();
         // Prefer the recorded list of declared ports. Inspecting a container cannot tell the
         // Compose file's ports from the image's.
         let (declared, called) = match recorded {
             Some(ports) => (ports.declared, ports.called),
-            None => (self.release.declared_ports(name), Ports::new()),
+            None => (self.version.declared_ports(name), Ports::new()),
         };
-        let mut ports = ReleasePortUsage {
+        let mut ports = PortUsage {
             called,
-            ..ReleasePortUsage::default()
+            ..PortUsage::default()
         };
         for container in old {
             ports
@@ -209,10 +201,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                 .extend(&(&declared & &container.exposed) | &container.published);
             ports.exposed.extend(&container.exposed);
             ports.open.extend(
-                self.release
-                    .open_ports(container, self.engine.listening_sockets(container).as_ref()),
+                self.version
+                    .open_ports(container, self.daemon.listening_sockets(container).as_ref()),
             );
-            let called = self.agent.ports_that_received_calls(&container.id).await;
+            let called = self.agent.ports_with_calls(&container.id).await;
             ports.called.extend(called.unwrap_or_default());
         }
         ports
@@ -220,27 +212,23 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     /// Records that these services passed their checks with these containers, and warns about
     /// suspicious ports.
-    pub(super) async fn record_services_passed_checks(
-        &self,
-        services: &[&str],
-        containers: &[LocalContainer],
-    ) {
+    pub(super) async fn record_passed(&self, services: &[&str], containers: &[LocalContainer]) {
         self.end_action(ActionOutcome::Done);
-        self.report_services_passed_checks(services).await;
+        self.report_passed(services).await;
         self.warn_if_failed(
-            self.engine
+            self.daemon
                 .update_mounted_files(services, MountedFileUpdatePhase::Success),
         );
         self.record_container_ips(containers);
         for name in services {
-            self.release_record_mut().unfinished.remove(*name);
+            self.record_mut().unfinished.remove(*name);
             let Some(container) = containers
                 .iter()
                 .find(|container| container.service == *name)
             else {
                 continue;
             };
-            let Some(listeners) = self.engine.listening_sockets(container) else {
+            let Some(listeners) = self.daemon.listening_sockets(container) else {
                 continue;
             };
             let open = ports::reachable_ports(&listeners);
@@ -262,7 +250,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     fn warn_of_closed_ports(&self, container: &LocalContainer, open: &Ports) {
         let name = &container.service;
         let earlier = self
-            .release_record_mut()
+            .record_mut()
             .ports
             .get(name)
             .cloned()
@@ -274,7 +262,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                 ports::format_ports(&lost)
             ));
         }
-        let declared = self.release.declared_ports(name);
+        let declared = self.version.declared_ports(name);
         // Decide on which ports the container is meant to listen. Exposed ports count only if none
         // are declared and the container listens on some port, because a worker often inherits
         // `EXPOSE` from an image that it shares with a server.
@@ -287,7 +275,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         if ports_changed
             && !meant.is_empty()
             && meant.is_disjoint(open)
-            && !self.release.has_user_health_check(container)
+            && !self.version.has_user_health_check(container)
         {
             self.warn(&format!(
                 "{name} exposes {}, but so far {}",
@@ -298,9 +286,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     fn record_ports(&self, container: &LocalContainer, open: Ports) {
-        let mut record = self.release_record_mut();
+        let mut record = self.record_mut();
         let ports = record.ports.entry(container.service.clone()).or_default();
-        ports.declared = self.release.declared_ports(&container.service);
+        ports.declared = self.version.declared_ports(&container.service);
         ports.exposed.clone_from(&container.exposed);
         ports.called.retain(|port| open.contains(port));
         ports.open = open;
@@ -309,7 +297,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Removes the services that have left this host from the state that is stored for the next
     /// deploy. This happens only after the last step, when any entry that is still pending must
     /// belong to such a service.
-    pub(super) fn clear_records_of_departed_services(&self) {
+    pub(super) fn forget_departed_services(&self) {
         if self
             .deploy_changes()
             .stage
@@ -318,26 +306,26 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         {
             return;
         }
-        let mut record = self.release_record_mut();
+        let mut record = self.record_mut();
         record.unfinished.clear();
         record.pending_addresses.clear();
         record.pending_names.clear();
         record
             .ports
-            .retain(|name, _| self.release.plan.runs_here(name));
+            .retain(|name, _| self.version.plan.runs_here(name));
     }
 
     /// Stores the state for the next deploy, and then deletes the snapshots of containers that a
     /// rollback no longer needs.
-    pub(super) async fn save_record_and_prune_snapshots(&self) -> Result<(), Error> {
-        let record = self.release_record_mut().clone();
-        self.engine.store_release_record(&record).await?;
+    pub(super) async fn save_record(&self) -> Result<(), Error> {
+        let record = self.record_mut().clone();
+        self.daemon.store_record(&record).await?;
         let snapshots = std::mem::take(&mut self.deploy_changes_mut().snapshots);
         for snapshot in snapshots {
             if self.is_kept_for_rollback(&snapshot.container) {
                 self.deploy_changes_mut().snapshots.push(snapshot);
             } else {
-                self.warn_if_failed(self.engine.delete_snapshot(&snapshot).await);
+                self.warn_if_failed(self.daemon.delete_snapshot(&snapshot).await);
             }
         }
         Ok(())

@@ -3,18 +3,18 @@
 use docker::ContainerState;
 use problem::Error;
 
-use super::{health::RestartTolerance, rollback::OldContainerSnapshotPolicy, task::RolloutTask};
+use super::{health::RestartTolerance, rollback::SnapshotPolicy, task::RolloutTask};
 use crate::{
     deploy::{
-        effects::{ActionOutcome, AgentApi, ContainerEngine, RecreatePolicy},
-        release::{ReplacementStrategy, ServiceReplacement},
+        effects::{ActionOutcome, AgentApi, DaemonApi, RecreatePolicy},
+        version::{ReplacementStrategy, ServiceReplacement},
     },
     output::StopFirstNotice,
     project::LocalContainer,
     rules::verification::VerificationScope,
 };
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) async fn replace(&self, replacement: &ServiceReplacement<'_>) -> Result<(), Error> {
         let name = replacement.services[0];
         self.await_dependencies(&replacement.services).await?;
@@ -31,12 +31,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let outcome = if replacement.strategy == ReplacementStrategy::StartFirst {
             attempt.await
         } else {
-            let attempt =
-                Box::pin(self.with_container_ips_preserved(&replacement.services, attempt));
+            let attempt = Box::pin(self.with_ips_preserved(&replacement.services, attempt));
             self.with_deploy_lock(name, attempt).await
         };
         if outcome.is_ok() {
-            self.release_record_mut().pending_addresses.remove(name);
+            self.record_mut().pending_addresses.remove(name);
         }
         self.warn_of_lost_addresses(name).await;
         outcome
@@ -55,11 +54,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         };
         match outcome {
             Ok(new) => {
-                self.record_services_passed_checks(services, &new).await;
+                self.record_passed(services, &new).await;
                 if replacement.strategy == ReplacementStrategy::ViaTemporary {
                     Box::pin(self.replace_temporary_containers(name)).await?;
                 }
-                self.scale_down(name, self.release.replica_count(name))
+                self.scale_down(name, self.version.replica_count(name))
                     .await
             }
             Err(error) => Err(self.roll_back(replacement, error).await),
@@ -69,14 +68,14 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Starts new containers alongside the old ones, then retires the old ones in batches. Returns
     /// the new containers.
     async fn replace_start_first(&self, name: &str) -> Result<Vec<LocalContainer>, Error> {
-        let service = self.release.service(name);
+        let service = self.version.service(name);
         loop {
-            let containers = self.engine.containers(name).await?;
+            let containers = self.daemon.containers(name).await?;
             let (running, stopped): (Vec<_>, Vec<_>) =
                 containers.into_iter().partition(LocalContainer::is_up);
             // Remove stopped containers, including the previous batch, or Compose would start them
             // again.
-            self.drain_and_stop(&stopped, &[], OldContainerSnapshotPolicy::Yes)
+            self.drain_and_stop(&stopped, &[], SnapshotPolicy::Yes)
                 .await?;
             self.remove_containers(&stopped).await?;
 
@@ -91,16 +90,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             let new = self
                 .start_and_verify(&[name], RecreatePolicy::ScaleTo(scale), &running)
                 .await?;
-            self.run_failing_if_container_exits(&new, self.await_routes(&new))
+            self.run_unless_exited(&new, self.await_routes(&new))
                 .await?;
             self.watch_error_rate(&new).await?;
-            self.run_failing_if_container_exits(
-                &new,
-                self.verify_services_stay_stable(VerificationScope::Peers(&[name])),
-            )
-            .await?;
-            self.drain_and_stop(batch, &new, OldContainerSnapshotPolicy::No)
+            self.run_unless_exited(&new, self.verify_stable(VerificationScope::Peers(&[name])))
                 .await?;
+            self.drain_and_stop(batch, &new, SnapshotPolicy::No).await?;
             if later.is_empty() {
                 return Ok(new);
             }
@@ -109,7 +104,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     /// Stops the old containers, then starts and checks the new ones. Returns the new containers.
     async fn replace_stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
-        self.verify_services_stay_stable(VerificationScope::Peers(services))
+        self.verify_stable(VerificationScope::Peers(services))
             .await?;
         let before = self.list_service_containers(services).await?;
         self.check_interrupted()?;
@@ -126,16 +121,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         };
         self.check_interrupted()?;
         let new = self.start_and_verify(services, existing, &before).await?;
-        let routed = self
-            .run_failing_if_container_exits(&new, self.await_routes(&new))
-            .await;
-        self.downgrade_unrouted_error_to_warning(routed)?;
+        let routed = self.run_unless_exited(&new, self.await_routes(&new)).await;
+        self.warn_if_unconfirmed(routed)?;
         self.watch_error_rate(&new).await?;
-        self.run_failing_if_container_exits(
-            &new,
-            self.verify_services_stay_stable(VerificationScope::Peers(services)),
-        )
-        .await?;
+        self.run_unless_exited(&new, self.verify_stable(VerificationScope::Peers(services)))
+            .await?;
         self.require_running(&new).await?;
         Ok(new)
     }
@@ -149,13 +139,13 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         before: &[LocalContainer],
     ) -> Result<Vec<LocalContainer>, Error> {
         self.begin_progress_action(
-            &self.release.progress_label(services),
+            &self.version.progress_label(services),
             "start the new container",
         );
         let proof = async {
             let started = self.compose_up(services, existing).await;
             let mut new = self.list_service_containers(services).await?;
-            self.record_temporary_addresses(&new);
+            self.record_temporary_ips(&new);
             new.retain(|container| !self.is_marked_for_replacement(container));
             if let Err(error) = started {
                 // Prefer to report an exited container: its failure may be why another container
@@ -180,7 +170,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         // undrain those containers.
         for container in new
             .iter()
-            .filter(|container| self.release.catalog_instance(container).is_some())
+            .filter(|container| self.version.catalog_instance(container).is_some())
         {
             self.undrain(container).await?;
         }
@@ -191,12 +181,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// containers. If the permanent containers fail, the temporary ones keep serving.
     async fn replace_temporary_containers(&self, name: &str) -> Result<(), Error> {
         self.enter_irreversible_phase();
-        let containers = self.engine.containers(name).await?;
+        let containers = self.daemon.containers(name).await?;
         let (serving, stopped): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(LocalContainer::is_up);
         // Remove the stopped containers: Compose would start them, and their names are needed.
         self.remove_containers(&stopped).await?;
-        let missing = self.vacant_cached_address_count(name, &serving);
+        let missing = self.vacant_cached_ip_count(name, &serving);
         if missing == 0 {
             self.transfer_container_names(name, &[], &serving).await;
             return Ok(());
@@ -222,7 +212,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     ) -> Result<(), Error> {
         self.begin_progress_action(name, "start again at the old IP address");
         let start = async {
-            self.engine
+            self.daemon
                 .compose_up(&[name], RecreatePolicy::ScaleTo(serving.len() + count))
                 .await?;
             let added = self.added_containers(name, serving).await?;
@@ -233,8 +223,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .with_traffic_withheld(&[name], serving, Box::pin(start))
             .await?;
         self.transfer_container_names(name, &added, serving).await;
-        self.downgrade_unrouted_error_to_warning(
-            self.run_failing_if_container_exits(&added, self.await_routes(&added))
+        self.warn_if_unconfirmed(
+            self.run_unless_exited(&added, self.await_routes(&added))
                 .await,
         )
     }
@@ -248,11 +238,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         added: &[LocalContainer],
         serving: &[LocalContainer],
     ) {
-        let names = self
-            .release_record_mut()
-            .pending_names
-            .get(service)
-            .cloned();
+        let names = self.record_mut().pending_names.get(service).cloned();
         let names = names.unwrap_or_default();
         let is_vacant = |name: &&String| added.iter().chain(serving).all(|one| one.name != **name);
         // A temporary container that got one of the old IP addresses is kept, so it needs one of
@@ -262,7 +248,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .chain(added)
             .filter(|one| !names.contains(&one.name));
         for (container, name) in unnamed.zip(names.iter().filter(is_vacant)) {
-            self.warn_if_failed(self.engine.rename(&container.id, name).await);
+            self.warn_if_failed(self.daemon.rename(&container.id, name).await);
         }
     }
 
@@ -272,14 +258,14 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let stem = |name: &str| name.rsplit_once('-').map(|(stem, _)| stem.to_owned());
         let is_renamed = |old: &&LocalContainer| !old.name.ends_with(&format!("-{}", old.number));
         let renamed = Vec::from_iter(
-            self.release
+            self.version
                 .containers_before_deploy(service)
                 .filter(is_renamed),
         );
-        if renamed.is_empty() || self.release.service(service).container_name.is_some() {
+        if renamed.is_empty() || self.version.service(service).container_name.is_some() {
             return Ok(());
         }
-        let present = self.engine.containers(service).await?;
+        let present = self.daemon.containers(service).await?;
         for old in renamed {
             let is_successor = |new: &&LocalContainer| {
                 new.number == old.number && stem(&new.name) == stem(&old.name)
@@ -287,7 +273,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             if present.iter().all(|other| other.name != old.name)
                 && let Some(successor) = present.iter().find(is_successor)
             {
-                self.engine.rename(&successor.id, &old.name).await?;
+                self.daemon.rename(&successor.id, &old.name).await?;
             }
         }
         Ok(())
@@ -298,7 +284,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         name: &str,
         before: &[LocalContainer],
     ) -> Result<Vec<LocalContainer>, Error> {
-        let mut containers = self.engine.containers(name).await?;
+        let mut containers = self.daemon.containers(name).await?;
         containers.retain(|container| before.iter().all(|earlier| earlier.id != container.id));
         Ok(containers)
     }
@@ -307,10 +293,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// said so. The notice is only needed under `sidecar up`, where a host may discover such a
     /// service after the deploy has begun.
     fn print_stop_first_notice(&self, replacement: &ServiceReplacement<'_>) {
-        let Some(stage) = &self.release.plan.stage else {
+        let Some(stage) = &self.version.plan.stage else {
             return;
         };
-        let stop = self.release.stop_first_notice(replacement);
+        let stop = self.version.stop_first_notice(replacement);
         let unannounced = stop.filter(|stop| !stage.announced_stops.contains(&stop.service));
         for (_, text) in StopFirstNotice::summarize_by_reason(&unannounced) {
             self.info(&text);

@@ -12,12 +12,11 @@ use problem::{CommandExitCode, Error};
 use super::{health::RestartTolerance, task::RolloutTask};
 use crate::{
     deploy::{
-        effects::{ActionOutcome, AgentApi, ContainerEngine},
-        release::{
-            ReplacementStrategy, ServiceReplacement, format_container_names,
-            progress_label_for_containers,
-        },
+        effects::{ActionOutcome, AgentApi, DaemonApi},
         snapshots::ContainerSnapshot,
+        version::{
+            ReplacementStrategy, ServiceReplacement, containers_label, format_container_names,
+        },
     },
     files::MountedFileUpdatePhase,
     project::LocalContainer,
@@ -29,7 +28,7 @@ const PARALLEL_STOPS_MAX: usize = 50;
 
 /// Whether to snapshot an old container after stopping it, so that a rollback can recreate it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OldContainerSnapshotPolicy {
+pub(super) enum SnapshotPolicy {
     Yes,
     No,
 }
@@ -48,13 +47,13 @@ impl Predecessor {
     }
 }
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     /// Decides whether to snapshot the services' old containers before they are removed.
-    pub(super) fn snapshot_policy_for(&self, services: &[&str]) -> OldContainerSnapshotPolicy {
-        if self.release.can_roll_back(services) {
-            OldContainerSnapshotPolicy::Yes
+    pub(super) fn snapshot_policy_for(&self, services: &[&str]) -> SnapshotPolicy {
+        if self.version.can_roll_back(services) {
+            SnapshotPolicy::Yes
         } else {
-            OldContainerSnapshotPolicy::No
+            SnapshotPolicy::No
         }
     }
 
@@ -66,16 +65,16 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         &self,
         containers: &[LocalContainer],
         successors: &[LocalContainer],
-        save: OldContainerSnapshotPolicy,
+        snapshot_policy: SnapshotPolicy,
     ) -> Result<(), Error> {
         let mut saved = containers.to_vec();
         saved.retain(|container| {
-            save == OldContainerSnapshotPolicy::Yes && self.is_kept_for_rollback(container)
+            snapshot_policy == SnapshotPolicy::Yes && self.is_kept_for_rollback(container)
         });
         for container in &saved {
             // If the container's image is gone, the snapshot may fail. Try it now, while the
             // container is still serving and the deploy can stop without harm.
-            if !self.engine.is_container_image_present(container).await
+            if !self.daemon.has_image_of(container).await
                 && let Err(mut error) = self.save_snapshot(container).await
             {
                 error.problem.what += ", whose image was removed by a build or prune";
@@ -83,7 +82,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             }
         }
         let drained = self
-            .run_failing_if_container_exits(successors, self.drain(containers))
+            .run_unless_exited(successors, self.drain(containers))
             .await;
         if self.is_rolling_back() {
             self.warn_if_failed(drained);
@@ -108,14 +107,14 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         for batch in services.flat_map(|of_service| of_service.chunks(PARALLEL_STOPS_MAX)) {
             let name = &batch[0].service;
             self.begin_progress_action(
-                &progress_label_for_containers(batch),
+                &containers_label(batch),
                 &format!("stop {}", format_container_names(batch)),
             );
-            let service = self.release.project.services.get(name);
+            let service = self.version.project.services.get(name);
             for stopped in join_all(
                 batch
                     .iter()
-                    .map(|container| self.engine.stop(container, service)),
+                    .map(|container| self.daemon.stop(container, service)),
             )
             .await
             {
@@ -128,17 +127,17 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     async fn save_snapshot(&self, container: &LocalContainer) -> Result<ContainerSnapshot, Error> {
         let name = &container.name;
         self.begin_progress_action(
-            &progress_label_for_containers(slice::from_ref(container)),
+            &containers_label(slice::from_ref(container)),
             &format!("snapshot {name}"),
         );
         let snapshot = self
-            .engine
+            .daemon
             .take_snapshot(container)
             .await
             .map_err(|error| {
                 error.with_remedy(format!(
                 "to deploy without the option to roll back, first run `docker stop {name}` on {}",
-                self.release.plan.cluster.hostname
+                self.version.plan.cluster.hostname
             ))
             })?;
         let snapshots = &mut self.deploy_changes_mut().snapshots;
@@ -152,7 +151,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         containers: &[LocalContainer],
     ) -> Result<(), Error> {
         for container in containers {
-            self.engine.remove(&container.id).await?;
+            self.daemon.remove(&container.id).await?;
         }
         Ok(())
     }
@@ -162,20 +161,20 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         &self,
         containers: &[LocalContainer],
     ) -> Result<(), Error> {
-        Box::pin(self.drain_and_stop(containers, &[], OldContainerSnapshotPolicy::No)).await?;
+        Box::pin(self.drain_and_stop(containers, &[], SnapshotPolicy::No)).await?;
         self.remove_containers(containers).await
     }
 
     /// Stops an orphan (a service removed from the Compose file) to free its port, data or
     /// container name.
     pub(super) async fn stop_orphaned_service(&self, name: &str) -> Result<(), Error> {
-        let containers = self.engine.containers(name).await?;
+        let containers = self.daemon.containers(name).await?;
         if !containers
             .iter()
-            .any(|orphan| self.release.is_orphan_container_name_needed(orphan))
+            .any(|orphan| self.version.is_orphan_name_needed(orphan))
         {
             return self
-                .drain_and_stop(&containers, &[], OldContainerSnapshotPolicy::No)
+                .drain_and_stop(&containers, &[], SnapshotPolicy::No)
                 .await;
         }
         self.drain_and_stop(&containers, &[], self.snapshot_policy_for(&[name]))
@@ -200,15 +199,15 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         &self,
         ServiceReplacement { services, strategy }: &ServiceReplacement<'_>,
     ) -> Result<String, Error> {
-        let (name, label) = (services[0], self.release.progress_label(services));
+        let (name, label) = (services[0], self.version.progress_label(services));
         let mut others = self.list_service_containers(services).await?;
-        let old = self.restorable_old_containers(services, &others);
+        let old = self.restorable_containers(services, &others);
         others.retain(|container| !self.is_kept_for_rollback(container));
         let starts_first = !matches!(strategy, ReplacementStrategy::StopFirst(_));
         let has_run = others.iter().any(|container| {
             !self.is_marked_for_replacement(container) && container.last_run.is_some()
         });
-        if !starts_first && !self.release.can_roll_back(services) && (has_run || old.is_empty()) {
+        if !starts_first && !self.version.can_roll_back(services) && (has_run || old.is_empty()) {
             self.warn(&format!("keeping the new version of the stateful {label}"));
             return Ok(format!(
                 "{name} was not rolled back, because the new version may have changed its data; \
@@ -240,15 +239,15 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         });
         self.drain_and_remove(&conflicting).await?;
         self.warn_if_failed(
-            self.engine
+            self.daemon
                 .update_mounted_files(services, MountedFileUpdatePhase::Rollback),
         );
         self.restore_predecessors(&old).await?;
         self.drain_and_remove(&beside).await?;
-        self.release_record_mut()
+        self.record_mut()
             .unfinished
             .retain(|name, _| !services.contains(&name.as_str()));
-        self.release_record_mut().pending_addresses.remove(name);
+        self.record_mut().pending_addresses.remove(name);
         let was_away = !old.iter().any(Predecessor::is_running);
         Ok(format!(
             "rolled back: the old {name} is running{}",
@@ -260,15 +259,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// adds the outcome to `error`.
     pub(super) async fn restore_orphans(&self, mut error: Error) -> Error {
         self.begin_rollback();
-        let unfinished: Vec<_> = self
-            .release_record_mut()
-            .unfinished
-            .keys()
-            .cloned()
-            .collect();
+        let unfinished: Vec<_> = self.record_mut().unfinished.keys().cloned().collect();
         for orphan in unfinished
             .iter()
-            .filter(|name| !self.release.project.services.contains_key(*name))
+            .filter(|name| !self.version.project.services.contains_key(*name))
         {
             if let Some(undone) = self.restore_orphan(orphan).await.transpose() {
                 error = self.add_rollback_outcome(error, undone);
@@ -280,29 +274,25 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Restores a service that was removed from the Compose file. Returns `None` if its containers
     /// are gone, or if the service that replaces it has passed its checks.
     async fn restore_orphan(&self, name: &str) -> Result<Option<String>, Error> {
-        let old = self.restorable_old_containers(&[name], &self.engine.containers(name).await?);
-        let services: Vec<_> = self.release.services().collect();
+        let old = self.restorable_containers(&[name], &self.daemon.containers(name).await?);
+        let services: Vec<_> = self.version.services().collect();
         let mut successors = self.list_service_containers(&services).await?;
         successors.retain(|new| conflicts_with_predecessors(new, &old));
         let has_passed = |new: &LocalContainer| {
-            !new.is_stand_in
-                && !self
-                    .release_record_mut()
-                    .unfinished
-                    .contains_key(&new.service)
+            !new.is_stand_in && !self.record_mut().unfinished.contains_key(&new.service)
         };
         let returns = !old.is_empty() && !successors.iter().any(has_passed);
         if returns {
             self.drain_and_remove(&successors).await?;
             self.restore_predecessors(&old).await?;
         }
-        self.release_record_mut().unfinished.remove(name);
+        self.record_mut().unfinished.remove(name);
         Ok(returns.then(|| format!("rolled back: {name} is running again")))
     }
 
     /// Returns the old containers that a rollback can restore, because they still exist or have a
     /// snapshot. They are in the order of `services`, which is the reverse of the stop order.
-    fn restorable_old_containers(
+    fn restorable_containers(
         &self,
         services: &[&str],
         present: &[LocalContainer],
@@ -346,11 +336,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let mut started = self.restart_predecessors(&stopped).await?;
         // The service was already failing before the deploy, so waiting for it would only delay the
         // others.
-        if self
-            .fetch_pre_deploy_baseline(&started[0].service)
-            .await
-            .was_failing()
-        {
+        if self.fetch_baseline(&started[0].service).await.was_failing() {
             return self.resume_traffic(&started).await;
         }
         match self
@@ -360,14 +346,14 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             Ok(_) => {}
             Err(error) if error.exit == CommandExitCode::Unhealthy => {
                 self.warn(&format!("{error}; recreating the container from its image"));
-                started = self.recreate_from_original_image(stopped, &started).await?;
+                started = self.recreate_from_image(stopped, &started).await?;
                 self.await_health(&started, RestartTolerance::Restarts, self.health_deadline())
                     .await?;
             }
             Err(error) => return Err(error),
         }
         self.resume_traffic(&started).await?;
-        self.downgrade_unrouted_error_to_warning(self.await_routes(&started).await)
+        self.warn_if_unconfirmed(self.await_routes(&started).await)
     }
 
     async fn resume_traffic(&self, containers: &[LocalContainer]) -> Result<(), Error> {
@@ -390,32 +376,29 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         } in stopped
         {
             self.begin_progress_action(
-                &progress_label_for_containers(slice::from_ref(container)),
+                &containers_label(slice::from_ref(container)),
                 &format!("restore {}", container.name),
             );
             let id = match snapshot {
                 Some(snapshot) => {
-                    self.engine
+                    self.daemon
                         .restore_snapshot(snapshot, &mut returned)
                         .await?
                 }
                 None => container.id.clone(),
             };
             self.deploy_changes_mut().outdated.insert(id.clone());
-            self.engine.start(&id).await?;
-            started.push(self.engine.inspect(&id).await?);
+            self.daemon.start(&id).await?;
+            started.push(self.daemon.inspect(&id).await?);
         }
-        self.begin_progress_action(
-            &progress_label_for_containers(&started),
-            "wait until healthy",
-        );
+        self.begin_progress_action(&containers_label(&started), "wait until healthy");
         Ok(started)
     }
 
     /// Recreates the old containers from their original images. A process that was killed leaves
     /// its PID file behind, and may then only start in a fresh container. This is only a fallback,
     /// because the fresh container lacks the secrets that Compose copied into the old one.
-    async fn recreate_from_original_image(
+    async fn recreate_from_image(
         &self,
         mut stopped: Vec<Predecessor>,
         failed: &[LocalContainer],

@@ -15,28 +15,28 @@ use tokio::{
 use super::task::{CONTAINER_POLL_INTERVAL, RolloutTask};
 use crate::{
     deploy::{
-        effects::{AgentApi, ContainerEngine, is_agent_unavailable},
-        release::{format_container_names, progress_label_for_containers},
+        effects::{AgentApi, DaemonApi, is_agent_unavailable},
+        version::{containers_label, format_container_names},
     },
     project::LocalContainer,
 };
 
 /// How long to wait for all hosts to confirm that they have started or stopped routing to a
 /// container.
-const ROUTE_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
+const ROUTE_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to retry while the agent is unreachable, as during a restart.
 const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a drain waits for open connections to close if no other instance can take over the
 /// service. The time is short because the connections may be idle, and new connections have to wait
 /// meanwhile.
-const LAST_INSTANCE_CONNECTION_DRAIN_TIME: Duration = Duration::from_secs(1);
+const LAST_CONNECTION_DRAIN: Duration = Duration::from_secs(1);
 /// How long a drain waits for HTTP responses in progress if no other instance can take over the
 /// service. A limit is needed because event streams and WebSockets never finish.
-const LAST_INSTANCE_RESPONSE_DRAIN_TIME: Duration = Duration::from_secs(5);
+const LAST_RESPONSE_DRAIN: Duration = Duration::from_secs(5);
 /// The longest time that a drain waits for unanswered requests if no other instance can take over
 /// the service. New requests wait at most 30 s, which must cover both this drain and the start of
 /// the next container.
-const LAST_INSTANCE_REQUEST_DRAIN_MAX: Duration = Duration::from_secs(20);
+const LAST_REQUEST_DRAIN_MAX: Duration = Duration::from_secs(20);
 /// The longest time that a drain may wait for open calls. The agent accepts no higher value.
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Time added to the expected duration of a drain to get its expiry time. The agent ends a drain
@@ -46,16 +46,16 @@ const DRAIN_EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 /// instances. Both expire unless they are renewed.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     /// Takes containers out of the routes of all hosts, and lets their open calls end.
     pub(super) async fn drain(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut containers = containers.to_vec();
         containers.retain(|container| container.is_up() && container.has_labels);
-        if containers.is_empty() || self.release.plan.cluster.is_guest {
+        if containers.is_empty() || self.version.plan.cluster.is_guest {
             return Ok(());
         }
         self.begin_progress_action(
-            &progress_label_for_containers(&containers),
+            &containers_label(&containers),
             &format!("drain {}", format_container_names(&containers)),
         );
         let drains = containers
@@ -69,7 +69,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         container: &LocalContainer,
         all: &[LocalContainer],
     ) -> Result<(), Error> {
-        let grace_period = self.release.drain_grace_period(&container.service);
+        let grace_period = self.version.drain_grace_period(&container.service);
         let is_drained =
             |instance: &Instance| all.iter().any(|container| container.id == instance.id);
         let instances = self
@@ -82,14 +82,14 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let mut idle = grace_period.min(if has_substitute {
             DRAIN_TIMEOUT_MAX
         } else if container.is_http {
-            LAST_INSTANCE_RESPONSE_DRAIN_TIME
+            LAST_RESPONSE_DRAIN
         } else {
-            LAST_INSTANCE_CONNECTION_DRAIN_TIME
+            LAST_CONNECTION_DRAIN
         });
-        let timeout = ROUTE_CONFIRMATION_TIMEOUT + idle + grace_period + DRAIN_EXPIRY_MARGIN;
+        let timeout = ROUTE_ACK_TIMEOUT + idle + grace_period + DRAIN_EXPIRY_MARGIN;
         let drain = |idle| {
             self.agent
-                .drain(&container.id, timeout, ROUTE_CONFIRMATION_TIMEOUT, idle)
+                .drain(&container.id, timeout, ROUTE_ACK_TIMEOUT, idle)
         };
         let mut drain_result = match self.retry_agent_request(|| drain(idle)).await {
             // The agent does not know the container as a service instance, so no host routes to it
@@ -99,14 +99,14 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         };
         let unconfirmed = drain_result.applied.take().unwrap_or_default().unconfirmed;
         while unconfirmed.is_empty()
-            && idle < grace_period.min(LAST_INSTANCE_REQUEST_DRAIN_MAX)
+            && idle < grace_period.min(LAST_REQUEST_DRAIN_MAX)
             && drain_result.connections.is_some_and(|count| count > 0)
             && self.has_unanswered_requests(container).await
         {
             drain_result = self
-                .retry_agent_request(|| drain(LAST_INSTANCE_CONNECTION_DRAIN_TIME))
+                .retry_agent_request(|| drain(LAST_CONNECTION_DRAIN))
                 .await?;
-            idle += LAST_INSTANCE_CONNECTION_DRAIN_TIME;
+            idle += LAST_CONNECTION_DRAIN;
         }
         let name = &container.name;
 
@@ -136,7 +136,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     async fn has_unanswered_requests(&self, container: &LocalContainer) -> bool {
         let calls = self
             .agent
-            .call_stats(&self.release.qualified_name(&container.service))
+            .call_stats(&self.version.qualified_name(&container.service))
             .await
             .unwrap_or_default();
         calls
@@ -145,7 +145,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     pub(super) async fn undrain(&self, container: &LocalContainer) -> Result<(), Error> {
-        if !container.has_labels || self.release.plan.cluster.is_guest {
+        if !container.has_labels || self.version.plan.cluster.is_guest {
             return Ok(());
         }
         ignore_not_found(
@@ -160,7 +160,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         container: &LocalContainer,
     ) -> Result<(), Error> {
         let was_drained = self
-            .release
+            .version
             .catalog_instance(container)
             .is_some_and(Instance::is_draining);
         let was_retired = self.deploy_changes().resumed.contains(&container.service);
@@ -203,9 +203,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .collect();
         let hold = async || {
             for service in self.announced_cluster_names(services) {
-                self.agent
-                    .pause_routing_to_local_instances(&service, &earlier)
-                    .await?;
+                self.agent.pause_local_routing(&service, &earlier).await?;
             }
             Ok(())
         };
@@ -222,7 +220,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) async fn stop_withholding_traffic(&self, services: &[&str]) -> Result<(), Error> {
         for service in self.announced_cluster_names(services) {
             ignore_not_found(
-                self.retry_agent_request(|| self.agent.resume_routing_to_service(&service))
+                self.retry_agent_request(|| self.agent.resume_routing(&service))
                     .await,
             )?;
         }
@@ -233,16 +231,16 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     fn announced_cluster_names(&self, services: &[&str]) -> Vec<String> {
         let announced = services
             .iter()
-            .filter(|name| self.release.is_announced_to_cluster(name));
+            .filter(|name| self.version.is_announced_to_cluster(name));
         announced
-            .map(|name| self.release.qualified_name(name))
+            .map(|name| self.version.qualified_name(name))
             .collect()
     }
 
     /// Whether the agent announces the container to the cluster. A container that plain Compose
     /// started is not announced, even if the container that replaces it will be.
     pub(super) fn is_announced_instance(&self, container: &LocalContainer) -> bool {
-        container.has_labels && self.release.is_announced_to_cluster(&container.service)
+        container.has_labels && self.version.is_announced_to_cluster(&container.service)
     }
 
     /// Waits until all hosts route to these healthy containers.
@@ -254,7 +252,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         });
         if !containers.is_empty() {
             self.begin_progress_action(
-                &progress_label_for_containers(&containers),
+                &containers_label(&containers),
                 "wait until all hosts route to it",
             );
         }
@@ -279,7 +277,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         }
         let wait = || {
             self.agent
-                .wait_until_routed(&container.id, ROUTE_CONFIRMATION_TIMEOUT)
+                .wait_until_routed(&container.id, ROUTE_ACK_TIMEOUT)
         };
         let waited = self.retry_agent_request(wait).await?;
         if !waited.unconfirmed.is_empty() {
@@ -322,10 +320,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// If `routed` failed because some hosts did not confirm that they route to a new container,
     /// prints that as a warning and returns success. Use this only when no old container is still
     /// serving.
-    pub(super) fn downgrade_unrouted_error_to_warning(
-        &self,
-        routed: Result<(), Error>,
-    ) -> Result<(), Error> {
+    pub(super) fn warn_if_unconfirmed(&self, routed: Result<(), Error>) -> Result<(), Error> {
         match routed {
             Err(error) if error.exit == CommandExitCode::Unrouted => {
                 self.warn_if_failed(Err(error));
@@ -342,10 +337,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         service: &str,
         task: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Error> {
-        if self.release.plan.cluster.is_guest {
+        if self.version.plan.cluster.is_guest {
             return task.await;
         }
-        let name = self.release.qualified_name(service);
+        let name = self.version.qualified_name(service);
         self.begin_progress_action(service, "acquire the deploy lock");
         self.await_lock(&name).await?;
         let outcome = with_lease_renewal(
@@ -381,12 +376,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     /// Whether the container is a standby of a primary on another host. A standby belongs to a
     /// service whose health check passes only on its primary instance.
-    pub(super) async fn is_standby_of_remote_primary(&self, container: &LocalContainer) -> bool {
+    pub(super) async fn is_standby_of_remote(&self, container: &LocalContainer) -> bool {
         let instances = self
             .fetch_cluster_instances(&container.service)
             .await
             .unwrap_or_default();
-        let host = &self.release.plan.cluster.hostname;
+        let host = &self.version.plan.cluster.hostname;
         instances
             .iter()
             .any(|own| own.id == container.id && own.closes)
@@ -398,15 +393,14 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Whether `instance` can take over the traffic of an instance on this host. A stateful
     /// instance on another host cannot, because it has its own copy of the data.
     fn can_take_over_traffic(&self, instance: &Instance) -> bool {
-        let is_here = instance.hostname == self.release.plan.cluster.hostname;
+        let is_here = instance.hostname == self.version.plan.cluster.hostname;
         let is_stateful = instance.project.as_ref().is_some_and(|part| part.data);
-        instance.is_alive()
-            && (is_here || !(is_stateful || instance.has_untunnelled_private_port()))
+        instance.is_alive() && (is_here || !(is_stateful || instance.has_untunnelled_port()))
     }
 
     async fn fetch_cluster_instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
         self.agent
-            .instances(&self.release.qualified_name(service))
+            .instances(&self.version.qualified_name(service))
             .await
     }
 
@@ -473,7 +467,7 @@ fn unrouted_reason(own: &Instance, all: &[Instance]) -> Option<&'static str> {
         )
     } else if own.closes && !own.is_alive() {
         Some("gets no traffic: another instance is the primary")
-    } else if own.has_untunnelled_private_port() {
+    } else if own.has_untunnelled_port() {
         Some(
             "gets no traffic from other hosts: the agent on its host has no gossip key to encrypt \
              it",

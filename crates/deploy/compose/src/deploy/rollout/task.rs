@@ -12,8 +12,8 @@ use super::Rollout;
 use crate::{
     deploy::{
         changes::DeployChanges,
-        effects::{ActionOutcome, AgentApi, ContainerEngine},
-        release::ProjectReleaseOnHost,
+        effects::{ActionOutcome, AgentApi, DaemonApi},
+        version::ProjectVersion,
     },
     project::LocalContainer,
 };
@@ -26,8 +26,8 @@ pub(super) const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct RolloutTask<'a, E, A> {
     pub(super) rollout: &'a Rollout<'a, E, A>,
-    pub(super) release: ProjectReleaseOnHost<'a>,
-    pub(super) engine: &'a E,
+    pub(super) version: ProjectVersion<'a>,
+    pub(super) daemon: &'a E,
     pub(super) agent: &'a A,
     pub(super) began: Instant,
     number: usize,
@@ -43,12 +43,12 @@ enum RolloutTaskPhase {
     RollingBack,
 }
 
-impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
+impl<'a, E: DaemonApi, A: AgentApi> RolloutTask<'a, E, A> {
     pub(super) fn new(rollout: &'a Rollout<'a, E, A>, number: usize) -> Self {
         Self {
             rollout,
-            release: rollout.release,
-            engine: rollout.engine,
+            version: rollout.version,
+            daemon: rollout.daemon,
             agent: rollout.agent,
             began: Instant::now(),
             number,
@@ -139,7 +139,7 @@ impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
     ) -> Result<Vec<LocalContainer>, Error> {
         let mut containers = Vec::new();
         for service in services {
-            containers.extend(self.engine.containers(service).await?);
+            containers.extend(self.daemon.containers(service).await?);
         }
         Ok(containers)
     }
@@ -151,7 +151,7 @@ impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
     ) -> Result<Vec<LocalContainer>, Error> {
         let mut present = Vec::new();
         for container in containers {
-            present.push(self.engine.inspect(&container.id).await?);
+            present.push(self.daemon.inspect(&container.id).await?);
         }
         Ok(present)
     }

@@ -10,13 +10,13 @@ use tokio::time::Instant;
 use super::task::RolloutTask;
 use crate::{
     deploy::{
-        effects::{ActionOutcome, AgentApi, ContainerEngine, InstanceCallStats},
-        release::progress_label_for_containers,
+        effects::{ActionOutcome, AgentApi, DaemonApi, InstanceCallStats},
+        version::containers_label,
     },
     output::{NO_REQUESTS_REASON, WATCH_ERROR_RATE_ACTION},
     project::LocalContainer,
     rules::verification::{
-        ErrorRateVerdict, INCONCLUSIVE_ERROR_RATE_TIMEOUT, describe_failed_call_count, sum_calls,
+        ErrorRateVerdict, INCONCLUSIVE_TIMEOUT, describe_failed_calls, sum_calls,
     },
 };
 
@@ -34,7 +34,7 @@ struct ErrorRateWatchTally {
     inconclusive_reason: Option<String>,
 }
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     /// Watches the containers' error rate, for half as long as new containers must stay healthy.
     /// Containers that listen on no port are skipped. If some calls fail but there are too few to
     /// judge, the watch is extended to collect more.
@@ -48,28 +48,25 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         if time.is_zero() {
             return Ok(());
         }
-        self.begin_progress_action(
-            &progress_label_for_containers(&callable),
-            WATCH_ERROR_RATE_ACTION,
-        );
+        self.begin_progress_action(&containers_label(&callable), WATCH_ERROR_RATE_ACTION);
         let until = Instant::now() + time;
         let peers = self
             .agent
-            .compare_with_desired_state(&self.release.project.name, true)
+            .compare_with_desired_state(&self.version.project.name, true)
             .await
             .unwrap_or_default();
         let count = async || {
             let tally = self.check_error_rates(&callable, &peers).await?;
             self.show_progress_detail(tally.inconclusive_reason.as_deref().unwrap_or_default());
             let end = if tally.inconclusive_reason.is_some() {
-                until + INCONCLUSIVE_ERROR_RATE_TIMEOUT
+                until + INCONCLUSIVE_TIMEOUT
             } else {
                 until
             };
             Ok((Instant::now() >= end).then_some(tally))
         };
         let tally = self
-            .run_failing_if_container_exits(
+            .run_unless_exited(
                 containers,
                 self.poll_until_some(CALL_STATS_POLL_INTERVAL.min(time), count),
             )
@@ -107,7 +104,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             // Without call stats, only the health checks decide.
             let instances = self
                 .agent
-                .call_stats(&self.release.qualified_name(name))
+                .call_stats(&self.version.qualified_name(name))
                 .await
                 .unwrap_or_default();
             let is_watched = |id: &str| of_service.iter().any(|new| new.id == id);
@@ -138,12 +135,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                     match ErrorRateVerdict::from_calls(calls) {
                         ErrorRateVerdict::Failing => {
                             return Err(self
-                                .fail_with_logs(container, &describe_failed_call_count(calls))
+                                .fail_with_logs(container, &describe_failed_calls(calls))
                                 .await);
                         }
                         ErrorRateVerdict::Doubtful => {
                             tally.inconclusive_reason =
-                                Some(describe_failed_call_count(calls) + ", too few to decide");
+                                Some(describe_failed_calls(calls) + ", too few to decide");
                         }
                         ErrorRateVerdict::Acceptable => {}
                     }

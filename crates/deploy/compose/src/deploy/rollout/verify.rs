@@ -7,25 +7,23 @@ use tokio::time::Instant;
 
 use super::task::RolloutTask;
 use crate::{
-    deploy::effects::{ActionOutcome, AgentApi, ContainerEngine},
+    deploy::effects::{ActionOutcome, AgentApi, DaemonApi},
     options::DeployStageKind,
-    rules::verification::{
-        self, StabilityVerification, VerificationScope, add_other_failed_services_to_error,
-    },
+    rules::verification::{self, StabilityVerification, VerificationScope, add_other_failures},
 };
 
-impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     /// Sends a deploy event to the agent. Errors are ignored: a lost event only weakens later
     /// checks, and the command has already warned if the agent rejects all events.
     pub(super) async fn report_event(&self, event: DeployEvent) {
         if self.rollout.is_tracked {
             let _ = self
-                .retry_agent_request(|| self.agent.report_event(&self.release.project.name, &event))
+                .retry_agent_request(|| self.agent.report_event(&self.version.project.name, &event))
                 .await;
         }
     }
 
-    pub(super) async fn report_services_passed_checks(&self, services: &[&str]) {
+    pub(super) async fn report_passed(&self, services: &[&str]) {
         let limits = services
             .iter()
             .filter_map(|name| self.deploy_changes().error_limits.get(*name).copied());
@@ -40,12 +38,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     /// Returns how a service ran before this deploy. If the agent has no record of that, a service
     /// with an old container is assumed to have run steadily.
-    pub(super) async fn fetch_pre_deploy_baseline(&self, service: &str) -> PreDeployBaseline {
+    pub(super) async fn fetch_baseline(&self, service: &str) -> PreDeployBaseline {
         let mut statuses = Vec::new();
         if self.rollout.is_tracked {
             let compared = self
                 .agent
-                .compare_with_desired_state(&self.release.project.name, false)
+                .compare_with_desired_state(&self.version.project.name, false)
                 .await;
             statuses = compared.unwrap_or_default();
         }
@@ -54,11 +52,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             Some(baseline) if !matches!(baseline.behaviour, PreDeployBehaviour::Other(_)) => {
                 baseline
             }
-            _ if self
-                .release_record_mut()
-                .rollback_container_ids(service)
-                .is_empty() =>
-            {
+            _ if self.record_mut().rollback_container_ids(service).is_empty() => {
                 PreDeployBehaviour::Absent.into()
             }
             _ => PreDeployBaseline {
@@ -73,8 +67,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) async fn finish_successful_run(&self) -> Result<(), Error> {
         let Some(stage) = self.deploy_changes().stage.clone() else {
             self.report_event(DeployEvent::Finished).await;
-            self.verify_services_stay_stable(VerificationScope::All)
-                .await?;
+            self.verify_stable(VerificationScope::All).await?;
             self.report_event(DeployEvent::Succeeded {
                 covers_all_hosts: false,
             })
@@ -96,10 +89,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     /// Checks that the services in `scope` are still stable. Prints nothing if they are.
-    pub(super) async fn verify_services_stay_stable(
-        &self,
-        scope: VerificationScope<'_>,
-    ) -> Result<(), Error> {
+    pub(super) async fn verify_stable(&self, scope: VerificationScope<'_>) -> Result<(), Error> {
         let asks_peers = matches!(scope, VerificationScope::Peers(_));
         if !self.rollout.is_tracked || (asks_peers && self.deploy_changes().stage.is_none()) {
             return Ok(());
@@ -110,11 +100,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let verdict = async || {
             let compare = || {
                 self.agent
-                    .compare_with_desired_state(&self.release.project.name, asks_peers)
+                    .compare_with_desired_state(&self.version.project.name, asks_peers)
             };
             let mut statuses = self.retry_agent_request(compare).await?;
             statuses
-                .retain(|status| !asks_peers || status.host != self.release.plan.cluster.hostname);
+                .retain(|status| !asks_peers || status.host != self.version.plan.cluster.hostname);
             let Some(wait_reason) = verification.evaluate_statuses(&statuses, began.elapsed())?
             else {
                 return Ok(Some(statuses));
@@ -133,7 +123,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             Box::pin(self.poll_until_some(verification::STABILITY_POLL_INTERVAL, verdict)).await?;
         self.end_action(ActionOutcome::Done);
         if matches!(scope, VerificationScope::All) {
-            for (warning, container) in verification::clean_exit_restart_loop_warnings(&statuses) {
+            for (warning, container) in verification::restart_loop_warnings(&statuses) {
                 self.show_log(container.id, container.name).await;
                 self.warn(&warning.to_string());
             }
@@ -148,7 +138,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         if !self.rollout.is_tracked {
             return error;
         }
-        let project = &self.release.project.name;
+        let project = &self.version.project.name;
         // Report the failure. Without this event, the agent would not recognise a `docker compose
         // down` that follows a failed first deploy.
         let is_noted = self
@@ -162,7 +152,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                 .compare_with_desired_state(project, false)
                 .await
                 .unwrap_or_default();
-            for container in add_other_failed_services_to_error(&mut error, &statuses) {
+            for container in add_other_failures(&mut error, &statuses) {
                 self.show_log(container.id, container.name).await;
             }
         }

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use api_types::{Home, Homes};
 use catalog::{HomeReason, Timestamp};
-use discovery::docker::{inventory::HostProjectServicesAndVolumes, placement::StatefulService};
+use discovery::docker::{inventory::HostInventory, placement::StatefulService};
 
 use super::*;
 use crate::{
+    daemon::{store, volumes},
     data::{
         data_warnings::find_data_warnings,
-        homes::{record_forced_duplicate_services, services_gaining_home_here},
-        local::{current_mount_records, record_mounts_in_placement},
+        homes::{record_forced_copies, services_gaining_home},
+        local::{current_mount_records, record_mounts},
     },
-    engine::{store, volumes},
     options::DeployStage,
-    override_file::unmanaged::is_unplanned_stateful_container,
+    override_file::unmanaged::is_stateful_duplicate,
     plan,
     project::DataMountRecord,
     rules::{DataMoveMode, data::decide_data_placement},
@@ -104,7 +104,7 @@ impl View {
         );
         plan.stage = stage;
         let mut planned = self.containers.clone();
-        planned.retain(|container| !is_unplanned_stateful_container(&plan, container));
+        planned.retain(|container| !is_stateful_duplicate(&plan, container));
         (plan, planned)
     }
 }
@@ -220,9 +220,10 @@ impl ClusterModel {
             ..DeployStage::default()
         };
         let plans = Vec::from_iter(views.iter().map(|view| view.plan(Some(stage.clone()))));
-        let facts = Vec::from_iter(plans.iter().map(|(plan, containers)| {
-            preflight::local_data_placement_facts(plan, self.name, containers)
-        }));
+        let facts =
+            Vec::from_iter(plans.iter().map(|(plan, containers)| {
+                preflight::local_data_facts(plan, self.name, containers)
+            }));
         let copying = if flag == UpFlag::MoveData {
             DataMoveMode::Requested
         } else {
@@ -311,9 +312,9 @@ impl ClusterModel {
             return Err(check.id.code);
         }
         self.has_warned = names_database && !find_data_warnings(&plan).is_empty();
-        record_forced_duplicate_services(&mut plan);
-        record_mounts_in_placement(&mut plan);
-        for (_, reason) in services_gaining_home_here(&plan) {
+        record_forced_copies(&mut plan);
+        record_mounts(&mut plan);
+        for (_, reason) in services_gaining_home(&plan) {
             self.decide(host, reason);
             self.hosts[1 - host].plain_place = None;
         }
@@ -588,7 +589,7 @@ impl ClusterModel {
         cluster
     }
 
-    fn inventory(&self, host: &Host, name: &str) -> HostProjectServicesAndVolumes {
+    fn inventory(&self, host: &Host, name: &str) -> HostInventory {
         let service = |database: &Database| StatefulService {
             service: database.name.into(),
             is_running: database.is_running,
@@ -610,7 +611,7 @@ impl ClusterModel {
                 volumes.push(volume);
             }
         }
-        HostProjectServicesAndVolumes {
+        HostInventory {
             chosen: host
                 .placement
                 .iter()

@@ -23,15 +23,15 @@ use serde_json::json;
 use tokio::{sync::Notify, task::yield_now, time::Instant};
 
 use crate::{
+    daemon::forwarder::ForwarderSpec,
     deploy::{
         effects::{
-            ActionOutcome, AgentApi, ContainerEngine, HealthCheckResult, InstanceCallStats,
+            ActionOutcome, AgentApi, DaemonApi, HealthCheckResult, InstanceCallStats,
             ProgressReporter, RecreatePolicy,
         },
         record::StateForNextDeploy,
         snapshots::ContainerSnapshot,
     },
-    engine::forwarder::ForwarderSpec,
     files::MountedFileUpdatePhase,
     project::{ComposeService, LocalContainer, Project},
 };
@@ -300,7 +300,7 @@ impl<'a> Fake<'a> {
     }
 }
 
-impl ContainerEngine for Fake<'_> {
+impl DaemonApi for Fake<'_> {
     type IpPlaceholder = IpAddr;
 
     async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Error> {
@@ -400,12 +400,12 @@ impl ContainerEngine for Fake<'_> {
         Ok(())
     }
 
-    async fn is_container_image_present(&self, container: &LocalContainer) -> bool {
+    async fn has_image_of(&self, container: &LocalContainer) -> bool {
         container.image_id != "lost"
     }
 
     async fn take_snapshot(&self, container: &LocalContainer) -> Result<ContainerSnapshot, Error> {
-        if !self.is_container_image_present(container).await {
+        if !self.has_image_of(container).await {
             return Err(Error::msg("the image is lost"));
         }
         let mut world = self.call("save").await?;
@@ -488,7 +488,7 @@ impl ContainerEngine for Fake<'_> {
         Ok(())
     }
 
-    async fn store_release_record(&self, record: &StateForNextDeploy) -> Result<(), Error> {
+    async fn store_record(&self, record: &StateForNextDeploy) -> Result<(), Error> {
         self.call("store").await?.record = record.clone();
         Ok(())
     }
@@ -530,7 +530,7 @@ impl AgentApi for Fake<'_> {
             .collect())
     }
 
-    async fn ports_that_received_calls(&self, _: &str) -> Result<BTreeSet<u16>, Error> {
+    async fn ports_with_calls(&self, _: &str) -> Result<BTreeSet<u16>, Error> {
         self.call("called_ports").await.map(|_| BTreeSet::new())
     }
 
@@ -575,11 +575,7 @@ impl AgentApi for Fake<'_> {
         })
     }
 
-    async fn pause_routing_to_local_instances(
-        &self,
-        service: &str,
-        except: &[&str],
-    ) -> Result<(), Error> {
+    async fn pause_local_routing(&self, service: &str, except: &[&str]) -> Result<(), Error> {
         let exempt = except.iter().map(ToString::to_string).collect();
         self.call("hold")
             .await?
@@ -588,7 +584,7 @@ impl AgentApi for Fake<'_> {
         Ok(())
     }
 
-    async fn resume_routing_to_service(&self, service: &str) -> Result<(), Error> {
+    async fn resume_routing(&self, service: &str) -> Result<(), Error> {
         self.call("end_hold").await?.holds.remove(service);
         Ok(())
     }
@@ -656,7 +652,7 @@ impl ProgressReporter for Fake<'_> {
         self.warn(text);
     }
 
-    fn shows_waiting_reasons_live(&self) -> bool {
+    fn shows_waiting_live(&self) -> bool {
         false
     }
 

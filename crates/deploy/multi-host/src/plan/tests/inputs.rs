@@ -178,7 +178,7 @@ fn reader_of_moving_data_gets_no_copy_and_starts_after_the_move() {
         .push(("proxy".into(), ServiceDeployAction::Start));
     let plan = data_plan(&hosts, true);
     let steps = schedule::schedule_steps(&hosts, &plan.moves, &UpOptions::default());
-    let [RunStep::Release(preparation), RunStep::Move(_), ..] = &steps[..] else {
+    let [RunStep::Stages(preparation), RunStep::Move(_), ..] = &steps[..] else {
         panic!("{steps:?}");
     };
     assert_eq!(preparation[0].1.subjects, [""; 0]);

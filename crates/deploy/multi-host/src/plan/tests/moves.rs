@@ -190,7 +190,7 @@ fn titles(steps: &[RunStep]) -> String {
     let titles = steps.iter().map(|step| match step {
         RunStep::Copy(_) => "copy".to_owned(),
         RunStep::Move(planned) => format!("Move {}", planned.services.join(" ")),
-        RunStep::Release(stages) => {
+        RunStep::Stages(stages) => {
             let stage = &stages[0].1;
             match (stage.kind, &stage.subjects[..]) {
                 (DeployStageKind::Start, []) => format!("Prepare for {}", stage.arriving.join(" ")),
@@ -227,9 +227,8 @@ fn failure_rolls_back_only_the_unconfirmed_moves() {
             completed: &steps[..failed],
             failed: Some(&steps[failed]),
         };
-        let repairs = [0, 1].map(|host| {
-            run.stage_after_reverted_moves(&hosts, host, &run.moves_not_yet_healthy(&hosts))
-        });
+        let repairs = [0, 1]
+            .map(|host| run.stage_after_revert(&hosts, host, &run.moves_not_yet_healthy(&hosts)));
         repairs.map(|stage| {
             stage.map_or_else(|| "unchanged".to_owned(), |stage| stage.services.join(" "))
         })
@@ -299,7 +298,7 @@ fn lone_new_server_reports_that_it_has_no_data_to_move() {
     let severity = |hosts, moves_data, skipped: &[String]| {
         let options = with_move_data(moves_data);
         Some(
-            placement::check_stateful_services_have_data(
+            placement::check_stateful_data(
                 hosts,
                 &UpOptions {
                     skip: skipped.to_vec(),

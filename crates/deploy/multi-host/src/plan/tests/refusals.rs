@@ -157,7 +157,7 @@ fn members() -> String {
             host.description.name = "debian".into();
         }
     });
-    let mut problems = membership::duplicate_hostname_errors(&hosts);
+    let mut problems = membership::duplicate_name_errors(&hosts);
     membership::plan_cluster_joins(&hosts, &mut problems);
     section("Membership: same hostname, no key, two clusters", problems)
 }
@@ -178,11 +178,7 @@ fn placements() -> String {
     [
         section(
             "Placement: a clone with another name",
-            placement::check_not_running_under_other_name(
-                &hosts,
-                "shop2",
-                &settings("hosts: {a: [db]}"),
-            ),
+            placement::check_no_other_name(&hosts, "shop2", &settings("hosts: {a: [db]}")),
         ),
         section(
             "Placement: an unlisted service",
@@ -194,7 +190,7 @@ fn placements() -> String {
         ),
         section(
             "Placement: the old host is skipped",
-            placement::check_stateful_services_have_data(&hosts[1..], &options),
+            placement::check_stateful_data(&hosts[1..], &options),
         ),
         section(
             "Placement: after `docker compose down`",
@@ -202,7 +198,7 @@ fn placements() -> String {
         ),
         section(
             "Files: only one host has .env",
-            placement::check_hosts_have_same_files(&hosts),
+            placement::check_same_files(&hosts),
         ),
     ]
     .concat()
@@ -337,7 +333,7 @@ fn read_only_mounts() -> String {
             db(&mut hosts[1]).is_local = true;
         });
         let mut failed = Vec::new();
-        plan::inputs::plan_read_only_mount_copies(
+        plan::inputs::plan_read_only_copies(
             &hosts,
             &UpOptions::default(),
             &mut separate_disks(0),

@@ -131,7 +131,7 @@ impl FakeCluster {
     }
 
     fn answer(&mut self, index: usize, request: Request) -> Vec<Frame> {
-        if let Request::Join(_) | Request::Release(_) | Request::Stop(_) = request {
+        if let Request::Join(_) | Request::RunStage(_) | Request::Stop(_) = request {
             let mut sessions = self.hosts.iter().map(|host| &host.session);
             assert!(sessions.all(|session| session.is_locked && session.is_prepared));
         }
@@ -155,7 +155,7 @@ impl FakeCluster {
             }
             Request::Invite | Request::CreateProbe(_) => return vec![Frame::from_message(&"text")],
             Request::Join(_) => self.is_joined = true,
-            Request::Release(request) => self.run_stage(index, request.stage),
+            Request::RunStage(request) => self.run_stage(index, request.stage),
             Request::FindProbe(..) => return vec![Frame::from_message(&false)],
             Request::Measure(_) => {
                 let has_data = !host.volume.is_empty() && !host.is_unfinished_copy;
@@ -190,11 +190,11 @@ impl FakeCluster {
                 return vec![Frame::from_message(&[""; 0])];
             }
             Request::Begin { revision, .. } => {
-                let goal = DesiredDeployState {
+                let desired = DesiredDeployState {
                     revision: Some(revision),
-                    ..self.goal(index)
+                    ..self.desired_state(index)
                 };
-                self.hosts[index].note(DeployEvent::Began(goal));
+                self.hosts[index].note(DeployEvent::Began(desired));
             }
             Request::Finish(_) => host.note(DeployEvent::Finished),
             Request::Compare => {
@@ -320,7 +320,7 @@ impl FakeCluster {
         }
     }
 
-    fn goal(&self, index: usize) -> DesiredDeployState {
+    fn desired_state(&self, index: usize) -> DesiredDeployState {
         let (host, work) = (&self.hosts[index], self.work(index));
         let service = |name: &String| {
             let is_placed = host.session.checked.contains(name);
@@ -328,7 +328,7 @@ impl FakeCluster {
                 .running
                 .get(name)
                 .filter(|version| **version != self.version);
-            let goal = DesiredServiceState {
+            let desired = DesiredServiceState {
                 replicas: is_placed.into(),
                 has_work: !is_placed || work.actions.iter().any(|(other, _)| other == name),
                 outdated: old
@@ -337,7 +337,7 @@ impl FakeCluster {
                     .collect(),
                 ..DesiredServiceState::default()
             };
-            (name.clone(), goal)
+            (name.clone(), desired)
         };
         DesiredDeployState {
             services: host

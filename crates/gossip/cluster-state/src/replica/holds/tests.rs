@@ -10,17 +10,17 @@ use crate::{
 const WEB: &str = "shop/web";
 const DRAIN: DrainOperation = DrainOperation::Drain { timeout: None };
 
-fn web(host: &str, id: &str, status: Status) -> Service {
+fn web(host: &str, id: &str, status: Status) -> InstanceRecord {
     let mut record = service(host, id, 100, status);
     record.name = WEB.to_owned();
     record.ports = None;
-    record.tags.set_compose_service_names("web");
+    record.tags.set_compose_services("web");
     record
 }
 
 fn find(replica: &mut CatalogReplica, id: &str, status: Status) {
     let update = LocalInstanceUpdate::Present {
-        service: web("me", id, status),
+        record: web("me", id, status),
         checked: true,
         can_serve: status == Draining,
         container_names: Vec::new(),
@@ -35,7 +35,7 @@ fn take(
     second: u64,
 ) -> Result<(), TooManyTrafficHolds> {
     let except = vec!["old".to_owned()];
-    replica.apply_traffic_hold_command(service, TrafficHoldOperation::Take { except }, now(second))
+    replica.apply_traffic_hold(service, TrafficHoldOperation::Take { except }, now(second))
 }
 
 /// A replica with the healthy instances `old` and `new`, where `new` has started under a hold.
@@ -98,7 +98,7 @@ fn hold_and_drain_do_not_end_each_other() {
     assert_eq!(undrained.unwrap().status, Draining);
     replica.apply_drain_command("new", DRAIN, now(101));
     replica
-        .apply_traffic_hold_command(WEB, TrafficHoldOperation::End, now(101))
+        .apply_traffic_hold(WEB, TrafficHoldOperation::End, now(101))
         .unwrap();
     assert_eq!(status_at(&mut replica, 101), Draining);
     replica.apply_drain_command("new", DrainOperation::Undrain, now(102));
@@ -121,7 +121,7 @@ fn next_agent_without_stored_drains_restores_a_drain_but_no_hold() {
 #[test]
 fn full_table_refuses_only_further_services() {
     let mut replica = holding();
-    for number in 1..SERVICES_WITH_TRAFFIC_HOLD_MAX {
+    for number in 1..HELD_SERVICES_MAX {
         take(&mut replica, &number.to_string(), 100).unwrap();
     }
     assert_eq!(take(&mut replica, "further", 100), Err(TooManyTrafficHolds));
@@ -132,7 +132,7 @@ fn full_table_refuses_only_further_services() {
 fn new_instance_is_watched_until_the_deploy_has_ended() {
     let mut replica = holding();
     let end = TrafficHoldOperation::End;
-    (replica.apply_traffic_hold_command(WEB, end, now(103))).unwrap();
+    (replica.apply_traffic_hold(WEB, end, now(103))).unwrap();
     let mut watched_at = |second, deploying: &str| {
         replica.extend_watches(|project| project == deploying, now(second).monotonic);
         replica.tick(now(second));

@@ -51,14 +51,14 @@ impl NameConflictCluster {
 
     fn announce(&mut self, host: usize, id: &str) {
         let name = self.replicas[host].hostname();
-        let mut service = service(name, id, 0, Status::Alive);
+        let mut record = service(name, id, 0, Status::Alive);
         // The two hosts named `twin` run different containers, even with the same ID.
-        service.image = format!("of-{host}");
-        let effects = self.replicas[host].local(health_checked_update(service), now(self.at));
+        record.image = format!("of-{host}");
+        let effects = self.replicas[host].local(health_checked_update(record), now(self.at));
         self.deliver(host, effects);
     }
 
-    fn receive(&mut self, host: usize, records: Vec<Service>) {
+    fn receive(&mut self, host: usize, records: Vec<InstanceRecord>) {
         for record in records {
             let effects = self.replicas[host].remote(record, now(self.at));
             self.deliver(host, effects);
@@ -74,7 +74,7 @@ impl NameConflictCluster {
                 self.records_sent += 1;
                 assert!(self.records_sent < 10_000, "endless refutations");
                 for to in (0..3).filter(|to| *to != from) {
-                    let record = Service::clone(&record);
+                    let record = InstanceRecord::clone(&record);
                     let reply = self.replicas[to].remote(record, now(self.at));
                     in_transit.push((to, reply));
                 }
@@ -103,7 +103,7 @@ impl NameConflictCluster {
     /// Asserts that every host sees exactly these instances of the two hosts named `twin`.
     fn expect(&self, instances: &[&str]) {
         for (number, replica) in self.replicas.iter().enumerate() {
-            let services = replica.snapshot().services();
+            let services = replica.snapshot().instances();
             let alive = services.filter(|record| record.is_alive() && record.hostname == "twin");
             let alive: Vec<&str> = alive.map(|record| record.id.as_str()).collect();
             assert_eq!(alive, instances, "{number}");
@@ -119,9 +119,11 @@ fn started(name: &str, at: u64) -> TestReplica {
     replica
 }
 
-fn records_of(replica: &CatalogReplica) -> Vec<Service> {
-    let services = replica.snapshot().services();
-    services.map(|service| Service::clone(service)).collect()
+fn records_of(replica: &CatalogReplica) -> Vec<InstanceRecord> {
+    let services = replica.snapshot().instances();
+    services
+        .map(|record| InstanceRecord::clone(record))
+        .collect()
 }
 
 #[test]

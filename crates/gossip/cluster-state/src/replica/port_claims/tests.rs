@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use catalog::{ProxyMode, Service, Status, Timestamp};
+use catalog::{InstanceRecord, ProxyMode, Status, Timestamp};
 use discovery::SourceName;
 use health::LocalInstanceUpdate;
 use memberlist::Event;
@@ -23,7 +23,7 @@ const PORT: u16 = 5432;
 struct PortCluster {
     lab: TestCluster,
     /// Containers by ID, each with its host. The status is the result of the health check.
-    containers: BTreeMap<String, (usize, Service)>,
+    containers: BTreeMap<String, (usize, InstanceRecord)>,
     /// The service that no host may route the port to.
     forbidden: Option<&'static str>,
     /// Decides the order of messages.
@@ -59,7 +59,7 @@ impl PortCluster {
     }
 
     /// Returns a container whose service is the part of its ID before the hyphen.
-    fn container(&self, host: usize, id: &str, created: u64, status: Status) -> Service {
+    fn container(&self, host: usize, id: &str, created: u64, status: Status) -> InstanceRecord {
         let mut record = service(&self.lab.hosts[host].name, id, 0, status);
         record.name = id.split('-').next().unwrap().to_owned();
         record.created = Timestamp::EPOCH.plus(Duration::from_secs(created));
@@ -71,7 +71,7 @@ impl PortCluster {
         self.start_container(host, self.container(host, id, created, status));
     }
 
-    fn start_container(&mut self, host: usize, record: Service) {
+    fn start_container(&mut self, host: usize, record: InstanceRecord) {
         self.lab.apply_local_update(host, unchecked(&record));
         self.run_steps(2);
         self.lab
@@ -196,9 +196,9 @@ impl PortCluster {
     }
 }
 
-fn unchecked(record: &Service) -> LocalInstanceUpdate {
+fn unchecked(record: &InstanceRecord) -> LocalInstanceUpdate {
     LocalInstanceUpdate::Present {
-        service: Service {
+        record: InstanceRecord {
             status: Status::Unknown,
             ..record.clone()
         },
@@ -309,7 +309,7 @@ fn crashed_owner_keeps_the_port_for_a_minute() {
         let mut world = PortCluster::new(&[0, 0], 0);
         world.start(0, "shop-1", 1, Status::Alive);
         let crashed = LocalInstanceUpdate::Crashed {
-            service: world.container(0, "shop-1", 1, Status::Unhealthy),
+            record: world.container(0, "shop-1", 1, Status::Unhealthy),
             ended: Timestamp::EPOCH,
         };
         world.lab.apply_local_update(0, crashed);
@@ -326,7 +326,7 @@ fn crashed_owner_keeps_the_port_for_a_minute() {
 fn owner_in_a_restart_loop_keeps_the_port_from_an_earlier_claim() {
     let mut world = PortCluster::contested(&[0, 0], 0);
     let crashed = LocalInstanceUpdate::Crashed {
-        service: world.container(0, "shop-1", 100, Status::Unhealthy),
+        record: world.container(0, "shop-1", 100, Status::Unhealthy),
         ended: Timestamp::EPOCH.plus(Duration::from_secs(200)),
     };
     world.lab.apply_local_update(0, crashed);
@@ -339,7 +339,7 @@ fn owner_in_a_restart_loop_keeps_the_port_from_an_earlier_claim() {
 #[test]
 fn owner_that_announces_no_port_keeps_it_until_a_minute_after_its_end() {
     let mut world = PortCluster::contested(&[0, 0], 0);
-    let portless = Service {
+    let portless = InstanceRecord {
         ports: Some(Vec::new()),
         ..world.container(0, "shop-1", 100, Status::Unhealthy)
     };
@@ -415,13 +415,13 @@ fn age_decides_against_an_agent_that_never_waits() {
     world
         .lab
         .with_machine(0, |core, now| core.handle_gossip_event(joined, now));
-    let record = Service {
+    let record = InstanceRecord {
         hostname: "old".into(),
         ..wiki
     };
     world
         .lab
-        .receive(0, catalog::json::encode_service(&record).into());
+        .receive(0, catalog::json::encode_record(&record).into());
     world.lab.apply_local_update(
         0,
         health_checked_update(world.containers["shop-1"].1.clone()),
@@ -591,7 +591,7 @@ proptest! {
         prop_assert!(owner.is_some() || containers.all(|(_, record)| !record.is_alive()));
         // The decision is final: only the owner's claims hold, and no record changes any more.
         let snapshot = world.lab.hosts[0].core.snapshot().clone();
-        for record in snapshot.services().filter(|record| !record.is_tombstone()) {
+        for record in snapshot.instances().filter(|record| !record.is_tombstone()) {
             let port = &record.port_list()[0];
             let holds = port.service_port == PORT && port.claim_state != catalog::ServicePortOwnership::Waiting;
             prop_assert!(!holds || Some(&record.name) == owner.as_ref(), "{record:?}");

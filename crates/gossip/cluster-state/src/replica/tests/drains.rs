@@ -22,12 +22,10 @@ fn drained_instance_with_sessions_shows_its_failure_and_stays_drained() {
     let mut replica = serving();
     replica.drain("1", None, now(102));
     for (result, announced) in [(Unhealthy, Unhealthy), (Alive, Draining)] {
-        let mut service = service("me", "1", 0, result);
-        service
-            .tags
-            .set_sticky_mode(&catalog::StickyMode::OwnCookie);
+        let mut record = service("me", "1", 0, result);
+        record.tags.set_sticky_mode(&catalog::StickyMode::OwnCookie);
         let update = LocalInstanceUpdate::Present {
-            service,
+            record,
             checked: true,
             can_serve: false,
             container_names: Vec::new(),
@@ -75,7 +73,7 @@ fn host_drain_covers_later_instances_and_leaves_single_drains_alone() {
     let done = replica.undrain("1", now(105)).0.unwrap();
     assert!(done.is_host_drained && done.status == Draining);
     let elsewhere = LocalInstanceUpdate::Present {
-        service: service("appliance", "2", 0, Alive),
+        record: service("appliance", "2", 0, Alive),
         checked: true,
         can_serve: false,
         container_names: Vec::new(),
@@ -214,10 +212,10 @@ fn drain_is_restored_if_the_check_precedes_the_join() {
 
 /// Go Sidecar's merge of a record: an instance that drains stays draining when it is reported
 /// alive.
-struct GoPeer(Option<Service>);
+struct GoPeer(Option<InstanceRecord>);
 
 impl GoPeer {
-    fn receive(&mut self, news: &Service) -> Service {
+    fn receive(&mut self, news: &InstanceRecord) -> InstanceRecord {
         let mut record = news.clone();
         if let Some(stored) = &self.0 {
             if record.updated <= stored.updated {
@@ -242,7 +240,7 @@ fn undrain_takes_two_steps_with_go_sidecars() {
     let (done, effects) = replica.undrain("1", now(103));
     assert_eq!(done.unwrap().status, Alive, "the final status");
     assert_eq!(effects.broadcasts[0].status, Unknown);
-    assert_eq!(replica.local_record_if_status_final("1"), None);
+    assert_eq!(replica.settled_local_record("1"), None);
     go.receive(&effects.broadcasts[0]);
     // A check between the steps has no effect.
     let checked = replica.check("1", Alive, 103);
@@ -250,7 +248,7 @@ fn undrain_takes_two_steps_with_go_sidecars() {
     let effects = replica.tick(now(104));
     assert_eq!(effects.broadcasts[0].status, Alive);
     assert_eq!(go.receive(&effects.broadcasts[0]).status, Alive);
-    assert!(replica.local_record_if_status_final("1").is_some());
+    assert!(replica.settled_local_record("1").is_some());
 }
 
 #[test]
@@ -296,14 +294,12 @@ fn undrain_takes_one_step_among_agents() {
 #[test]
 fn drained_instance_is_never_late() {
     let mut replica = serving();
-    let mut service = service("me", "1", 0, Unhealthy);
+    let mut record = service("me", "1", 0, Unhealthy);
     // With this label, a drained instance is announced as unhealthy.
-    service
-        .tags
-        .set_sticky_mode(&catalog::StickyMode::OwnCookie);
-    service.tags.mark_as_late();
+    record.tags.set_sticky_mode(&catalog::StickyMode::OwnCookie);
+    record.tags.mark_as_late();
     let update = LocalInstanceUpdate::Present {
-        service,
+        record,
         checked: true,
         can_serve: false,
         container_names: Vec::new(),

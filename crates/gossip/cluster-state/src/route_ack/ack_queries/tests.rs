@@ -38,8 +38,8 @@ fn version(stamp: Timestamp) -> Vec<RecordExpectedInRoutes> {
     vec![expected(stamp, None)]
 }
 
-fn stored(stamp: Timestamp) -> Option<RecordCatalogAndRouteState> {
-    Some(RecordCatalogAndRouteState {
+fn stored(stamp: Timestamp) -> Option<RecordProgress> {
+    Some(RecordProgress {
         timestamp: stamp,
         is_alive: true,
         is_excluded_from_route: false,
@@ -176,7 +176,7 @@ fn requests_and_inquiries_are_bounded() {
     for number in 0..2000 {
         route_acks.handle_request("h001", number, version(stamp(99)), now);
     }
-    assert_eq!(route_acks.pending_acks.len(), PENDING_PEER_REQUESTS_MAX);
+    assert_eq!(route_acks.pending_acks.len(), PENDING_REQUESTS_MAX);
     for number in 0..=64 {
         inquire(&mut route_acks, number, own("1"), &snapshot, |_| false, now);
     }
@@ -190,7 +190,7 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
     let snapshot = cluster(3);
     let now = Instant::now();
 
-    let confirms = |is_routed, stored: Option<RecordCatalogAndRouteState>| {
+    let confirms = |is_routed, stored: Option<RecordProgress>| {
         let mut route_acks = RouteAckTracker::default();
         route_acks.set_applied_routes(version_applied(snapshot.version));
         let request = vec![expected(stamp(7), Some(is_routed))];
@@ -201,7 +201,7 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
     };
     let dead = |stamp| {
         let is_alive = false;
-        Some(RecordCatalogAndRouteState {
+        Some(RecordProgress {
             is_alive,
             ..stored(stamp)?
         })
@@ -209,7 +209,7 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
     assert!(confirms(true, stored(stamp(7))) && confirms(true, stored(stamp(8))));
     assert!(!confirms(true, stored(stamp(6))) && !confirms(true, None));
     assert!(!confirms(true, dead(stamp(8))));
-    let left_out = stored(stamp(8)).map(|stored| RecordCatalogAndRouteState {
+    let left_out = stored(stamp(8)).map(|stored| RecordProgress {
         is_excluded_from_route: true,
         ..stored
     });
@@ -222,7 +222,7 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
 fn unserved_ports_are_not_confirmed() {
     for is_routed in [None, Some(true), Some(false)] {
         let expected = expected(stamp(7), is_routed);
-        let stored = |has_ports| RecordCatalogAndRouteState {
+        let stored = |has_ports| RecordProgress {
             timestamp: stamp(7),
             is_alive: is_routed != Some(false),
             is_excluded_from_route: false,

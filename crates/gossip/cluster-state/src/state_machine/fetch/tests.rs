@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use catalog::{Service, Status, json};
+use catalog::{InstanceRecord, Status, json};
 
 use super::*;
 use crate::{
@@ -16,7 +16,7 @@ const LARGE: usize = 600;
 fn cluster_with_large_catalog(hosts: usize) -> TestCluster {
     let mut lab = TestCluster::new(&vec![0; hosts]);
     for number in 0..LARGE {
-        let instance = Service {
+        let instance = InstanceRecord {
             name: "n".repeat(1000),
             image: "i".repeat(1000),
             ports: None,
@@ -135,7 +135,7 @@ fn fetch_ends_if_the_seed_has_the_same_records() {
     lab.hosts[host].cut_off = true;
     let seed = lab.hosts[0].core.snapshot().clone();
     let head = MessageHeader::from_snapshot(&seed, seed.last_changed);
-    for message in anti_entropy::encode_record_batches(&head, seed.services()) {
+    for message in anti_entropy::encode_record_batches(&head, seed.instances()) {
         lab.receive(host, message);
     }
     assert!(!lab.hosts[host].core.replica().has_attempted_first_join());

@@ -14,7 +14,7 @@ use crate::{
     test_cluster::{now, service},
 };
 
-fn record(host: &str, id: usize, seconds: u64, status: Status) -> Service {
+fn record(host: &str, id: usize, seconds: u64, status: Status) -> InstanceRecord {
     service(host, &format!("{id:012}"), seconds, status)
 }
 
@@ -40,7 +40,7 @@ fn head() -> MessageHeader {
     }
 }
 
-fn receive(replica: &mut CatalogReplica, record: Service) {
+fn receive(replica: &mut CatalogReplica, record: InstanceRecord) {
     replica.merge_remote(record, now(200));
     assert!(replica.effects.rejected.is_empty());
 }
@@ -77,7 +77,7 @@ impl Cost {
     }
 }
 
-fn records_in(list: &[u8]) -> Vec<Service> {
+fn records_in(list: &[u8]) -> Vec<InstanceRecord> {
     let records = json::decode_records(list).expect("valid list");
     records.into_iter().map(Result::unwrap).collect()
 }
@@ -91,8 +91,8 @@ fn exchange(
     let mut cost = Cost::default();
     let opening = encode_root_hash_message(one.snapshot(), clock(), Some(1));
     cost.of(vec![opening.clone()]);
-    let reply = reply_to_member_hash_opening(other.snapshot(), &opening, clock(), 1)
-        .expect("a brief opening");
+    let reply =
+        reply_to_member_hash(other.snapshot(), &opening, clock(), 1).expect("a brief opening");
     let (head, _) = Message::decode(&reply).expect("valid message");
     assert_eq!(head.from, other.hostname());
     let digest = match cost.of(vec![reply]).remove(0) {
@@ -118,12 +118,7 @@ fn exchange(
         let replica = if to_other { &mut *other } else { &mut *one };
         let answers = match message {
             Message::Offer { buckets, records } => {
-                let better = replica.merge_peer_bucket_records(
-                    &from,
-                    &buckets,
-                    records_in(&records),
-                    now(200),
-                );
+                let better = replica.merge_offer(&from, &buckets, records_in(&records), now(200));
                 encode_record_batches(
                     &MessageHeader::from_snapshot(replica.snapshot(), clock()),
                     &better,
@@ -141,7 +136,7 @@ fn exchange(
                 respond_to_host_digests(replica.snapshot(), &outline, clock())
             }
             Message::WantHosts(hosts) => {
-                respond_to_host_records_request(replica.snapshot(), hosts, clock())
+                reply_with_host_records(replica.snapshot(), hosts, clock())
             }
             message => panic!("{message:?}"),
         };
@@ -182,8 +177,8 @@ fn records_and_member_tables_are_compared_separately() {
         let ours = other.snapshot();
         for (members, compared) in [(7, Same), (8, Differ)] {
             let opening = encode_root_hash_message(one.snapshot(), clock(), Some(7));
-            let reply = reply_to_member_hash_opening(ours, &opening, clock(), members)
-                .expect("a brief opening");
+            let reply =
+                reply_to_member_hash(ours, &opening, clock(), members).expect("a brief opening");
             assert_eq!(verdict(&reply), (same, compared));
         }
         // Tables that are sent are not compared, and the reply to a table contains the responder's.
@@ -193,10 +188,7 @@ fn records_and_member_tables_are_compared_separately() {
             assert_eq!(verdict(&response), (same, NotCompared));
         }
         let with_table = encode_root_hash_message(one.snapshot(), clock(), None);
-        assert_eq!(
-            reply_to_member_hash_opening(ours, &with_table, clock(), 7),
-            None
-        );
+        assert_eq!(reply_to_member_hash(ours, &with_table, clock(), 7), None);
     }
     let ours = one.snapshot();
     for other in [
@@ -206,7 +198,7 @@ fn records_and_member_tables_are_compared_separately() {
         Message::Same { members: Differ }.encode(&head()),
     ] {
         assert_eq!(
-            reply_to_member_hash_opening(ours, &other, clock(), 7),
+            reply_to_member_hash(ours, &other, clock(), 7),
             None,
             "{other:?}"
         );
@@ -385,7 +377,7 @@ fn go_sidecar_receives_the_whole_state() {
     }
 }
 
-fn any_records() -> impl Strategy<Value = Vec<Service>> {
+fn any_records() -> impl Strategy<Value = Vec<InstanceRecord>> {
     let status = prop_oneof![Just(Alive), Just(Unhealthy), Just(Tombstone),];
     let record = (0..4_u8, 0..6_usize, 150..156_u64, status)
         .prop_map(|(host, id, at, status)| record(&format!("h{host}"), id, at, status));

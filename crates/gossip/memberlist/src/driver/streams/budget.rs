@@ -52,12 +52,12 @@ impl MemoryReservation {
 }
 
 /// Data for the application that keeps its share of the budget until it is dropped.
-struct BytesWithMemoryReservation {
+struct BudgetedBytes {
     bytes: Bytes,
     _reserved: MemoryReservation,
 }
 
-impl AsRef<[u8]> for BytesWithMemoryReservation {
+impl AsRef<[u8]> for BudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -68,7 +68,7 @@ impl AsRef<[u8]> for BytesWithMemoryReservation {
 pub(super) fn attach_reservation(bytes: Bytes, mut reserved: MemoryReservation) -> Bytes {
     // Release the part of the reservation that exceeds the length of `bytes`.
     drop(reserved.split_off(bytes.len()));
-    Bytes::from_owner(BytesWithMemoryReservation {
+    Bytes::from_owner(BudgetedBytes {
         bytes,
         _reserved: reserved,
     })

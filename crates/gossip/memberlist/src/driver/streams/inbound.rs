@@ -20,9 +20,9 @@ use crate::wire::message::{Ack, PushPull, StreamMessage};
 use crate::wire::{StreamEncryption, StreamSide, WireError};
 
 /// Maximum number of unread bytes that are discarded after an error reply, within
-/// `UNREAD_INPUT_DRAIN_TIMEOUT`.
-const UNREAD_INPUT_DRAIN_BYTES_MAX: u64 = 256 * 1024;
-const UNREAD_INPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// `DRAIN_TIMEOUT`.
+const DRAIN_BYTES_MAX: u64 = 256 * 1024;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl TcpConnectionContext {
     pub(super) async fn serve_connection(
@@ -33,7 +33,7 @@ impl TcpConnectionContext {
     ) {
         self.stats.update(|stats| stats.streams_in += 1);
         if let Err(error) = self.handle_request(&mut stream, peer, permit).await {
-            if self.is_encrypted_query_from_member(&error, peer).await {
+            if self.is_encrypted_query(&error, peer).await {
                 tracing::debug!(%peer, %error, "a member asks for gossip keys");
             } else {
                 self.record_stream_failure(peer, &error);
@@ -43,7 +43,7 @@ impl TcpConnectionContext {
 
     /// Whether the error only means that a member sent an encrypted query to this node, which has
     /// no keys. The two can still communicate in plain text.
-    async fn is_encrypted_query_from_member(&self, error: &StreamError, peer: SocketAddr) -> bool {
+    async fn is_encrypted_query(&self, error: &StreamError, peer: SocketAddr) -> bool {
         let problem = WireError::Encryption(EncryptionProblem::NotConfigured);
         if !matches!(error, StreamError::Wire(error) if *error == problem) {
             return false;
@@ -68,7 +68,7 @@ impl TcpConnectionContext {
         let ReceivedMessage {
             message,
             reserved,
-            protection,
+            encryption,
         } = match self.read_message(stream, StreamSide::Dialling).await {
             Ok(read) => read,
             // The client only checked whether the port is open.
@@ -95,7 +95,7 @@ impl TcpConnectionContext {
                         seq_no: ping.seq_no,
                         payload: Bytes::new(),
                     };
-                    let encode = self.reply_encoder(&protection);
+                    let encode = self.reply_encoder(&encryption);
                     let ack = encode(&StreamMessage::Ack(ack), StreamSide::Accepting)?;
                     self.write(stream, &ack).await?;
                     self.stats.update(|stats| stats.stream_pings_answered += 1);
@@ -120,7 +120,7 @@ impl TcpConnectionContext {
                         return Ok(());
                     }
                 }
-                self.handle_push_pull(stream, remote, reserved, protection, is_fetch)
+                self.handle_push_pull(stream, remote, reserved, encryption, is_fetch)
                     .await
             }
             StreamMessage::User(payload) => {
@@ -152,11 +152,11 @@ impl TcpConnectionContext {
         stream.shutdown().await?;
         // Read and discard the rest of the request. Closing a socket with unread input sends a TCP
         // reset, and the peer might then lose the reply.
-        let mut rest = stream.take(UNREAD_INPUT_DRAIN_BYTES_MAX);
+        let mut rest = stream.take(DRAIN_BYTES_MAX);
         let mut nowhere = tokio::io::sink();
         let drained = tokio::io::copy(&mut rest, &mut nowhere);
         // The outcome of draining does not matter.
-        let _ = tokio::time::timeout(UNREAD_INPUT_DRAIN_TIMEOUT, drained).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, drained).await;
         Ok(())
     }
 
@@ -174,15 +174,13 @@ impl TcpConnectionContext {
         stream: &mut TcpStream,
         remote: PushPull,
         reserved: MemoryReservation,
-        protection: StreamEncryption,
+        encryption: StreamEncryption,
         is_fetch: bool,
     ) -> Result<(), StreamError> {
         // A detached node (one that has left gossip because others cannot reach it) still responds
         // to joins. The joining node can find the cluster through the member table in the response.
-        let needs_member = !remote.join
-            && !self
-                .delegate
-                .is_query_allowed_while_detached(&remote.user_state);
+        let needs_member =
+            !remote.join && !self.delegate.answers_while_detached(&remote.user_state);
         if needs_member
             && self
                 .core
@@ -193,20 +191,20 @@ impl TcpConnectionContext {
         }
         let Some(_permit) = self.wait_for_exchange_permit().await else {
             let reply = StreamMessage::Error(StreamError::Busy.to_string());
-            let reply = self.reply_encoder(&protection)(&reply, StreamSide::Accepting)?;
+            let reply = self.reply_encoder(&encryption)(&reply, StreamSide::Accepting)?;
             self.write(stream, &reply).await?;
             return Err(StreamError::Busy);
         };
         let admit = |core: &mut CoreTask, now| {
             core.node
-                .require_request_from_own_cluster(now, &remote)
+                .check_request_cluster(now, &remote)
                 .map(|()| remote)
         };
         let remote = match self.core.run_on_core_task(admit).await? {
             Ok(remote) => remote,
             Err(mut rejection) => {
                 if let Some(reply) = rejection.reply.take().map(StreamMessage::PushPull) {
-                    let reply = self.reply_encoder(&protection)(&reply, StreamSide::Accepting)?;
+                    let reply = self.reply_encoder(&encryption)(&reply, StreamSide::Accepting)?;
                     self.write(stream, &reply).await?;
                 }
                 return Err(rejection.into());
@@ -223,7 +221,7 @@ impl TcpConnectionContext {
             is_fetch,
             role: ExchangeRole::Responder {
                 theirs: remote.user_state.clone(),
-                protection,
+                encryption,
             },
         };
         let ours = self.encode_push_pull(exchange).await?;

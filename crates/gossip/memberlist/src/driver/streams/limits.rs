@@ -19,10 +19,10 @@ use crate::driver::sockets;
 
 /// Maximum number of incoming connections, in total and per address.
 pub(super) const INBOUND_CONNECTIONS_MAX: usize = 256;
-const CONNECTIONS_PER_SOURCE_IP_MAX: usize = 16;
+const CONNECTIONS_PER_IP_MAX: usize = 16;
 /// Maximum number of connections on a shared port that may wait `FIRST_BYTE_TIMEOUT` for their
 /// first byte. After that, a silent connection counts against the other limits.
-const CONNECTIONS_AWAITING_DATA_MAX: usize = 512;
+const SILENT_CONNECTIONS_MAX: usize = 512;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// First byte of a TLS connection. No gossip stream starts with it, since those start with a
 /// message type or the label marker.
@@ -32,7 +32,7 @@ pub const APP_CONNECTION_FIRST_BYTE: u8 = b'S';
 /// Initial backoff after a failed accept. It doubles each time, up to one second. The same duration
 /// is also how long a new connection may take to send its first byte while too many others are
 /// waiting for theirs.
-const ACCEPT_ERROR_BACKOFF_INITIAL: Duration = Duration::from_millis(5);
+const ACCEPT_BACKOFF_INITIAL: Duration = Duration::from_millis(5);
 
 /// Channels that hand non-gossip connections to the application. A connection is closed if its
 /// channel is full.
@@ -59,17 +59,17 @@ pub struct NonGossipConnection {
 #[derive(Debug)]
 pub struct ConnectionPermit {
     _total: OwnedSemaphorePermit,
-    _address: PerAddressConnectionGuard,
+    _address: SourceIpPermit,
 }
 
 /// Counts one connection against its source address's limit until dropped.
 #[derive(Debug)]
-struct PerAddressConnectionGuard {
+struct SourceIpPermit {
     streams: Arc<TcpConnectionContext>,
     address: IpAddr,
 }
 
-impl Drop for PerAddressConnectionGuard {
+impl Drop for SourceIpPermit {
     fn drop(&mut self) {
         let mut connections_by_ip = self.streams.lock_connection_counts();
         if let Some(open) = connections_by_ip.get_mut(&self.address) {
@@ -89,9 +89,9 @@ pub(in crate::driver) async fn run_accept_loop(
     tasks: TaskTracker,
     cancel: CancellationToken,
 ) {
-    let mut backoff = ACCEPT_ERROR_BACKOFF_INITIAL;
+    let mut backoff = ACCEPT_BACKOFF_INITIAL;
     let mut is_logged = false;
-    let first_byte_permits = Arc::new(Semaphore::new(CONNECTIONS_AWAITING_DATA_MAX));
+    let first_byte_permits = Arc::new(Semaphore::new(SILENT_CONNECTIONS_MAX));
     loop {
         let accepted = tokio::select! {
             () = cancel.cancelled() => return,
@@ -99,7 +99,7 @@ pub(in crate::driver) async fn run_accept_loop(
         };
         match accepted {
             Ok((stream, peer)) => {
-                backoff = ACCEPT_ERROR_BACKOFF_INITIAL;
+                backoff = ACCEPT_BACKOFF_INITIAL;
                 is_logged = false;
                 let peer = sockets::canonical_addr(peer);
                 if !streams.config.allows_ip(peer.ip()) {
@@ -152,7 +152,7 @@ impl TcpConnectionContext {
     ) {
         let grace = waiting
             .as_ref()
-            .map_or(ACCEPT_ERROR_BACKOFF_INITIAL, |_| FIRST_BYTE_TIMEOUT);
+            .map_or(ACCEPT_BACKOFF_INITIAL, |_| FIRST_BYTE_TIMEOUT);
         let prompt = tokio::time::timeout(grace, peek_first_byte(&stream)).await;
         drop(waiting);
         if prompt == Ok(TLS_HANDSHAKE_BYTE) {
@@ -202,7 +202,7 @@ impl TcpConnectionContext {
         let address = peer.ip().to_canonical();
         let mut connections_by_ip = self.lock_connection_counts();
         let open = connections_by_ip.entry(address).or_default();
-        if *open >= CONNECTIONS_PER_SOURCE_IP_MAX {
+        if *open >= CONNECTIONS_PER_IP_MAX {
             return None;
         }
         *open += 1;
@@ -210,7 +210,7 @@ impl TcpConnectionContext {
         let streams = self.clone();
         Some(ConnectionPermit {
             _total: permit,
-            _address: PerAddressConnectionGuard { streams, address },
+            _address: SourceIpPermit { streams, address },
         })
     }
 }

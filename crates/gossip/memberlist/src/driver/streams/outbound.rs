@@ -17,14 +17,14 @@ use crate::wire::{Envelope, StreamEncryption, StreamSide};
 
 /// Connect timeout for fetching a peer's state. After this long, it is better to try another
 /// member. The timeout leaves time for Linux to retransmit a lost SYN, which it does after 1 s.
-const STATE_FETCH_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+const FETCH_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 impl TcpConnectionContext {
     /// Carries out a request of the node and reports the outcome.
     pub(in crate::driver) async fn execute_request(&self, request: StreamRequest) {
         match request {
             StreamRequest::PushPull { to, join, full } => {
-                if let Err(error) = self.exchange_states_and_record_stats(to, join, full).await {
+                if let Err(error) = self.exchange_and_record(to, join, full).await {
                     tracing::debug!(%to, %error, "exchanging states");
                 }
             }
@@ -48,7 +48,7 @@ impl TcpConnectionContext {
 
     /// Exchanges states with the node at `to`; both sides send their member tables if `full` is
     /// set.
-    pub(in crate::driver) async fn exchange_states_and_record_stats(
+    pub(in crate::driver) async fn exchange_and_record(
         &self,
         to: SocketAddr,
         join: bool,
@@ -120,7 +120,7 @@ impl TcpConnectionContext {
         drop(stream);
         let admit = move |core: &mut CoreTask, now| {
             core.node
-                .require_reply_from_own_cluster(now, to, &remote)
+                .check_reply_cluster(now, to, &remote)
                 .map(|()| remote)
         };
         let remote = self.core.run_on_core_task(admit).await??;
@@ -143,7 +143,7 @@ impl TcpConnectionContext {
         let _permit = self.outbound.try_acquire().map_err(|_| StreamError::Busy)?;
         let stream = self.dial(to).await?;
         let (remote, reserved) = self
-            .push_pull_without_member_table(stream, query, envelope)
+            .push_pull_without_table(stream, query, envelope)
             .await?;
         Ok(attach_reservation(remote.user_state, reserved))
     }
@@ -162,18 +162,17 @@ impl TcpConnectionContext {
         to: SocketAddr,
         request: Bytes,
     ) -> Result<(Bytes, Option<u64>), StreamError> {
-        let dialled = tokio::time::timeout(STATE_FETCH_CONNECT_TIMEOUT, self.dial(to)).await;
-        let stream =
-            dialled.map_err(|_| StreamError::ConnectTimeout(STATE_FETCH_CONNECT_TIMEOUT))??;
+        let dialled = tokio::time::timeout(FETCH_CONNECT_TIMEOUT, self.dial(to)).await;
+        let stream = dialled.map_err(|_| StreamError::ConnectTimeout(FETCH_CONNECT_TIMEOUT))??;
         let (mut remote, reserved) = self
-            .push_pull_without_member_table(stream, request, self.security.envelope())
+            .push_pull_without_table(stream, request, self.security.envelope())
             .await?;
         let state = attach_reservation(std::mem::take(&mut remote.user_state), reserved);
         if remote.nodes.is_empty() {
             return Ok((state, None));
         }
         let copy = move |core: &mut CoreTask, now| {
-            core.node.require_reply_from_own_cluster(now, to, &remote)?;
+            core.node.check_reply_cluster(now, to, &remote)?;
             let digest = core.node.apply_fetched_table(now, remote.nodes);
             // Deliver the membership events first: the application must know the members before it
             // gets their state.
@@ -184,7 +183,7 @@ impl TcpConnectionContext {
     }
 
     /// Sends application state without a member table, and returns the reply.
-    async fn push_pull_without_member_table(
+    async fn push_pull_without_table(
         &self,
         mut stream: TcpStream,
         query: Bytes,

@@ -66,7 +66,7 @@ pub(super) struct ReceivedMessage {
     pub(super) message: StreamMessage,
     /// The message's share of the memory budget.
     pub(super) reserved: MemoryReservation,
-    pub(super) protection: StreamEncryption,
+    pub(super) encryption: StreamEncryption,
 }
 
 /// A partially received message.
@@ -83,7 +83,7 @@ impl PartialMessageReader {
         if self.fed < INLINE_DECODE_BYTES_MAX {
             return available.min(INLINE_DECODE_BYTES_MAX - self.fed);
         }
-        match self.decoder.bytes_until_decrypt_or_decompress() {
+        match self.decoder.bytes_until_unwrap() {
             Some(missing) if missing <= available => 0,
             _ => available,
         }
@@ -142,10 +142,10 @@ impl TcpConnectionContext {
                     let message;
                     (reader, message, bytes) = self.decode_next_chunk(reader, bytes).await?;
                     if let Some(message) = message {
-                        self.record_skipped_push_pull_entries(&reader.decoder);
+                        self.record_skipped_entries(&reader.decoder);
                         return Ok(ReceivedMessage {
                             message,
-                            protection: reader.decoder.encryption(),
+                            encryption: reader.decoder.encryption(),
                             reserved: reader.reserved,
                         });
                     }
@@ -191,8 +191,8 @@ impl TcpConnectionContext {
         opened.await.map_err(|_| StreamError::Stopped)?
     }
 
-    fn record_skipped_push_pull_entries(&self, decoder: &StreamDecoder) {
-        if let Some(error) = decoder.first_skipped_entry_error() {
+    fn record_skipped_entries(&self, decoder: &StreamDecoder) {
+        if let Some(error) = decoder.first_entry_error() {
             let skipped = decoder.skipped_entry_count();
             tracing::debug!(skipped, first = %error, "entries of a state exchange");
             self.stats

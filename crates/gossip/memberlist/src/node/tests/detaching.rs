@@ -16,7 +16,7 @@ fn detached_node_leaves_and_is_silent_until_it_attaches() {
     let leave = Message::Dead(FailureReport::leave("us", 2));
     assert_eq!(receivers(&bench.transmits(), &leave).len(), 2);
     assert_eq!(
-        bench.node.push_pull_for_detached_peer().nodes[0].state,
+        bench.node.push_pull_for_detached().nodes[0].state,
         NodeState::Left
     );
     bench.broadcast("record");

@@ -45,7 +45,7 @@ fn forged_tables_cannot_remove_a_live_node() {
     assert_eq!(states, [NodeState::Alive; 3]);
     assert_eq!(bench.events(), []);
     // There is still only one announcement to gossip, however often the node was suspected.
-    assert!(bench.node.queued_membership_message_count() <= 3);
+    assert!(bench.node.membership_queue_len() <= 3);
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn accusations_by_table_cause_one_announcement() {
         bench.merge(vec![table_entry(us_at(1, incarnation), NodeState::Dead)]);
     }
     assert_eq!(bench.node.counters().refutations, 1000);
-    assert_eq!(bench.node.queued_membership_message_count(), 1);
+    assert_eq!(bench.node.membership_queue_len(), 1);
     let datagrams = bench.sent_within(SECOND * 5).len();
     // Four transmits times log10 of five, to three members: no more for a thousand suspicions than
     // for one.
@@ -86,7 +86,7 @@ fn forged_members_are_reaped_at_the_usual_rate() {
         assert!(sent <= 10 * 8 + 15 * 3, "{sent} datagrams in a second");
         // A connection request in each round, and nine that test the silence.
         assert!(bench.requests().len() <= 10 * 10 + 1);
-        assert!(bench.node.queued_membership_message_count() <= 1001);
+        assert!(bench.node.membership_queue_len() <= 1001);
     }
     assert!(most > 0);
     let left = bench.events();
@@ -206,7 +206,7 @@ fn queued_announcements_are_bounded() {
                 .all(|sent| sent.to == numbered_node_address(2))
         );
         bench.events();
-        assert!(bench.node.queued_membership_message_count() <= MEMBERS_MAX);
+        assert!(bench.node.membership_queue_len() <= MEMBERS_MAX);
         if number % 4000 == 0 {
             bench.advance(200 * MS);
         }

@@ -8,7 +8,7 @@ mod fork;
 use proptest::prelude::*;
 
 use super::*;
-use crate::sim::go_sidecar::validate_and_unwrap_datagram;
+use crate::sim::go_sidecar::validate_and_unwrap;
 use crate::wire::encode_stream;
 
 #[derive(Debug, Clone)]
@@ -77,7 +77,7 @@ fn check_address(name: &str, addr: RawIp) {
 fn check_output(bench: &mut TestNode) {
     for transmit in bench.datagrams() {
         assert!(transmit.bytes.len() <= 1400 + 7, "datagram too long");
-        validate_and_unwrap_datagram(&transmit.bytes, "default").unwrap();
+        validate_and_unwrap(&transmit.bytes, "default").unwrap();
         for message in bench.decode(&transmit) {
             if let Message::Alive(alive) = message {
                 check_address(&alive.node, alive.addr);

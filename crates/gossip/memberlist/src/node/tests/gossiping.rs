@@ -1,7 +1,7 @@
 //! Broadcasts, rounds, leaving and state exchanges.
 
 use super::super::gossip::IMMEDIATE_BROADCASTS_MAX;
-use super::super::sync::push_pull_interval_factor;
+use super::super::sync::interval_factor;
 use super::*;
 use crate::wire::{Key, Keyring};
 
@@ -14,7 +14,7 @@ fn gossiping() -> TestNode {
 fn state_exchanges_are_less_frequent_in_larger_clusters() {
     let scales: Vec<u32> = [1, 32, 33, 64, 65, 128, 129, 256, 257]
         .into_iter()
-        .map(push_pull_interval_factor)
+        .map(interval_factor)
         .collect();
     assert_eq!(scales, [1, 1, 2, 2, 3, 3, 4, 4, 5]);
 }
@@ -27,10 +27,10 @@ fn broadcast_is_sent_at_once_and_repeated_in_rounds() {
     // Sent to twice the usual three members while traffic is low.
     assert_eq!(count_bare(&sent, &news), 6);
     assert_eq!(BTreeSet::from_iter(receivers(&sent, &news)).len(), 6);
-    assert_eq!(bench.node.queued_user_broadcast_count(), 1);
+    assert_eq!(bench.node.user_queue_len(), 1);
     // Nine members: four transmits, one per round, to three members each.
     assert_eq!(count_bare(&bench.sent_within(SECOND * 5), &news), 4 * 3);
-    assert_eq!(bench.node.queued_user_broadcast_count(), 0);
+    assert_eq!(bench.node.user_queue_len(), 0);
 }
 
 #[test]
@@ -40,10 +40,7 @@ fn node_without_peers_has_no_rounds_until_a_member_joins() {
     assert_eq!(bench.sent_within(SECOND * 10), []);
     assert_eq!(bench.node.poll_timeout(), None);
     // The broadcasts are still queued, as no transmit was counted.
-    assert_eq!(
-        (bench.node.queued_user_broadcast_count(), bench.queued("us")),
-        (1, true)
-    );
+    assert_eq!((bench.node.user_queue_len(), bench.queued("us")), (1, true));
     bench.fill(2);
     let sent = bench.sent_within(SECOND);
     assert!(receivers(&sent, &user_message(b"news")).contains(&numbered_node_address(2)));
@@ -57,7 +54,7 @@ fn newer_broadcast_of_a_key_replaces_the_older() {
         bench.node.broadcast(Some("key".to_owned()), payload.into());
         bench.broadcast(payload);
     }
-    assert_eq!(bench.node.queued_user_broadcast_count(), 3);
+    assert_eq!(bench.node.user_queue_len(), 3);
     bench.transmits();
     let sent = bench.sent_within(SECOND * 5);
     let parts = || sent.iter().flat_map(|(_, parts)| parts);
@@ -78,7 +75,7 @@ fn eager_datagrams_stop_at_the_budget_of_the_interval() {
     }
     // A datagram of a thousand bytes to six members, and one to three.
     assert_eq!(bench.transmits().len(), 9);
-    assert_eq!(bench.node.queued_user_broadcast_count(), 100);
+    assert_eq!(bench.node.user_queue_len(), 100);
     bench.sent_within(MS * 200);
     bench.broadcast("next");
     assert_eq!(bench.transmits().len(), 6, "a new interval");
@@ -92,7 +89,7 @@ fn repeated_accusations_queue_one_refutation() {
     }
     assert_eq!(bench.node.counters().refutations, 4999);
     assert_eq!(bench.node.eager.len(), IMMEDIATE_BROADCASTS_MAX);
-    assert_eq!(bench.node.queued_membership_message_count(), 1);
+    assert_eq!(bench.node.membership_queue_len(), 1);
 }
 
 #[test]
@@ -128,7 +125,7 @@ fn without_broadcasts_no_gossip_timer_is_armed() {
     bench.fill(9);
     assert!(bench.node.poll_timeout().is_some());
     bench.advance(SECOND * 5);
-    assert_eq!(bench.node.queued_membership_message_count(), 0);
+    assert_eq!(bench.node.membership_queue_len(), 0);
     assert_eq!(bench.node.poll_timeout(), None);
     bench.receive(&suspect_message("n2", 1, "n9"));
     let rounds = bench.node.timers.iter();
@@ -216,7 +213,7 @@ fn long_broadcasts_go_by_stream_or_are_dropped() {
         let mut bench = TestNode::quiet();
         bench.fill(3);
         bench.broadcast(vec![0; length]);
-        assert_eq!(bench.node.queued_user_broadcast_count(), queued, "{length}");
+        assert_eq!(bench.node.user_queue_len(), queued, "{length}");
         assert_eq!(bench.requests().len() as u64, 2 * by_stream, "{length}");
         assert_eq!(bench.node.counters().broadcasts_by_stream, by_stream);
         assert_eq!(bench.node.counters().broadcasts_too_long, too_long);
@@ -334,7 +331,7 @@ fn full_queue_keeps_the_announcement_of_this_node() {
         bench.announce(alive_at(&format!("m{number}"), numbered_node_address(7), 1));
     }
     let counters = bench.node.counters();
-    let queued = bench.node.queued_membership_message_count() as u64;
+    let queued = bench.node.membership_queue_len() as u64;
     assert_eq!(queued + counters.announcements_overflowed, 3001);
     assert!(queued < 1500);
     assert!(bench.queued("us"));

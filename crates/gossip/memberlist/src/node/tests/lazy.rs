@@ -63,7 +63,7 @@ fn gossip_rounds_send_the_ids_of_eager_messages() {
             expected
         );
     }
-    assert_eq!(bench.node.queued_user_broadcast_count(), 0);
+    assert_eq!(bench.node.user_queue_len(), 0);
 }
 
 #[test]
@@ -289,5 +289,5 @@ fn endless_requests_do_not_advertise_a_message_forever() {
         bench.receive_from(numbered_node_address(5), &want);
     }
     assert!(bench.node.counters().messages_fetched >= 12);
-    assert_eq!(bench.node.queued_user_broadcast_count(), 0);
+    assert_eq!(bench.node.user_queue_len(), 0);
 }

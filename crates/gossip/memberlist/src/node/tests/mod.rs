@@ -200,7 +200,7 @@ impl TestNode {
 
     /// Whether a message about the node is queued for gossip.
     fn queued(&self, name: &str) -> bool {
-        self.node.membership.contains(&name.to_owned())
+        self.node.membership_queue.contains(&name.to_owned())
     }
 }
 

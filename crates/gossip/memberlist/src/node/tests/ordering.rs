@@ -76,7 +76,7 @@ proptest! {
             let mut counters = *bench.node.counters();
             // A suspicion may be repeated to the suspect once, and an outdated one answered.
             counters.accusations_repeated = 0;
-            (bench.state("n2"), counters, bench.node.queued_membership_message_count())
+            (bench.state("n2"), counters, bench.node.membership_queue_len())
         };
         let before = observe(&bench);
         bench.now += MS;

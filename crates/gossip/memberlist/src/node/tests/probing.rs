@@ -388,7 +388,7 @@ fn confirmations_shorten_the_suspicion_and_are_relayed_once() {
         ("e", 5_000, false),
     ];
     for (from, deadline, passed_on) in rows {
-        bench.node.membership.remove(&"n2".to_owned());
+        bench.node.membership_queue.remove(&"n2".to_owned());
         bench.receive(&suspect_message("n2", 1, from));
         assert_eq!(
             bench.node.poll_timeout(),

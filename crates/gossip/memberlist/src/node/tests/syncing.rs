@@ -32,7 +32,7 @@ fn assert_spread(mut moments: Vec<f64>, period: f64) {
 fn exchanges_are_spread_after_a_simultaneous_start() {
     let mut other = exchanging(0);
     other.fill(200);
-    let rows = SharedMemberTable::new(other.node.member_table_as_shared_rows());
+    let rows = SharedMemberTable::new(other.node.shared_rows());
     let first = |seed| {
         let mut bench = exchanging(seed);
         bench.node.prefill_table(bench.now, &rows);
@@ -66,7 +66,7 @@ fn growth_within_period_does_not_reschedule_next_exchange() {
 fn acquainted_nodes_have_equal_tables() {
     let mut other = exchanging(0);
     other.fill(50);
-    let rows = SharedMemberTable::new(other.node.member_table_as_shared_rows());
+    let rows = SharedMemberTable::new(other.node.shared_rows());
     // For a node that starts alone, and for one that starts with a table.
     for members in [1, 7] {
         let mut bench = exchanging(1);

@@ -33,7 +33,7 @@ fn with_n2_in(state: NodeState) -> TestNode {
     }
     bench.events();
     bench.transmits();
-    bench.node.membership.remove(&"n2".to_owned());
+    bench.node.membership_queue.remove(&"n2".to_owned());
     assert_eq!(bench.state("n2"), Some((state, 5)));
     bench
 }
@@ -150,7 +150,7 @@ fn current_accusations_of_this_node_are_refuted() {
     for (message, after) in rows {
         let mut bench = TestNode::quiet();
         bench.transmits();
-        bench.node.membership.remove(&"us".to_owned());
+        bench.node.membership_queue.remove(&"us".to_owned());
         bench.receive(&message);
         assert_eq!(bench.state("us"), Some((A, after)), "{message:?}");
         let refuted = after != 1;
@@ -169,7 +169,7 @@ fn missed_refutation_is_repeated_at_a_limited_rate() {
         bench.fill(3);
         bench.receive(&suspect_message("us", 1, "n2"));
         bench.transmits();
-        bench.node.membership.remove(&"us".to_owned());
+        bench.node.membership_queue.remove(&"us".to_owned());
         let old = accuse("us", 1, "n2");
         for (later, expected) in [(0, 1), (0, 1), (999, 1), (1, 2)] {
             bench.now += MS * later;
@@ -265,7 +265,7 @@ fn left_state_is_encoded_by_profile() {
         (MemberlistVariant::HashiCorp, L),
     ] {
         let mut bench = with_n2_in(L);
-        bench.node.config.profile = profile;
+        bench.node.config.variant = profile;
         let ours = bench.node.local_push_pull_state(true);
         let entry = ours.nodes.iter().find(|node| node.name == "n2");
         assert_eq!(entry.expect("listed").state, written);

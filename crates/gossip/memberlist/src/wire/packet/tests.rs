@@ -123,15 +123,15 @@ fn invalid_part_does_not_affect_the_others() {
 fn nesting_allows_three_containers_and_one_compression() {
     let message = b"\x08hi";
     let wrap = |inner: &[u8]| compound(&[inner]);
-    let three = wrap_as_compressed_message(&wrap(&wrap(message)));
+    let three = wrap_compressed(&wrap(&wrap(message)));
     for allowed in [&three, &crc(&three), &wrap(&wrap(&wrap(message)))] {
         assert_eq!(decode(allowed), good(vec![user_message(b"hi")]));
     }
-    let once = wrap_as_compressed_message(message);
+    let once = wrap_compressed(message);
     for too_deep in [
         wrap(&three),
-        wrap_as_compressed_message(&once),
-        wrap_as_compressed_message(&wrap(&once)),
+        wrap_compressed(&once),
+        wrap_compressed(&wrap(&once)),
     ] {
         assert_eq!(decode(&too_deep), bad(WireError::Nesting));
     }
@@ -154,7 +154,7 @@ fn compression_must_be_lzw_and_whole() {
         let datagram = message_with_fields(9, &[("Algo", algorithm), ("Buf", data)]);
         assert_eq!(decode(&datagram), bad(WireError::Compression(problem)));
     }
-    let whole = wrap_as_compressed_message(b"\x08hello");
+    let whole = wrap_compressed(b"\x08hello");
     assert_eq!(decode(&whole), good(vec![user_message(b"hello")]));
     let (structure, problem) = ("compress", MsgpackProblem::Truncated);
     let truncated = WireError::Msgpack { structure, problem };
@@ -165,14 +165,14 @@ fn compression_must_be_lzw_and_whole() {
 fn inflated_bytes_are_capped_for_the_whole_datagram() {
     let content = vec![8; DECOMPRESSED_PACKET_BYTES_MAX];
     assert_eq!(
-        decode(&wrap_as_compressed_message(&content)),
+        decode(&wrap_compressed(&content)),
         good(vec![user_message(&content[1..])])
     );
     let too_large = |max| WireError::Compression(CompressionProblem::TooLarge { max });
-    let longer = wrap_as_compressed_message(&[&content[..], b"x"].concat());
+    let longer = wrap_compressed(&[&content[..], b"x"].concat());
     assert_eq!(decode(&longer), bad(too_large(content.len())));
     // A bomb after a valid part does not affect that part.
-    let half = wrap_as_compressed_message(&content[..content.len() / 2]);
+    let half = wrap_compressed(&content[..content.len() / 2]);
     let packet = decode(&compound(&[&half, &half, &half, b"\x08hi"]));
     assert_eq!(packet.messages.len(), 3);
     assert_eq!(packet.messages[2], user_message(b"hi"));
@@ -247,7 +247,7 @@ fn builder_compresses_only_if_shorter() {
     // A message that would keep its length is not compressed.
     let even = (1..200)
         .map(|length| vec![8; length])
-        .find(|m| wrap_as_compressed_message(m).len() == m.len());
+        .find(|m| wrap_compressed(m).len() == m.len());
     assert_eq!(packet(&even.clone().unwrap(), true), even.unwrap());
 }
 

@@ -158,17 +158,12 @@ fn empty_stream_is_no_error() {
 #[test]
 fn misplaced_message_types_are_rejected_at_the_first_byte() {
     for type_id in [1, 3, 4, 5, 7, 11, 12, 14, 255] {
-        for stream in [
-            vec![type_id],
-            packet::wrap_as_compressed_message(&[type_id]),
-        ] {
+        for stream in [vec![type_id], packet::wrap_compressed(&[type_id])] {
             assert_eq!(refused(&stream), WireError::UnknownType { type_id });
         }
     }
     assert_eq!(refused(&[244, 0]), LabelProblem::Malformed.into());
-    let twice = packet::wrap_as_compressed_message(&packet::wrap_as_compressed_message(
-        b"\x0d\x81\xa5Error\xa0",
-    ));
+    let twice = packet::wrap_compressed(&packet::wrap_compressed(b"\x0d\x81\xa5Error\xa0"));
     assert_eq!(refused(&twice), WireError::Nesting);
     let empty = golden_bytes("compress-nothing");
     assert_eq!(refused(&empty), WireError::EmptyMessage);
@@ -192,13 +187,13 @@ fn truncated_compressed_message_is_an_error() {
     let message = push_pull(vec![node("a"), node("b")], "some state");
     let plain = encode_stream(&message, "", false);
     for cut in 1..plain.len() {
-        match feed(&packet::wrap_as_compressed_message(&plain[..cut])).unwrap_err() {
+        match feed(&packet::wrap_compressed(&plain[..cut])).unwrap_err() {
             WireError::Stream(StreamProblem::Truncated { available }) => assert_eq!(available, cut),
             WireError::Stream(StreamProblem::Length { field: "Nodes", .. }) => {}
             other => panic!("{cut}: {other}"),
         }
     }
-    let whole = packet::wrap_as_compressed_message(&[&plain[..], b"trailing"].concat());
+    let whole = packet::wrap_compressed(&[&plain[..], b"trailing"].concat());
     assert_eq!(decode(&whole, &cluster_name_filter("")), message);
 }
 
@@ -258,7 +253,7 @@ fn bad_entries_are_skipped_one_by_one() {
         ]
         .concat();
         let plain = [push_pull_header(b"\x04", b"\x02"), entries, b"ok".to_vec()].concat();
-        for stream in [packet::wrap_as_compressed_message(&plain), plain] {
+        for stream in [packet::wrap_compressed(&plain), plain] {
             let mut decoder = StreamDecoder::new(cluster_name_filter(""));
             let Ok(StreamProgress::Complete(StreamMessage::PushPull(table))) =
                 decoder.feed(&stream)
@@ -267,7 +262,7 @@ fn bad_entries_are_skipped_one_by_one() {
             };
             assert_eq!((table.nodes.len(), table.user_state), (2, "ok".into()));
             assert_eq!(decoder.skipped_entry_count(), 2);
-            let error = decoder.first_skipped_entry_error().unwrap().to_string();
+            let error = decoder.first_entry_error().unwrap().to_string();
             assert!(error.contains(field), "{error}");
         }
     }

@@ -40,7 +40,7 @@ impl HostHomes {
     }
 
     fn store(&mut self) {
-        if let Some(current) = self.table.contents_to_store_if_changed(&self.file, None) {
+        if let Some(current) = self.table.contents_if_changed(&self.file, None) {
             self.file = current;
         }
     }
@@ -94,23 +94,20 @@ impl LockSimulation {
             self.count("rounds");
             self.exchange(id, exchange, Purpose::Round);
         } else if has_changed {
-            agreement.start_round_early_if_needed(&own.table, &seen);
+            agreement.start_early_if_needed(&own.table, &seen);
         }
     }
 
     pub(super) fn decide_home(&mut self, id: HostId) {
         let host = host_name(self.rng.random_range(self.hosts()));
-        let decision = DataHomeChange {
+        let change = DataHomeChange {
             service: FILES.to_owned(),
             host: self.rng.random_bool(0.9).then_some(host),
             reason: HomeReason::Command,
             client: None,
         };
-        let exchange = HomesTableExchange::with_home_change_to_record(
-            decision,
-            &self.homes[id].table,
-            &self.observe_homes(id),
-        );
+        let exchange =
+            HomesTableExchange::with_change(change, &self.homes[id].table, &self.observe_homes(id));
         self.exchange(id, exchange, Purpose::Decision);
     }
 
@@ -165,7 +162,7 @@ impl LockSimulation {
             Purpose::Round => {
                 let agreement = own.agreement.as_mut().unwrap();
                 agreement.handle_exchange_result(unconfirmed, &mut own.table, &seen);
-                agreement.start_round_early_if_needed(&own.table, &seen);
+                agreement.start_early_if_needed(&own.table, &seen);
                 own.has_compared = true;
             }
             Purpose::Decision => self.fail("a decision was reported before it was stored"),

@@ -168,7 +168,7 @@ impl LockSimulation {
                         && !matches!(self.agents[holder], Err(Outage::PowerCut));
                     let delay = if is_up { STEP } else { SECOND - STEP };
                     self.agent_after(id, delay, move |world| {
-                        world.granting(id).handle_holder_probe_result(host, is_up);
+                        world.granting(id).handle_probe_result(host, is_up);
                     });
                 }
             }

@@ -20,19 +20,19 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use catalog::{Port, PortReachability, Protocol, Service};
+use catalog::{InstanceRecord, Port, PortReachability, Protocol};
 use docker::{Container, HostAddress, PublishedPort, without_brackets};
 
 use super::{
-    ContainerConversionContext, HOST_NETWORK, NETWORK_LABEL, SERVICE_PORT_LABEL_PREFIX,
-    has_network_label, ignored_label_diagnostic, is_unpublished, parse_port_suffix, remedy,
+    ConversionContext, HOST_NETWORK, NETWORK_LABEL, SERVICE_PORT_LABEL_PREFIX, has_network_label,
+    ignored_label_diagnostic, is_unpublished, parse_port_suffix, remedy,
 };
 use crate::{Diagnostic, binding::PublishedTcpPort, docker::project};
 
 /// Maximum number of a container's IP addresses that its health check may use.
-const HEALTH_CHECK_ADDRESSES_MAX: usize = 4;
+const CHECK_ADDRESSES_MAX: usize = 4;
 /// Maximum number of a container's published port bindings that are kept for its health check.
-const BINDINGS_PER_CONTAINER_MAX: usize = 1024;
+const BINDINGS_MAX: usize = 1024;
 
 /// The ports of one container: those to announce in its instance record, and its published TCP
 /// bindings.
@@ -47,7 +47,7 @@ pub(super) struct ContainerPorts {
 
 /// Returns the published TCP and UDP ports, or the container's own ports if it has the label
 /// `SidecarNetwork`.
-pub(super) fn collect_published_or_direct_ports(
+pub(super) fn collect_ports(
     container: &Container,
     advertise_ip: IpAddr,
     warnings: &mut Vec<Diagnostic>,
@@ -59,7 +59,7 @@ pub(super) fn collect_published_or_direct_ports(
                 ports.add_ports_at_container_ip(container, &ip);
                 return ports.sorted();
             }
-            None => warnings.push(unknown_network_diagnostic(container, network)),
+            None => warnings.push(diagnose_unknown_network(container, network)),
         }
     }
     ports.add_published_ports(container, advertise_ip, warnings);
@@ -73,7 +73,7 @@ pub(in crate::docker) fn private_ports(
     observed: &[(u16, Protocol)],
 ) -> BTreeSet<(u16, Protocol)> {
     let mut ports = unpublished_ports(container);
-    ports.extend(project::ports_forwarded_by_stand_ins(container, observed));
+    ports.extend(project::forwarded_ports(container, observed));
     ports
 }
 
@@ -88,7 +88,7 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
         let Some(port) = port.filter(|port| {
             service_port(container, *port) != 0
                 && is_unpublished(container, *port)
-                && remedy::diagnose_unpublished_port_label(container, *port, value).is_none()
+                && remedy::diagnose_port_label(container, *port, value).is_none()
         }) else {
             continue;
         };
@@ -174,7 +174,7 @@ impl ContainerPorts {
     pub(super) fn add_private_ports(
         &mut self,
         container: &Container,
-        context: ContainerConversionContext<'_>,
+        context: ConversionContext<'_>,
     ) {
         let ip = context.private_ip.or_else(|| container.addresses().next());
         let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
@@ -185,7 +185,7 @@ impl ContainerPorts {
         let labelled = unpublished_ports(container).into_iter();
         let labelled =
             labelled.map(|(port, protocol)| (port, protocol, service_port(container, port)));
-        let named = project::ports_forwarded_by_stand_ins(container, context.observed)
+        let named = project::forwarded_ports(container, context.observed)
             .map(|(port, protocol)| (port, protocol, 0));
         for (port, protocol, service_port) in labelled.chain(named) {
             if context.unreachable.contains(&port) {
@@ -196,7 +196,7 @@ impl ContainerPorts {
                 port,
                 service_port,
                 ip: ip.to_string(),
-                access,
+                reachability: access,
                 claim_state: catalog::ServicePortOwnership::Holding,
             });
         }
@@ -204,16 +204,16 @@ impl ContainerPorts {
 
     /// For each service port that is only published on a loopback address, adds a port entry that
     /// other hosts reach through a tunnel.
-    pub(super) fn expose_loopback_ports_via_tunnel(&mut self) {
+    pub(super) fn tunnel_loopback_ports(&mut self) {
         let is_loopback =
-            |port: &Port| Service::port_ip_address(port).is_some_and(|ip| ip.is_loopback());
+            |port: &Port| InstanceRecord::port_ip_address(port).is_some_and(|ip| ip.is_loopback());
         for port in self.announced.clone() {
             let is_same =
                 |other: &&Port| other.service_port == port.service_port && other.kind == port.kind;
             let is_host_only = self.announced.iter().filter(is_same).all(is_loopback);
             if port.service_port != 0 && is_host_only {
                 self.add_unless_duplicate(Port {
-                    access: PortReachability::Tunnel,
+                    reachability: PortReachability::Tunnel,
                     ..port
                 });
             }
@@ -245,9 +245,7 @@ impl ContainerPorts {
                 });
             }
             let Some(ip) = announced_ip(listed, advertise_ip) else {
-                if service_port != 0
-                    && !is_other_port_binding_announced(container, listed, advertise_ip)
-                {
+                if service_port != 0 && !has_announced_sibling(container, listed, advertise_ip) {
                     warnings.push(remedy::diagnose_wrong_ip_family(
                         container,
                         listed,
@@ -261,7 +259,7 @@ impl ContainerPorts {
                 port,
                 service_port,
                 ip,
-                access: PortReachability::Public,
+                reachability: PortReachability::Public,
                 claim_state: catalog::ServicePortOwnership::Holding,
             });
         }
@@ -301,7 +299,7 @@ impl ContainerPorts {
                 port,
                 service_port: service_port(container, port),
                 ip: ip.to_owned(),
-                access: PortReachability::Public,
+                reachability: PortReachability::Public,
                 claim_state: catalog::ServicePortOwnership::Holding,
             });
         }
@@ -312,7 +310,7 @@ impl ContainerPorts {
     fn sorted(mut self) -> Self {
         self.bindings.sort_unstable();
         self.bindings.dedup();
-        self.bindings.truncate(BINDINGS_PER_CONTAINER_MAX);
+        self.bindings.truncate(BINDINGS_MAX);
         self
     }
 
@@ -336,7 +334,7 @@ fn announced_ip(listed: &PublishedPort, advertise_ip: IpAddr) -> Option<String> 
 }
 
 /// Whether another binding of the same container port is announced.
-fn is_other_port_binding_announced(
+fn has_announced_sibling(
     container: &Container,
     port: &PublishedPort,
     advertise_ip: IpAddr,
@@ -362,7 +360,7 @@ fn container_ips(container: &Container, host: HostAddress, advertise_ip: IpAddr)
     let (same, other): (Vec<IpAddr>, Vec<IpAddr>) =
         all.into_iter().partition(|ip| ip.is_ipv6() == is_ipv6);
     let mut ips = if same.is_empty() { other } else { same };
-    ips.truncate(HEALTH_CHECK_ADDRESSES_MAX);
+    ips.truncate(CHECK_ADDRESSES_MAX);
     ips
 }
 
@@ -373,7 +371,7 @@ fn address_in_network(
     network: &str,
     advertise_ip: IpAddr,
 ) -> Option<String> {
-    let mut networks = container.network_names_and_addresses();
+    let mut networks = container.addresses_by_network();
     let (_, address) = networks.find(|(name, _)| *name == network)?;
     match address {
         None if network == HOST_NETWORK => Some(advertise_ip.to_string()),
@@ -381,9 +379,9 @@ fn address_in_network(
     }
 }
 
-fn unknown_network_diagnostic(container: &Container, wanted: &str) -> Diagnostic {
+fn diagnose_unknown_network(container: &Container, wanted: &str) -> Diagnostic {
     let names: Vec<_> = container
-        .network_names_and_addresses()
+        .addresses_by_network()
         .map(|(name, _)| name)
         .collect();
     let names = if names.is_empty() {

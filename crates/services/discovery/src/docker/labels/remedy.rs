@@ -8,7 +8,7 @@ use docker::{Container, PublishedPort};
 use problem::shell_quote;
 
 use super::{
-    ContainerConversionContext, HOST_NETWORK, NETWORK_LABEL, NO_NETWORK, SERVICE_PORT_LABEL_PREFIX,
+    ConversionContext, HOST_NETWORK, NETWORK_LABEL, NO_NETWORK, SERVICE_PORT_LABEL_PREFIX,
     ignored_label_diagnostic, is_unpublished, parse_port_suffix, redacted_excerpt,
 };
 use crate::{ContainerEdit, Diagnostic};
@@ -17,12 +17,12 @@ use crate::{ContainerEdit, Diagnostic};
 const SUGGESTED_PORTS_MAX: usize = 4;
 /// Start of the range of 10,000 ports from which suggested service ports are taken. It lies below
 /// the range in which Docker publishes random ports.
-const SUGGESTED_PORT_RANGE_START: u16 = 20_000;
+const SUGGESTED_PORT_MIN: u16 = 20_000;
 
 /// Returns at most one diagnostic for each `ServicePort_` label of the container.
 pub(super) fn diagnose_port_labels(
     container: &Container,
-    context: ContainerConversionContext<'_>,
+    context: ConversionContext<'_>,
 ) -> impl Iterator<Item = Diagnostic> {
     container.labels().filter_map(move |(label, value)| {
         let suffix = label.strip_prefix(SERVICE_PORT_LABEL_PREFIX)?;
@@ -38,7 +38,7 @@ pub(super) fn diagnose_port_labels(
             }));
         };
         if is_unpublished(container, port)
-            && let Some(diagnostic) = diagnose_unpublished_port_label(container, port, value)
+            && let Some(diagnostic) = diagnose_port_label(container, port, value)
         {
             return Some(diagnostic);
         }
@@ -53,7 +53,7 @@ pub(super) fn diagnose_port_labels(
             ),
         };
         let meant = meant.unwrap_or_else(|| {
-            suggest_unused_service_port(context.naming.service_name(container), port)
+            suggest_service_port(context.naming.service_name(container), port)
         });
         Some(ignored_label_diagnostic(label, value, reason).set_label(label, meant))
     })
@@ -71,9 +71,9 @@ fn leading_port(text: &str) -> Option<u16> {
 
 /// Returns a service port to suggest. It is probably unused, and all instances of a service get the
 /// same suggestion.
-pub(super) fn suggest_unused_service_port(service: &str, port: u16) -> u16 {
+pub(super) fn suggest_service_port(service: &str, port: u16) -> u16 {
     let mix = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
-    SUGGESTED_PORT_RANGE_START + service.bytes().fold(port, mix) % 10_000
+    SUGGESTED_PORT_MIN + service.bytes().fold(port, mix) % 10_000
 }
 
 /// Diagnoses the `ServicePort_` label of a container port that is not published. Returns `None` if
@@ -82,7 +82,7 @@ pub(super) fn suggest_unused_service_port(service: &str, port: u16) -> u16 {
 /// The label is an error if the port is not exposed either and the label appears to be meant for
 /// another port. The label's service port is then not announced, since it could belong to a working
 /// service. Exposing the port with `--expose` makes the label valid.
-pub(super) fn diagnose_unpublished_port_label(
+pub(super) fn diagnose_port_label(
     container: &Container,
     port: u16,
     value: &str,
@@ -96,7 +96,7 @@ pub(super) fn diagnose_unpublished_port_label(
     };
     let is_in = |network| {
         container
-            .network_names_and_addresses()
+            .addresses_by_network()
             .any(|(name, _)| name == network)
     };
     if is_in(HOST_NETWORK) {

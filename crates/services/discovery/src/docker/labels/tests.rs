@@ -5,10 +5,10 @@ use expect_test::expect;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::docker::fixtures::{default_conversion_context, parse};
+use crate::docker::fixtures::{default_context, parse};
 
 fn mapped(container: &Value) -> ContainerConversion {
-    convert_container_to_instance(&parse(container.clone()), default_conversion_context())
+    to_instance(&parse(container.clone()), default_context())
 }
 
 /// A container with these labels and these ports as (IP, private, public, type).
@@ -22,11 +22,15 @@ fn container(labels: Value, ports: &[(&str, u16, u16, &str)]) -> Value {
 /// The instance, its ports, its check and the warnings, one on each line.
 fn describe(container: &Value) -> String {
     let ContainerConversion { instance, warnings } = mapped(container);
-    let Instance { service, check, .. } = instance.unwrap();
+    let Instance {
+        record: service,
+        check,
+        ..
+    } = instance.unwrap();
     let mut lines = format!("{} {:?} {}\n", service.id, service.name, service.proxy_mode);
     for port in service.port_list() {
         let (ip, kind, service_port) = (&port.ip, &port.kind, port.service_port);
-        let is_private = port.access == PortReachability::Tunnel;
+        let is_private = port.reachability == PortReachability::Tunnel;
         let private = if is_private { " private" } else { "" };
         lines += &format!("{ip}:{}/{kind} <- {service_port}{private}\n", port.port);
     }
@@ -42,10 +46,10 @@ fn describe(container: &Value) -> String {
 #[test]
 fn maps_all_record_fields() {
     let web = container(json!({"ServiceName": "web"}), &[]);
-    let service = mapped(&web).instance.unwrap().service;
+    let service = mapped(&web).instance.unwrap().record;
     assert_eq!(
         service,
-        Service {
+        InstanceRecord {
             id: "a1b2c3d4e5f6".into(),
             name: "web".into(),
             image: "acme/web:1.8.2".into(),
@@ -73,7 +77,7 @@ fn weight_is_a_number_from_1_to_255() {
         ("half", None, 1),
     ] {
         let mapped = mapped(&container(json!({ "Weight": label }), &[]));
-        assert_eq!(mapped.instance.unwrap().service.weight, weight, "{label:?}");
+        assert_eq!(mapped.instance.unwrap().record.weight, weight, "{label:?}");
         assert_eq!(mapped.warnings.len(), warnings, "{label:?}");
     }
 }
@@ -229,7 +233,7 @@ fn mistaken_port_label_counts_only_if_its_port_is_exposed() {
         let labels = json!({ "ServicePort_8080": value });
         let ports = [("", 80, published, "tcp"), ("", 8080, 0, "tcp")];
         let claims = |mapped: &ContainerConversion| {
-            let ports = mapped.instance.as_ref().unwrap().service.port_list();
+            let ports = mapped.instance.as_ref().unwrap().record.port_list();
             ports.iter().any(|port| port.service_port != 0)
         };
         let mistaken = mapped(&on_bridge(labels.clone(), &ports[..1]));
@@ -259,7 +263,7 @@ fn restarting_container_is_not_announced() {
 
 #[test]
 fn maps_empty_description_and_extreme_creation_time() {
-    let service = mapped(&json!({"Id": "x"})).instance.unwrap().service;
+    let service = mapped(&json!({"Id": "x"})).instance.unwrap().record;
     assert_eq!((&*service.id, &*service.name), ("x", ""));
     assert_eq!(service.created, Timestamp::EPOCH);
     let extreme = mapped(&json!({"Id": "x", "Created": i64::MAX}));
@@ -326,7 +330,7 @@ fn warnings_are_bounded() {
         .map(|number| (format!("ServicePort_x{number}"), json!("1")))
         .collect();
     let result = mapped(&container(Value::Object(labels), &[]));
-    assert_eq!(result.warnings.len(), WARNINGS_PER_CONTAINER_MAX);
+    assert_eq!(result.warnings.len(), WARNINGS_MAX);
     assert!(result.instance.is_some());
 }
 
@@ -475,7 +479,7 @@ fn our_backup_label_overrides_the_plain_one() {
         labels["ServicePort_80"] = json!("9000");
         let mapped = mapped(&container(labels.clone(), &[("0.0.0.0", 80, 32768, "tcp")]));
         assert_eq!(mapped.warnings, [], "{labels}");
-        let traits = mapped.instance.unwrap().service.tags;
+        let traits = mapped.instance.unwrap().record.tags;
         assert_eq!(traits.is_backup(), is_backup, "{labels}");
     }
 }

@@ -5,7 +5,7 @@ use sys::text::suggest::{self, COMPARED_WORD_CHARS_MAX, is_typo};
 
 /// Returns the correct spelling of `label`; `None` if it is already correct, or resembles none of
 /// Sidecar's labels. `ports` are the container ports that a `ServicePort_` label may name.
-pub(super) fn suggest_correct_label_spelling(
+pub(super) fn suggest_spelling(
     label: &str,
     name: Option<&str>,
     labels: &[&str],
@@ -15,16 +15,13 @@ pub(super) fn suggest_correct_label_spelling(
     if label.chars().count() > COMPARED_WORD_CHARS_MAX || right.clone().any(|name| name == label) {
         return None;
     }
-    let plain = suggest::lowercase_without_separators(label);
+    let plain = suggest::normalize_word(label);
     let letters = plain.trim_end_matches(|char: char| char.is_ascii_digit());
-    if is_typo(
-        letters,
-        &suggest::lowercase_without_separators(SERVICE_PORT_LABEL_PREFIX),
-    ) {
+    if is_typo(letters, &suggest::normalize_word(SERVICE_PORT_LABEL_PREFIX)) {
         return Some(suggest_port_label(&plain[letters.len()..], ports));
     }
     right
-        .find(|name| is_typo(&plain, &suggest::lowercase_without_separators(name)))
+        .find(|name| is_typo(&plain, &suggest::normalize_word(name)))
         .map(str::to_owned)
 }
 
@@ -82,17 +79,13 @@ mod tests {
             ("", None),
             ("_", None),
         ] {
-            let suggestion =
-                suggest_correct_label_spelling(label, Some("ServiceName"), &KNOWN_LABELS, &[]);
+            let suggestion = suggest_spelling(label, Some("ServiceName"), &KNOWN_LABELS, &[]);
             assert_eq!(suggestion.as_deref(), right, "{label}");
         }
         let long = "HealthCheck".repeat(1_000);
+        assert_eq!(suggest_spelling(&long, None, &KNOWN_LABELS, &[]), None);
         assert_eq!(
-            suggest_correct_label_spelling(&long, None, &KNOWN_LABELS, &[]),
-            None
-        );
-        assert_eq!(
-            suggest_correct_label_spelling("ServiceName", None, &KNOWN_LABELS, &[]),
+            suggest_spelling("ServiceName", None, &KNOWN_LABELS, &[]),
             None
         );
     }
@@ -108,7 +101,7 @@ mod tests {
                 "ServicePort_80 or ServicePort_443",
             ),
         ] {
-            let suggestion = suggest_correct_label_spelling(label, None, &KNOWN_LABELS, ports);
+            let suggestion = suggest_spelling(label, None, &KNOWN_LABELS, ports);
             assert_eq!(suggestion.as_deref(), Some(right), "{label}");
         }
     }

@@ -9,8 +9,8 @@ use docker::Container;
 
 use super::{
     CHECK_ARGS_LABEL, CHECK_KIND_LABEL, DISCOVER_LABEL, NETWORK_LABEL, PROXY_MODE_LABEL,
-    SERVICE_PORT_LABEL_PREFIX, WEBHOOK_PORT_LABEL, is_label_exposed_by_api,
-    lacks_name_and_sidecar_labels, parse_port_suffix, redacted_excerpt, remedy,
+    SERVICE_PORT_LABEL_PREFIX, WEBHOOK_PORT_LABEL, is_label_exposed_by_api, is_unconfigured,
+    parse_port_suffix, redacted_excerpt, remedy,
 };
 use crate::{Diagnostic, docker::ServiceNaming};
 
@@ -22,7 +22,7 @@ const REGISTRATOR_NAME_VARIABLE: &str = "SERVICE_NAME";
 const REGISTRATOR_TAGS_VARIABLE: &str = "SERVICE_TAGS";
 const REGISTRATOR_CHECK_PREFIX: &str = "SERVICE_CHECK_";
 /// Maximum number of environment variables that are kept per container.
-const VARIABLES_PER_CONTAINER_MAX: usize = 32;
+const VARIABLES_MAX: usize = 32;
 
 /// Environment variables as `(name, value)` pairs.
 pub(in crate::docker) type EnvVariables = Vec<(String, String)>;
@@ -32,15 +32,15 @@ pub(in crate::docker) type EnvVariables = Vec<(String, String)>;
 pub(in crate::docker) fn select_label_like_variables(environment: &[String]) -> EnvVariables {
     let variables = environment.iter().filter_map(|variable| {
         let (name, value) = variable.split_once('=')?;
-        let value = if indicates_registrator_config(name) {
+        let value = if indicates_registrator(name) {
             ""
         } else {
             value
         };
-        (indicates_registrator_config(name) || resembles_label_name(name))
+        (indicates_registrator(name) || resembles_label_name(name))
             .then(|| (name.to_owned(), value.to_owned()))
     });
-    variables.take(VARIABLES_PER_CONTAINER_MAX).collect()
+    variables.take(VARIABLES_MAX).collect()
 }
 
 fn resembles_label_name(name: &str) -> bool {
@@ -50,7 +50,7 @@ fn resembles_label_name(name: &str) -> bool {
 }
 
 /// Whether a variable shows that `SERVICE_NAME` is meant for Registrator.
-fn indicates_registrator_config(name: &str) -> bool {
+fn indicates_registrator(name: &str) -> bool {
     name == REGISTRATOR_TAGS_VARIABLE || name.starts_with(REGISTRATOR_CHECK_PREFIX)
 }
 
@@ -70,7 +70,7 @@ pub(in crate::docker) fn diagnose_misplaced_labels(
     naming: &ServiceNaming,
 ) -> Option<Diagnostic> {
     diagnose_sidecar_variables(container, variables, naming)
-        .or_else(|| diagnose_registrator_variables(container, variables, naming))
+        .or_else(|| diagnose_registrator(container, variables, naming))
 }
 
 fn diagnose_sidecar_variables(
@@ -113,7 +113,7 @@ fn diagnose_sidecar_variables(
     }))
 }
 
-fn diagnose_registrator_variables(
+fn diagnose_registrator(
     container: &Container,
     variables: &EnvVariables,
     naming: &ServiceNaming,
@@ -123,14 +123,14 @@ fn diagnose_registrator_variables(
         .find_map(|(name, value)| Some((name, value, Some(registrator_port(name)?))));
     let has_hint = variables
         .iter()
-        .any(|(name, _)| indicates_registrator_config(name));
+        .any(|(name, _)| indicates_registrator(name));
     let of_container = variables
         .iter()
         .find(|(name, _)| has_hint && name == REGISTRATOR_NAME_VARIABLE);
     let first_port = remedy::unlabelled_ports(container).first().copied();
     let (name, service, port) =
         of_port.or_else(|| of_container.map(|(name, value)| (name, value, first_port)))?;
-    if !lacks_name_and_sidecar_labels(container, naming) {
+    if !is_unconfigured(container, naming) {
         return None;
     }
     let mut diagnostic = Diagnostic::new(format!(
@@ -143,7 +143,7 @@ fn diagnose_registrator_variables(
     if let Some(port) = port {
         diagnostic = diagnostic.set_label(
             &format!("{SERVICE_PORT_LABEL_PREFIX}{port}"),
-            remedy::suggest_unused_service_port(service, port),
+            remedy::suggest_service_port(service, port),
         );
     }
     Some(diagnostic)

@@ -20,7 +20,7 @@ fn plain(service: &str) -> Container {
 }
 
 fn covered(service: &str) -> Container {
-    let labels = json!({ project::SERVICE_NAME_LABEL: format!("shop/{service}"), project::PROJECT_SERVICE_LIST_LABEL: "db,web" });
+    let labels = json!({ project::SERVICE_NAME_LABEL: format!("shop/{service}"), project::SERVICE_LIST_LABEL: "db,web" });
     container(service, &labels, &json!([]))
 }
 
@@ -40,7 +40,7 @@ fn volume(version: u32, number: u64) -> Volume {
 }
 
 fn labelled(label: &str) -> Volume {
-    serde_json::from_value(json!({ "Labels": { PROJECT_PLACEMENT_VOLUME_LABEL: label } })).unwrap()
+    serde_json::from_value(json!({ "Labels": { PLACEMENT_LABEL: label } })).unwrap()
 }
 
 fn uncovered(projects: &ComposeProjects) -> Vec<(ServiceHostAssignment, bool)> {
@@ -138,7 +138,7 @@ fn without_a_stored_choice_other_containers_show_a_spread_project() {
         uncovered(&projects),
         [(ServiceHostAssignment::FormerPlacement, false)]
     );
-    projects.sync_with_container_listing([].iter());
+    projects.apply_listing([].iter());
     projects.record_container(&plain("db"));
     assert_eq!(uncovered(&projects), []);
 }
@@ -151,7 +151,7 @@ fn stand_in_that_was_never_routed_is_awaited() {
         &json!([]),
     );
     let mut projects = ComposeProjects::default();
-    projects.sync_with_container_listing([stand_in, covered("web")].iter());
+    projects.apply_listing([stand_in, covered("web")].iter());
     assert!(
         projects.local_compose_status().pending["shop/db"]
             .iter()
@@ -168,7 +168,7 @@ fn stand_in_blocks_only_a_container_that_runs_or_waits_for_its_start() {
     for (state, is_blocking) in [("created", true), ("running", true), ("exited", false)] {
         let web = parse(json!({ "Id": "web", "Labels": of_web, "State": state }));
         let mut projects = ComposeProjects::default();
-        projects.sync_with_container_listing([container("db", &labels, &json!([])), web].iter());
+        projects.apply_listing([container("db", &labels, &json!([])), web].iter());
         let blocking = projects.local_compose_status().blocking;
         assert_eq!(blocking.contains("shop/db"), is_blocking, "{state}");
     }
@@ -212,7 +212,7 @@ fn running_caller_needs_the_stand_ins_to_which_its_links_lead() {
             placements: StoredProjectPlacement::latest_by_project([&volume(1, 1)]),
             ..ComposeProjects::default()
         };
-        projects.sync_with_container_listing(containers.iter());
+        projects.apply_listing(containers.iter());
         assert_eq!(
             Vec::from_iter(projects.local_compose_status().absent_stand_ins),
             expected
@@ -234,7 +234,7 @@ fn direct_service_counts_while_a_caller_runs() {
             placements: StoredProjectPlacement::latest_by_project([&volume(1, 1)]),
             ..ComposeProjects::default()
         };
-        projects.sync_with_container_listing(containers.iter());
+        projects.apply_listing(containers.iter());
         assert_eq!(
             projects.local_compose_status().direct.remove("shop/bus"),
             expected

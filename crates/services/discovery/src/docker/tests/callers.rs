@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use serde_json::Value;
 
 use super::*;
-use crate::ContainerIndexByIpAndCgroup;
+use crate::CallerIndex;
 
 const C: &str = "cccccccccccc0000000000000000000000000000000000000000000000000000";
 
@@ -16,17 +16,13 @@ fn hidden(id: &str, name: &str, networks: Value) -> Value {
     })
 }
 
-async fn until(source: &Source, holds: impl Fn(&ContainerIndexByIpAndCgroup) -> bool) {
+async fn until(source: &Source, holds: impl Fn(&CallerIndex) -> bool) {
     let mut sources_rx = source.sources_tx.subscribe();
     let waiting = sources_rx.wait_for(|sources| holds(&sources.containers));
     timeout(EVENT_TIMEOUT, waiting).await.unwrap().unwrap();
 }
 
-fn name_at<'a>(
-    containers: &'a ContainerIndexByIpAndCgroup,
-    ip: &str,
-    time: SystemTime,
-) -> Option<&'a str> {
+fn name_at<'a>(containers: &'a CallerIndex, ip: &str, time: SystemTime) -> Option<&'a str> {
     containers.service_name_at(ip.parse().unwrap(), time)
 }
 
@@ -36,7 +32,7 @@ async fn hidden_container_is_named_until_its_address_is_reused() {
     let mut session = Session::start([hidden(A, "worker", json!({"bridge": bridge}))]).await;
 
     let networks = json!({"bridge": bridge, "app": {"GlobalIPv6Address": "fd00::2"}});
-    session.engine.set(0, hidden(A, "worker", networks)).await;
+    session.daemon.set(0, hidden(A, "worker", networks)).await;
     session.send(&[&network_event("connect", A)]).await;
     until(&session.source, |containers| {
         name_at(containers, "fd00::2", SystemTime::now()) == Some("worker")
@@ -50,7 +46,7 @@ async fn hidden_container_is_named_until_its_address_is_reused() {
     connect["timeNano"] = nanos(3).into();
     let (end, start) = (event_at("die", A, nanos(5)), event_at("start", B, nanos(1)));
     let job = hidden(B, "job", json!({"bridge": bridge}));
-    session.engine.set(0, job).await;
+    session.daemon.set(0, job).await;
     let events = format!("{end}{connect}\n{start}");
     session.send(&[&events]).await;
     until(&session.source, |containers| {

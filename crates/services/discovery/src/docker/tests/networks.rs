@@ -42,7 +42,7 @@ async fn recheck_finds_port_changed_by_a_network_event() {
         // When the event arrives, the listing still has the old port.
         let event = network_event(action, A);
         session.send_and_wait(&event, 1).await;
-        session.engine.set(0, container(A, "web", port)).await;
+        session.daemon.set(0, container(A, "web", port)).await;
         let expected = format!("apply aaaaaaaaaaaa web [{port}]");
         session.expect(expected).await;
     }
@@ -56,7 +56,7 @@ async fn shared_network_announces_the_ports_of_its_owner() {
     assert_eq!(diagnostics(&session.source), "[]");
 
     // The owner has another port.
-    session.engine.set(1, vpn(9222, 1)).await;
+    session.daemon.set(1, vpn(9222, 1)).await;
     session.send(&[&network_event("connect", B)]).await;
     assert_eq!(session.listing().await, ["listed aaaaaaaaaaaa web [9222]"]);
 
@@ -67,20 +67,20 @@ async fn shared_network_announces_the_ports_of_its_owner() {
     let mut exited = vpn(9222, 1);
     exited["State"] = json!("exited");
     exited["Inspected"] = json!({"State": {"Running": false}});
-    session.engine.set(1, exited).await;
+    session.daemon.set(1, exited).await;
     session.send(&[&event("die", B)]).await;
     let stopped = "docker start bbbbbbbbbbbb && docker restart web_1";
     await_diagnostic(&mut session, stopped).await;
-    session.engine.set(1, vpn(9222, 3)).await;
+    session.daemon.set(1, vpn(9222, 3)).await;
     session.send(&[&event("start", B)]).await;
     let remark = "vpn_1, which owns the network, was started after web_1; docker restart web_1";
     await_diagnostic(&mut session, remark).await;
-    session.engine.set(0, web(4)).await;
+    session.daemon.set(0, web(4)).await;
     session.send(&[&event("die", A), &event("start", A)]).await;
     while session.listing().await.is_empty() {}
     assert_eq!(diagnostics(&session.source), "[]");
 
-    session.engine.containers.lock().await.pop();
+    session.daemon.containers.lock().await.pop();
     session.send(&[&event("die", B)]).await;
     let remark = "bbbbbbbbbbbb, which owned the network, was removed";
     await_diagnostic(&mut session, remark).await;

@@ -18,7 +18,7 @@ async fn stop_signal_marks_the_instance_as_leaving() {
     let state = remark["remarks"][0].as_str().unwrap();
     assert!(state.starts_with("it received a stop signal"), "{state}");
     // A restart starts over, with another port.
-    session.engine.set(0, container(A, "web", 40000)).await;
+    session.daemon.set(0, container(A, "web", 40000)).await;
     session.send(&[&event("die", A), &event("start", A)]).await;
     session.expect("delete aaaaaaaaaaaa").await;
     session.expect("apply aaaaaaaaaaaa web [40000]").await;
@@ -89,10 +89,10 @@ async fn follows_pause_unpause_and_rename() {
     session.send(&[&event("pause", A)]).await;
     session.expect(WEB_LEAVING).await;
     // The listing may still show it as paused.
-    session.engine.containers.lock().await[0]["State"] = json!("paused");
+    session.daemon.containers.lock().await[0]["State"] = json!("paused");
     session.send(&[&event("unpause", A)]).await;
     session.expect("apply aaaaaaaaaaaa web [32768]").await;
-    session.engine.set(0, container(A, "shop", 32768)).await;
+    session.daemon.set(0, container(A, "shop", 32768)).await;
     session.send(&[&event("rename", A)]).await;
     session.expect("apply aaaaaaaaaaaa shop [32768]").await;
 }
@@ -120,7 +120,7 @@ async fn docker_health_includes_its_output() {
         ("healthy", "fine", "Some(true) fine"),
         ("unhealthy", "refused", "Some(false) refused"),
     ] {
-        session.engine.set(0, checked(status, output)).await;
+        session.daemon.set(0, checked(status, output)).await;
         let event = event(&format!("health_status: {status}"), A);
         session.send(&[&event]).await;
         let expected = format!("apply aaaaaaaaaaaa web [32768] {expected}");
@@ -144,21 +144,21 @@ async fn podman_health_is_read_by_inspection() {
         ("unhealthy", "refused", "Some(false) refused"),
     ] {
         let web = with_health(A, "web", status, output);
-        session.engine.set(0, web).await;
+        session.daemon.set(0, web).await;
         session.send(&[&event("health_status", A)]).await;
         let expected = format!("apply aaaaaaaaaaaa web [32768] {expected}");
         session.expect(expected).await;
     }
     // The next listing makes up for a missed event.
     let db = with_health(B, "db", "healthy", "fine again");
-    session.engine.set(1, db).await;
+    session.daemon.set(1, db).await;
     let listed = [
         "listed aaaaaaaaaaaa web [32768] Some(false) refused",
         "listed bbbbbbbbbbbb db [32768] Some(true) fine again",
     ];
     assert_eq!(session.relist().await, listed);
     // Without a usable response from Docker, the last known health stays.
-    session.engine.containers.lock().await[1]["Inspected"] = json!([]);
+    session.daemon.containers.lock().await[1]["Inspected"] = json!([]);
     assert_eq!(session.relist().await, listed);
 }
 
@@ -171,7 +171,7 @@ async fn recheck_finds_health_stored_after_its_event() {
     let event = event("health_status", A);
     // One request for the listing, and one for the description.
     session.send_and_wait(&event, 2).await;
-    session.engine.set(0, checked("healthy")).await;
+    session.daemon.set(0, checked("healthy")).await;
     let expected = "apply aaaaaaaaaaaa web [32768] Some(true) ";
     session.expect(expected).await;
 }
@@ -208,10 +208,10 @@ async fn crash_is_announced_until_start_or_removal() {
         session.send(&[&failure(1, A), &left, "?\n"]).await;
         session.expect(format!("apply {crashed}")).await;
         assert_eq!(session.listing().await, [format!("listed {crashed}")]);
-        session.engine.set(0, exited(A, "web", 1, json!({}))).await;
+        session.daemon.set(0, exited(A, "web", 1, json!({}))).await;
         assert_eq!(session.relist().await, [format!("listed {crashed}")]);
         // A delayed refresh of the container may come before the event.
-        *session.engine.containers.lock().await = remaining;
+        *session.daemon.containers.lock().await = remaining;
         session.send(&[&event(end, A)]).await;
         session.expect(expected).await;
     }
@@ -230,11 +230,11 @@ async fn crash_outlasts_removal_by_the_engine_until_a_replacement_or_for_an_hour
             .expect(format!("apply {crashed} (see `docker logs web_1`)"))
             .await;
         session.expect(format!("apply {kept}")).await;
-        session.engine.containers.lock().await.clear();
+        session.daemon.containers.lock().await.clear();
         session.send(&[&event("destroy", A)]).await;
         assert_eq!(session.listing().await, [format!("listed {kept}")]);
         if is_replaced {
-            *session.engine.containers.lock().await = vec![container(B, "web", 32769)];
+            *session.daemon.containers.lock().await = vec![container(B, "web", 32769)];
             session.send(&[&event("start", B)]).await;
             session.expect("apply bbbbbbbbbbbb web [32769]").await;
             session.expect("delete aaaaaaaaaaaa").await;
@@ -251,7 +251,7 @@ async fn crash_outlasts_removal_by_the_engine_until_a_replacement_or_for_an_hour
 async fn crash_is_announced_although_the_container_is_missed_before_its_event() {
     let mut session = Session::with_web().await;
     // A busy agent handles an earlier event when the container has already exited.
-    session.engine.containers.lock().await.clear();
+    session.daemon.containers.lock().await.clear();
     let left = network_event("disconnect", A);
     session.send(&[&left, &failure(1, A)]).await;
     session.expect(WEB_LEAVING).await;
@@ -270,7 +270,7 @@ async fn stopped_container_has_not_crashed() {
     session.send(&[&event("stop", B), &failure(1, B)]).await;
     session.expect("delete bbbbbbbbbbbb").await;
     let stopped = [(A, "web"), (B, "db")].map(|(id, name)| exited(id, name, 1, json!({})));
-    *session.engine.containers.lock().await = stopped.into();
+    *session.daemon.containers.lock().await = stopped.into();
     assert_eq!(session.relist().await, [""; 0]);
 }
 
@@ -288,9 +288,9 @@ async fn exit_code_of_a_signal_is_a_stop_with_podman() {
     ] {
         let mut web = container(A, "web", 32768);
         web["Inspected"] = json!({"State": {"OOMKilled": is_out_of_memory}});
-        let engine = FakeEngine::start(vec![web]);
-        engine.settings.lock().await.0 = software;
-        let mut session = Session::with_engine(engine, |_| {}).await;
+        let daemon = FakeDaemon::start(vec![web]);
+        daemon.settings.lock().await.0 = software;
+        let mut session = Session::with_daemon(daemon, |_| {}).await;
         session.send(&[&failure(exit_code, A)]).await;
         let event = session.source.next().await;
         let expected = match is_crash {
@@ -316,7 +316,7 @@ async fn one_off_container_is_no_instance_and_no_crash() {
     let listed = ["listed aaaaaaaaaaaa web [32768]"];
     assert_eq!(session.listed, listed);
     let failed = with_one_off(exited(B, "web", 1, json!({})), "True");
-    session.engine.set(1, failed).await;
+    session.daemon.set(1, failed).await;
     session.send(&[&failure(1, B)]).await;
     assert_eq!(session.relist().await, listed);
 }

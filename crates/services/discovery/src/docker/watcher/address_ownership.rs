@@ -1,11 +1,11 @@
 //! Records which container has the IP address at which this host reaches an unpublished port
-//! ([`ContainerIpOwnershipEvidence`]). The proxy uses this to avoid connecting to a later container
+//! ([`AddressOwnership`]). The proxy uses this to avoid connecting to a later container
 //! that reuses the address.
 
 use std::collections::BTreeMap;
 
-use catalog::ContainerIpOwnershipEvidence;
-use docker::{ContainerDetails, EngineError};
+use catalog::AddressOwnership;
+use docker::{ContainerDetails, DaemonError};
 
 use hyper::StatusCode;
 
@@ -13,7 +13,7 @@ use super::{
     DockerSessionEndReason, DockerWatcher,
     isolation::{ContainerReachability, is_process_in_container},
 };
-use net::{address_ownership::container_has_lost_address, interfaces::bridge_port};
+use net::{address_ownership::has_lost_address, interfaces::bridge_port};
 
 /// Maximum number of `--network container:…` links to follow in order to find the container that
 /// owns a network.
@@ -28,12 +28,12 @@ impl DockerWatcher {
     /// address may already belong to another container. To rule that out, the container is
     /// inspected last. If the container still has the address at that point, the bridge port was
     /// its own.
-    pub(super) async fn collect_ip_ownership_evidence(
+    pub(super) async fn ownership_evidence(
         &self,
         id: &str,
         process: Option<u32>,
         reachability: &ContainerReachability,
-    ) -> ContainerIpOwnershipEvidence {
+    ) -> AddressOwnership {
         let port = reachability
             .directly_reachable_bridge_ip()
             .and_then(bridge_port);
@@ -42,23 +42,23 @@ impl DockerWatcher {
             Ok(owner) => owner,
             // A Docker socket proxy has denied the inspection, so assume that the address in the
             // container listing is still current.
-            Err(EngineError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
-                return ContainerIpOwnershipEvidence::Known { port, process };
+            Err(DaemonError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
+                return AddressOwnership::Known { port, process };
             }
-            Err(_) => return ContainerIpOwnershipEvidence::Unknown,
+            Err(_) => return AddressOwnership::Unknown,
         };
         let has_address = reachability
             .directly_reachable_bridge_ip()
             .is_none_or(|ip| owner.addresses.contains(&ip));
         if owner.running_since.is_none() || !has_address {
-            return ContainerIpOwnershipEvidence::Unknown;
+            return AddressOwnership::Unknown;
         }
-        ContainerIpOwnershipEvidence::Known { port, process }
+        AddressOwnership::Known { port, process }
     }
 
     /// Inspects the container that owns the network namespace of container `id`. That may be the
     /// container itself.
-    async fn inspect_network_owner(&self, id: &str) -> Result<ContainerDetails, EngineError> {
+    async fn inspect_network_owner(&self, id: &str) -> Result<ContainerDetails, DaemonError> {
         let mut inspected = self.client.inspect_container_details(id).await?;
         for _ in 0..NETWORK_SHARING_DEPTH_MAX {
             let Some(owner) = inspected.network_mode.strip_prefix("container:") else {
@@ -69,10 +69,10 @@ impl DockerWatcher {
         Ok(inspected)
     }
 
-    pub(super) fn publish_container_ip_ownership(&self) {
-        let announced = self.announced_private_port_access();
+    pub(super) fn publish_ip_ownership(&self) {
+        let announced = self.announced_private_access();
         let containers =
-            announced.map(|(id, private)| (id.to_owned(), private.to_private_container_address()));
+            announced.map(|(id, private)| (id.to_owned(), private.to_private_address()));
         let containers: BTreeMap<_, _> = BTreeMap::from_iter(containers);
         self.config.host_tx.send_if_modified(|host| {
             let is_changed = host.containers != containers;
@@ -83,12 +83,10 @@ impl DockerWatcher {
 
     /// Withdraws the containers that the kernel shows to have exited. Used while the Docker daemon
     /// is unreachable and so cannot report exits.
-    pub(super) async fn withdraw_exited_containers(
-        &mut self,
-    ) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn withdraw_exited(&mut self) -> Result<(), DockerSessionEndReason> {
         let ended = self
-            .announced_private_port_access()
-            .filter(|(_, private)| container_has_lost_address(private.address_ownership));
+            .announced_private_access()
+            .filter(|(_, private)| has_lost_address(private.address_ownership));
         for id in ended.map(|(id, _)| id.to_owned()).collect::<Vec<_>>() {
             tracing::info!(
                 instance = id,

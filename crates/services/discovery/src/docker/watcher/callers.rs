@@ -1,5 +1,5 @@
 //! Records the IP addresses and cgroups of all running containers in
-//! [`ContainerIndexByIpAndCgroup`], using the listings and events that the watcher reads anyway.
+//! [`CallerIndex`], using the listings and events that the watcher reads anyway.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use docker::{Container, EngineEvent, EventAction};
+use docker::{Container, DaemonEvent, EventAction};
 use tokio::time::Instant;
 
 use super::{
@@ -16,9 +16,9 @@ use super::{
         shared_network::{ContainerNetwork, resolve_network},
     },
     DockerWatcher,
-    tracked::EventReportedContainerState,
+    tracked::ReportedState,
 };
-use crate::containers::{CallerIpOrCgroup, ContainerIndexByIpAndCgroup, RunningContainerIdentity};
+use crate::containers::{CallerIndex, CallerKey, RunningContainerIdentity};
 
 /// Maximum length of a calling container's service name, in bytes. Needed because the labels of
 /// unannounced containers are not validated.
@@ -33,7 +33,7 @@ pub(super) enum ContainerListingScope {
 
 impl DockerWatcher {
     /// Records the time at which a container gets or loses its IP addresses.
-    pub(super) fn record_ip_lease_times(&mut self, event: &EngineEvent) {
+    pub(super) fn record_ip_lease_times(&mut self, event: &DaemonEvent) {
         let nanos = event.at.and_then(|nanos| u64::try_from(nanos).ok());
         let time = nanos.map_or_else(SystemTime::now, |nanos| {
             SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos)
@@ -51,14 +51,14 @@ impl DockerWatcher {
         }
     }
 
-    /// Whether a container is in the [`ContainerIndexByIpAndCgroup`] as running, even if it is not
+    /// Whether a container is in the [`CallerIndex`] as running, even if it is not
     /// announced.
     pub(super) fn is_in_caller_index(&self, id: &str) -> bool {
         self.config.sources_tx.borrow().containers.is_running(id)
     }
 
     /// Records the addresses and cgroups of the `listed` containers.
-    pub(super) async fn record_container_ips_and_cgroups(
+    pub(super) async fn record_callers(
         &mut self,
         listed: &[Container],
         scope: ContainerListingScope,
@@ -80,7 +80,7 @@ impl DockerWatcher {
         let running = callers.into_iter().collect();
         let is_complete = matches!(scope, ContainerListingScope::AllContainers);
         self.update_caller_index(|containers| {
-            containers.record_running_containers(&running, is_complete, SystemTime::now())
+            containers.record_running(&running, is_complete, SystemTime::now())
         });
     }
 
@@ -90,7 +90,7 @@ impl DockerWatcher {
             .unexpired_event_state(&container.id, Instant::now());
         self.client.is_daemon_on_this_host()
             && !container.is_restarting()
-            && event_override != Some(EventReportedContainerState::Ended)
+            && event_override != Some(ReportedState::Ended)
     }
 
     /// Builds a container's entry for the index that identifies client containers by IP address and
@@ -108,8 +108,8 @@ impl DockerWatcher {
         };
         let name = Some(self.config.naming.service_name(owner));
         let name = name.filter(|name| (1..=CALLER_NAME_BYTES_MAX).contains(&name.len()));
-        let addresses = container.addresses().map(CallerIpOrCgroup::Address);
-        let groups = groups.into_iter().map(CallerIpOrCgroup::ControlGroup);
+        let addresses = container.addresses().map(CallerKey::Address);
+        let groups = groups.into_iter().map(CallerKey::ControlGroup);
         let created = u64::try_from(container.created.unwrap_or_default()).unwrap_or_default();
         let connected = self
             .tracked
@@ -123,7 +123,7 @@ impl DockerWatcher {
         }
     }
 
-    fn update_caller_index(&self, change: impl FnOnce(&mut ContainerIndexByIpAndCgroup) -> bool) {
+    fn update_caller_index(&self, change: impl FnOnce(&mut CallerIndex) -> bool) {
         let sources_tx = &self.config.sources_tx;
         sources_tx.send_if_modified(|sources| change(Arc::make_mut(&mut sources.containers)));
     }

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use catalog::{Port, Timestamp};
-use docker::{Container, EngineError, short_id};
+use docker::{Container, DaemonError, short_id};
 use tokio::time::Instant;
 
 use super::{
@@ -26,7 +26,7 @@ use crate::{Crash, Instance, SourceEvent};
 
 /// How long a crashed `--rm` container stays announced after Docker has removed it.
 const AUTO_REMOVED_CRASH_TTL: Duration = Duration::from_secs(3600);
-const KEPT_AUTO_REMOVED_CRASHES_MAX: usize = 256;
+const KEPT_CRASHES_MAX: usize = 256;
 
 impl DockerWatcher {
     /// Describes the crash of a container that has just exited with this code; `None` if it was
@@ -63,11 +63,7 @@ impl DockerWatcher {
 
     /// Whether a container that has just exited with this code was stopped by a signal that no
     /// event reported.
-    pub(super) async fn was_stopped_by_unreported_signal(
-        &mut self,
-        id: &str,
-        exit_code: i64,
-    ) -> bool {
+    pub(super) async fn had_unreported_signal(&mut self, id: &str, exit_code: i64) -> bool {
         if self.client.emits_stop_signal_events() || !SIGNAL_EXIT_CODES.contains(&exit_code) {
             return false;
         }
@@ -93,7 +89,7 @@ impl DockerWatcher {
         tracing::warn!(
             service = announced
                 .as_ref()
-                .map_or("", |instance| &instance.service.name),
+                .map_or("", |instance| &instance.record.name),
             instance = short_id(id),
             "a process of the container was killed: the container is out of memory"
         );
@@ -109,7 +105,7 @@ impl DockerWatcher {
     }
 
     /// Returns the container's announced instance, if it is marked as crashed.
-    pub(super) fn announced_crashed_instance(&self, id: &str) -> Option<&Instance> {
+    pub(super) fn announced_crash(&self, id: &str) -> Option<&Instance> {
         let announced = self.announced.get(id);
         announced.filter(|instance| instance.crash.is_some())
     }
@@ -120,8 +116,8 @@ impl DockerWatcher {
         &mut self,
         id: &str,
     ) -> Result<(), DockerSessionEndReason> {
-        let crashed = self.announced_crashed_instance(short_id(id));
-        if !crashed.is_some_and(|crashed| crashed.service.port_list().iter().any(Port::is_routable))
+        let crashed = self.announced_crash(short_id(id));
+        if !crashed.is_some_and(|crashed| crashed.record.port_list().iter().any(Port::is_routable))
         {
             return Ok(());
         }
@@ -131,7 +127,7 @@ impl DockerWatcher {
             // `--rm`. This conclusion is invalid if the exit event is a replay, since the exit may
             // then be long past.
             Err(error) => {
-                matches!(error, EngineError::NotFound { .. }) && !self.may_be_replaying_events()
+                matches!(error, DaemonError::NotFound { .. }) && !self.may_be_replaying_events()
             }
         };
         let Some(instance) = self
@@ -151,31 +147,24 @@ impl DockerWatcher {
 
     /// Whether the instance is a crashed `--rm` container, which stays announced after Docker
     /// removes it.
-    pub(super) fn is_auto_removed_crashed_instance(&self, id: &str) -> bool {
-        self.announced
-            .get(id)
-            .and_then(crash_announcement_expiry)
-            .is_some()
+    pub(super) fn is_kept_crash(&self, id: &str) -> bool {
+        self.announced.get(id).and_then(crash_expiry).is_some()
     }
 
     /// Returns the crashed `--rm` containers that stay announced although Docker has removed them.
     /// Skips those that have expired, or that one of the `listed` instances replaces.
-    pub(super) fn crashed_autoremoved_instances(&self, listed: &[Instance]) -> Vec<Instance> {
+    pub(super) fn kept_crashes(&self, listed: &[Instance]) -> Vec<Instance> {
         let all = self.announced.values();
-        let kept = all.filter(|instance| {
-            should_stop_announcing_crash(instance, listed.iter()) == Some(false)
-        });
-        kept.take(KEPT_AUTO_REMOVED_CRASHES_MAX).cloned().collect()
+        let kept = all.filter(|instance| is_crash_stale(instance, listed.iter()) == Some(false));
+        kept.take(KEPT_CRASHES_MAX).cloned().collect()
     }
 
     /// Withdraws each crashed `--rm` container that has been announced for long enough, or whose
     /// service has a running instance again.
-    pub(super) async fn withdraw_outdated_crashed_instances(
-        &mut self,
-    ) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn withdraw_stale_crashes(&mut self) -> Result<(), DockerSessionEndReason> {
         let mut outdated = Vec::new();
         for (id, instance) in &self.announced {
-            if should_stop_announcing_crash(instance, self.announced.values()) == Some(true) {
+            if is_crash_stale(instance, self.announced.values()) == Some(true) {
                 outdated.push(id.clone());
             }
         }
@@ -209,7 +198,7 @@ impl DockerWatcher {
     ///
     /// Stateful containers are skipped. Announcing one would make this host the service's home (the
     /// host that holds its data), although the data was never on this host.
-    async fn exit_code_of_failed_start(&self, container: &Container) -> Option<i64> {
+    async fn failed_start_code(&self, container: &Container) -> Option<i64> {
         if !container.is_unstarted() {
             return None;
         }
@@ -233,7 +222,7 @@ impl DockerWatcher {
         if self.was_stopped_deliberately(id) {
             return None;
         }
-        if let Some(crashed) = self.announced_crashed_instance(id) {
+        if let Some(crashed) = self.announced_crash(id) {
             let mut instance = crashed.clone();
             if let Some(crash) = &mut instance.crash {
                 // The container may have been renamed.
@@ -243,7 +232,7 @@ impl DockerWatcher {
         }
         let exit_code = match container.exit_code() {
             Some(code) => code,
-            None => self.exit_code_of_failed_start(container).await?,
+            None => self.failed_start_code(container).await?,
         };
         if exit_code == 0 || !self.is_discoverable_service(container) {
             return None;
@@ -254,9 +243,7 @@ impl DockerWatcher {
         if let Some(image) = inspected.image {
             described.set_image(image);
         }
-        let mapped =
-            labels::convert_container_to_instance(&described, self.config.conversion_context())
-                .instance;
+        let mapped = labels::to_instance(&described, self.config.conversion_context()).instance;
         let Some(mut instance) = mapped.filter(|_| !is_signal) else {
             self.tracked.entry(id).is_stopped = true;
             return None;
@@ -280,20 +267,20 @@ pub(super) fn mark_as_crashed(instance: &mut Instance, crash: Crash) {
     instance.listener = None;
 }
 
-fn crash_announcement_expiry(instance: &Instance) -> Option<Instant> {
+fn crash_expiry(instance: &Instance) -> Option<Instant> {
     instance.crash.as_ref()?.kept_until
 }
 
 /// Returns whether to stop announcing a crashed `--rm` container, because its announcement has
 /// expired or one of `others` runs the same service. Returns `None` if `instance` is not such a
 /// container.
-fn should_stop_announcing_crash<'a>(
+fn is_crash_stale<'a>(
     instance: &Instance,
     mut others: impl Iterator<Item = &'a Instance>,
 ) -> Option<bool> {
     let replaces =
-        |other: &Instance| other.crash.is_none() && other.service.name == instance.service.name;
-    Some(crash_announcement_expiry(instance)? <= Instant::now() || others.any(replaces))
+        |other: &Instance| other.crash.is_none() && other.record.name == instance.record.name;
+    Some(crash_expiry(instance)? <= Instant::now() || others.any(replaces))
 }
 
 /// Converts Unix nanoseconds to a timestamp, defaulting to now.

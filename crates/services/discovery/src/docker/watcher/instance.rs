@@ -13,7 +13,7 @@ use super::{
     DockerWatcher,
     isolation::PrivatePortReachability,
     problems,
-    tracked::{EventReportedContainerState, LastKnownDockerHealth, TrackedContainer},
+    tracked::{LastKnownDockerHealth, ReportedState, TrackedContainer},
 };
 use crate::{
     ContainerEdit, Diagnostic, DockerHealthResult, Instance, TroubleshootingHints, rfc3339_from_now,
@@ -36,31 +36,31 @@ impl DockerWatcher {
         // An event takes precedence over the listing, which may be older.
         let resumed;
         let container = match event_override {
-            Some(EventReportedContainerState::Resumed) => {
+            Some(ReportedState::Resumed) => {
                 resumed = container.clone_as_unpaused();
                 &resumed
             }
-            Some(EventReportedContainerState::Killed | EventReportedContainerState::Ended) => {
-                return self.announced_crashed_instance(id).cloned();
+            Some(ReportedState::Killed | ReportedState::Ended) => {
+                return self.announced_crash(id).cloned();
             }
             _ if container.is_restarting() => return self.find_crashed_instance(container).await,
             _ => container,
         };
-        let called = self.relabel_one_off_if_service_alias(container).await;
+        let called = self.relabel_aliased_one_off(container).await;
         let container = called.as_ref().unwrap_or(container);
         let owner = match self.network_owner(container, listed).await {
             ControlFlow::Continue(owner) => owner,
             ControlFlow::Break(instance) => return instance,
         };
-        let (container, unpublishable) = self.with_listing_ports_corrected(container, owner);
-        self.running_container_to_instance(&container, listed, event_override, &unpublishable)
+        let (container, unpublishable) = self.with_corrected_ports(container, owner);
+        self.build_instance(&container, listed, event_override, &unpublishable)
             .await
     }
 
     /// Returns the container with corrections for the ports that Docker's listing omits or
     /// misstates. Also returns the ports that no `-p` option can publish on this host's address. If
     /// the container shares another container's network, `owner` is that other container.
-    fn with_listing_ports_corrected<'a>(
+    fn with_corrected_ports<'a>(
         &self,
         container: &'a Container,
         owner: Option<&Container>,
@@ -82,27 +82,26 @@ impl DockerWatcher {
 
     /// Converts a container that has not exited to an instance. Finds out how this host reaches its
     /// unpublished ports, reads its labels, and reports its problems.
-    async fn running_container_to_instance(
+    async fn build_instance(
         &mut self,
         container: &Container,
         listed: &[Container],
-        event_override: Option<EventReportedContainerState>,
+        event_override: Option<ReportedState>,
         unpublishable: &[u16],
     ) -> Option<Instance> {
         let id = short_id(&container.id);
-        let is_stopping = event_override == Some(EventReportedContainerState::Stopping);
-        let is_paused =
-            container.is_paused() || event_override == Some(EventReportedContainerState::Paused);
+        let is_stopping = event_override == Some(ReportedState::Stopping);
+        let is_paused = container.is_paused() || event_override == Some(ReportedState::Paused);
         self.start_socket_observer(container).await;
         let private = self
-            .determine_private_port_access(container, is_stopping || is_paused)
+            .resolve_private_access(container, is_stopping || is_paused)
             .await;
         // Add the ports that Docker's inspection shows but its listing leaves out.
         let exposing = private.as_ref().map(|private| {
-            labels::with_ports_omitted_from_listing(container, &private.inspected.ports)
+            labels::with_ports_omitted_from_listing(container, &private.details.ports)
         });
         let container = exposing.as_ref().unwrap_or(container);
-        let context = labels::ContainerConversionContext {
+        let context = labels::ConversionContext {
             private_ip: private.as_ref().map(|private| private.ip),
             unreachable: private
                 .as_ref()
@@ -110,25 +109,25 @@ impl DockerWatcher {
             observed: private.as_ref().map_or(&[], |private| &private.observed),
             ..self.config.conversion_context()
         };
-        let mut mapped = labels::convert_container_to_instance(container, context);
+        let mut mapped = labels::to_instance(container, context);
         if let Some(instance) = &mut mapped.instance {
             self.compose_projects
-                .drop_removed_services_from_tags(container, &mut instance.service.tags);
+                .drop_removed_services(container, &mut instance.record.tags);
             if has_docker_check(instance) {
-                let listed = instance.engine_health.take();
-                instance.engine_health = self.fetch_docker_health(&container.id, listed).await;
+                let listed = instance.docker_health.take();
+                instance.docker_health = self.fetch_docker_health(&container.id, listed).await;
             }
         }
 
         let stopping = is_stopping.then(|| self.stopping_notice(id));
         let (isolation, required) = self
-            .diagnose_by_inspecting_container(container, private.as_ref(), &mut mapped.warnings)
+            .diagnose_by_inspection(container, private.as_ref(), &mut mapped.warnings)
             .await;
         let state = stopping.or(isolation);
         let health = mapped
             .instance
             .as_ref()
-            .and_then(|instance| instance.engine_health.as_ref());
+            .and_then(|instance| instance.docker_health.as_ref());
         // Compute one set of changes that fixes all problems, so that the user only has to recreate
         // the container once.
         let correction = ContainerCorrection::for_container(
@@ -137,13 +136,11 @@ impl DockerWatcher {
             health,
             required,
         );
-        let has_users = self.is_network_shared_by_others(&container.id)
+        let has_users = self.is_network_shared(&container.id)
             || listed
                 .iter()
                 .any(|other| other.network_namespace_owner() == Some(&container.id));
-        let (remedy, command) = self
-            .suggest_fix_text_and_command(container, &correction, has_users)
-            .await;
+        let (remedy, command) = self.suggest_fix(container, &correction, has_users).await;
         let config_error = problems::config_problem(container, &mapped.warnings);
         let mut faults = Vec::from_iter(
             config_error.map(|problem| problem.with_remedy(&remedy).with_command(&command)),
@@ -160,7 +157,7 @@ impl DockerWatcher {
             is_unreachable = !is_stopping;
         }
         faults.extend(unreachable);
-        faults.extend(self.unreachable_container_problems(container, unpublishable, is_paused));
+        faults.extend(self.reachability_problems(container, unpublishable, is_paused));
         // Report the diagnostics before the early return below, because the user needs to know why
         // a container was rejected.
         self.report
@@ -168,8 +165,8 @@ impl DockerWatcher {
 
         let mut instance = mapped.instance?;
         instance.is_leaving |= is_stopping || is_paused;
-        self.add_observed_sockets_to_instance(container, &mut instance);
-        instance.guidance = TroubleshootingHints {
+        self.add_observed_sockets(container, &mut instance);
+        instance.hints = TroubleshootingHints {
             inspect_command: problems::logs_command(container),
             remedy,
             command,
@@ -185,7 +182,7 @@ impl DockerWatcher {
 
     /// Returns the problems that make a container unreachable and that changing its labels cannot
     /// fix.
-    fn unreachable_container_problems(
+    fn reachability_problems(
         &self,
         container: &Container,
         unpublishable: &[u16],
@@ -195,13 +192,13 @@ impl DockerWatcher {
         if !self.config.has_gossip_key
             && let Some(port) = unpublishable.first()
         {
-            faults.push(problems::unpublishable_without_tunnel_problem(
+            faults.push(problems::unpublishable_problem(
                 container,
                 *port,
                 self.config.advertise_ip,
             ));
         }
-        if is_paused && !labels::lacks_name_and_sidecar_labels(container, &self.config.naming) {
+        if is_paused && !labels::is_unconfigured(container, &self.config.naming) {
             let command = format!("docker unpause {}", shell_quote(container.display_name()));
             faults
                 .push(problems::container_warning(container, PAUSED_NOTICE).with_command(command));
@@ -213,14 +210,14 @@ impl DockerWatcher {
     ///
     /// Returns an informational notice if the container is on an isolated network and needs no fix.
     /// Also returns the edits that the container's suggested fix must include.
-    async fn diagnose_by_inspecting_container(
+    async fn diagnose_by_inspection(
         &mut self,
         container: &Container,
         private: Option<&PrivatePortReachability>,
         warnings: &mut Vec<Diagnostic>,
     ) -> (Option<String>, Vec<ContainerEdit>) {
         let isolation = self.diagnose_isolated_network(container).await;
-        let misplaced = self.diagnose_label_like_env_vars(container).await;
+        let misplaced = self.diagnose_env_vars(container).await;
         let mut required = Vec::new();
         for diagnostic in isolation.iter().chain(&misplaced) {
             required.extend_from_slice(&diagnostic.edits);
@@ -286,7 +283,7 @@ impl DockerWatcher {
             // health.
             (None, LastKnownDockerHealth::Unknown) => {
                 let previous = self.announced.get(short);
-                let previous = previous.map(|instance| instance.engine_health.clone());
+                let previous = previous.map(|instance| instance.docker_health.clone());
                 previous.unwrap_or_else(|| Some(DockerHealthResult::default()))
             }
         }
@@ -294,7 +291,7 @@ impl DockerWatcher {
 
     /// Reports a container whose entry in Docker's listing could not be decoded, and returns its
     /// last known instance.
-    pub(super) fn handle_undecodable_container(
+    pub(super) fn handle_undecodable(
         &mut self,
         skipped: &UndecodableContainer,
     ) -> Option<Instance> {
@@ -327,12 +324,12 @@ const PAUSED_NOTICE: &str =
 /// change, which must not change the record.
 fn keep_previous_port_order(instance: &mut Instance, previous: &Instance) {
     if sorted_ports(instance) == sorted_ports(previous) {
-        instance.service.ports.clone_from(&previous.service.ports);
+        instance.record.ports.clone_from(&previous.record.ports);
     }
 }
 
 fn sorted_ports(instance: &Instance) -> Option<Vec<Port>> {
-    let mut ports = instance.service.ports.clone()?;
+    let mut ports = instance.record.ports.clone()?;
     ports.sort_unstable();
     Some(ports)
 }
@@ -342,15 +339,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::docker::fixtures::{default_conversion_context, parse};
+    use crate::docker::fixtures::{default_context, parse};
 
     #[test]
     fn port_order_is_no_change() {
         let instance = |ports: [u16; 2]| {
             let port = |number| json!({"PrivatePort": number, "PublicPort": number, "Type": "tcp"});
             let container = parse(json!({"Id": "aaaaaaaaaaaa", "Ports": ports.map(port)}));
-            let mapped =
-                labels::convert_container_to_instance(&container, default_conversion_context());
+            let mapped = labels::to_instance(&container, default_context());
             mapped.instance.unwrap()
         };
         let first = instance([80, 443]);

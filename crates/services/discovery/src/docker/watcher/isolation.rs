@@ -22,9 +22,9 @@ use std::{
     time::Duration,
 };
 
-use catalog::{ContainerIpOwnershipEvidence, ContainerWithPrivatePorts, Protocol};
+use catalog::{AddressOwnership, ContainerWithPrivatePorts, Protocol};
 use docker::{
-    Container, ContainerDetails, EngineError, Network, SERVICE_PORT_LABEL_PREFIX, short_id,
+    Container, ContainerDetails, DaemonError, Network, SERVICE_PORT_LABEL_PREFIX, short_id,
 };
 use problem::Problem;
 use tokio::{task::JoinSet, time::Instant};
@@ -40,14 +40,14 @@ use super::{
 };
 use crate::{ContainerEdit, Diagnostic};
 use net::{
-    address_ownership::container_has_lost_address,
+    address_ownership::has_lost_address,
     interfaces::{bridge_port, interfaces, source_address_for},
 };
 use sys::task::sleep_until_or_forever;
 
 /// Network drivers that isolate containers from their host. The names are also the kernel's
 /// interface types.
-const HOST_ISOLATING_NETWORK_DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];
+const ISOLATING_DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];
 /// The kind of check that always passes.
 const ALWAYS_PASSING_CHECK_KIND: &str = "AlwaysSuccessful";
 
@@ -56,14 +56,14 @@ const SWARM_INGRESS_NETWORK: &str = "ingress";
 /// Podman's user-mode networking modes, in which a container has no address of its own.
 const USER_MODE_NETWORK_NAMES: [&str; 2] = ["pasta", "slirp4netns"];
 /// Maximum number of a container's addresses that are tested.
-const TESTED_IPS_PER_CONTAINER_MAX: usize = 4;
+const TESTED_IPS_MAX: usize = 4;
 /// Timeout of a container's first connection test, which blocks event handling. Over a bridge, the
 /// response takes microseconds.
-const FIRST_REACHABILITY_TEST_TIMEOUT: Duration = Duration::from_millis(100);
+const FIRST_TEST_TIMEOUT: Duration = Duration::from_millis(100);
 /// Timeout of the connection tests after a container's first one. It is long enough for one TCP
 /// retransmission.
-const REACHABILITY_TEST_TIMEOUT: Duration = Duration::from_millis(1500);
-const REACHABILITY_TEST_INTERVAL: Duration = Duration::from_secs(3);
+const TEST_TIMEOUT: Duration = Duration::from_millis(1500);
+const TEST_INTERVAL: Duration = Duration::from_secs(3);
 /// Start of 240.0.0.0/5, the reserved range that provides placeholder addresses for containers
 /// without a usable one.
 const PLACEHOLDER_IP_START: u32 = 0xf000_0000;
@@ -83,13 +83,13 @@ pub(super) struct PrivatePortReachability {
     /// The address in the container's instance record.
     pub(super) ip: IpAddr,
     pub(super) reachability: ContainerReachability,
-    pub(super) address_ownership: ContainerIpOwnershipEvidence,
-    pub(super) inspected: ContainerDetails,
+    pub(super) address_ownership: AddressOwnership,
+    pub(super) details: ContainerDetails,
     /// The ports on which the container was seen listening. The reachability test covered these
     /// too.
     pub(super) observed: Vec<ContainerPort>,
     target: ReachabilityTarget,
-    engine: DaemonLocation,
+    daemon_location: DaemonLocation,
 }
 
 /// Where the Docker daemon's bridges are, relative to this host.
@@ -103,7 +103,7 @@ enum DaemonLocation {
 }
 
 /// The next step of the reachability tests: a new round is due, or one test has finished. Handled
-/// by [`DockerWatcher::handle_reachability_test_event`].
+/// by [`DockerWatcher::on_reachability_event`].
 pub(super) enum ReachabilityTestEvent {
     Round,
     Tested(Box<(ReachabilityTarget, ContainerReachability)>),
@@ -125,10 +125,10 @@ impl ReachabilityTests {
 impl PrivatePortReachability {
     /// Returns what routing needs to reach the container: its IP address, the evidence that the
     /// address still belongs to this container, and its network namespace.
-    pub(super) fn to_private_container_address(&self) -> ContainerWithPrivatePorts {
+    pub(super) fn to_private_address(&self) -> ContainerWithPrivatePorts {
         ContainerWithPrivatePorts {
             ip: self.ip,
-            residence: self.address_ownership,
+            address_ownership: self.address_ownership,
             namespace: self.reachability.namespace,
         }
     }
@@ -136,10 +136,10 @@ impl PrivatePortReachability {
     /// Whether to determine again which container owns the IP address. That is needed if the
     /// recorded owner has lost the address, or if a detail that was unknown, such as the bridge
     /// port, is now available.
-    fn is_address_ownership_stale(&self) -> bool {
+    fn is_ownership_stale(&self) -> bool {
         match self.address_ownership {
-            ContainerIpOwnershipEvidence::Unknown => !self.reachability.ip.is_unspecified(),
-            ContainerIpOwnershipEvidence::Known { port: None, .. }
+            AddressOwnership::Unknown => !self.reachability.ip.is_unspecified(),
+            AddressOwnership::Known { port: None, .. }
                 if self
                     .reachability
                     .directly_reachable_bridge_ip()
@@ -148,14 +148,14 @@ impl PrivatePortReachability {
             {
                 true
             }
-            known @ ContainerIpOwnershipEvidence::Known { .. } => container_has_lost_address(known),
+            known @ AddressOwnership::Known { .. } => has_lost_address(known),
         }
     }
 
     /// Whether the fix for the unreachable ports is to publish them with `-p`.
-    fn is_fixed_by_publishing_ports(&self, container: &Container) -> bool {
+    fn is_fixed_by_publishing(&self, container: &Container) -> bool {
         let is_elsewhere = matches!(
-            self.engine,
+            self.daemon_location,
             DaemonLocation::Rootless | DaemonLocation::Remote
         );
         let is_task = container.label(labels::SWARM_SERVICE_LABEL).is_some();
@@ -168,8 +168,7 @@ impl PrivatePortReachability {
     pub(super) fn port_publishing_edits(&self, container: &Container) -> Vec<ContainerEdit> {
         let mut ports = labels::private_ports(container, &[]);
         ports.retain(|(port, _)| {
-            self.reachability.unreachable.contains(port)
-                && self.is_fixed_by_publishing_ports(container)
+            self.reachability.unreachable.contains(port) && self.is_fixed_by_publishing(container)
         });
         let publish = |(port, protocol)| match protocol {
             Protocol::Tcp => ContainerEdit::Publish(port, port.to_string()),
@@ -203,10 +202,8 @@ impl PrivatePortReachability {
         let problem = problems::container_warning(container, &fault);
         // The fix command is confidential: it repeats the container's whole configuration,
         // including its health checks.
-        let problem = problem
-            .clone()
-            .redact_for_unauthorized_readers(&problem.what);
-        if self.target.addresses.is_empty() && self.engine != DaemonLocation::Remote {
+        let problem = problem.clone().confidential(&problem.what);
+        if self.target.addresses.is_empty() && self.daemon_location != DaemonLocation::Remote {
             return Some(
                 problem
                     .with_cause("the container has no address")
@@ -216,12 +213,12 @@ impl PrivatePortReachability {
         // Do not advise granting the agent more privileges if the container is a Swarm task that is
         // only on the ingress network. They would not make it reachable.
         let is_behind_mesh = container
-            .network_names_and_addresses()
+            .addresses_by_network()
             .map(|(name, _)| name)
             .eq([SWARM_INGRESS_NETWORK]);
-        let namespace_error =
-            namespace_error.filter(|_| self.engine != DaemonLocation::Remote && !is_behind_mesh);
-        let (cause, direct) = match self.engine {
+        let namespace_error = namespace_error
+            .filter(|_| self.daemon_location != DaemonLocation::Remote && !is_behind_mesh);
+        let (cause, direct) = match self.daemon_location {
             _ if self.reachability.is_bridged => (
                 format!("{ip} does not answer"),
                 format!("allow traffic from this host to {ip} in the firewall"),
@@ -243,7 +240,7 @@ impl PrivatePortReachability {
                 "connect the container to a bridge network that is not isolated".to_owned(),
             ),
         };
-        let (direct, command) = match self.is_fixed_by_publishing_ports(container) {
+        let (direct, command) = match self.is_fixed_by_publishing(container) {
             true => (remedy, command),
             false => (direct.as_str(), ""),
         };
@@ -264,7 +261,7 @@ impl DockerWatcher {
     /// that the container owns its IP address. Returns `None` if the container is hidden or has no
     /// private ports. A stopping or paused container (`is_leaving`) keeps its previous result for
     /// as long as it owns its address.
-    pub(super) async fn determine_private_port_access(
+    pub(super) async fn resolve_private_access(
         &mut self,
         container: &Container,
         is_leaving: bool,
@@ -277,20 +274,15 @@ impl DockerWatcher {
         }
         let previous = self.tracked.entry(id).private.clone();
         let mut private = match previous {
-            Some(previous)
-                if is_leaving && !container_has_lost_address(previous.address_ownership) =>
-            {
+            Some(previous) if is_leaving && !has_lost_address(previous.address_ownership) => {
                 previous
             }
-            previous => {
-                self.test_private_port_reachability(container, previous)
-                    .await
-            }
+            previous => self.test_private_ports(container, previous).await,
         };
         private.ip = self.ip_to_announce(id, &private.reachability);
         self.tracked.entry(id).private = Some(private.clone());
         let next_round = &mut self.reachability_tests.next_round;
-        next_round.get_or_insert_with(|| Instant::now() + REACHABILITY_TEST_INTERVAL);
+        next_round.get_or_insert_with(|| Instant::now() + TEST_INTERVAL);
         Some(private)
     }
 
@@ -325,7 +317,7 @@ impl DockerWatcher {
 
     /// Tests how this host can reach the container's private (unpublished) ports. Reuses the
     /// `previous` result instead if there is one and the container has not changed.
-    async fn test_private_port_reachability(
+    async fn test_private_ports(
         &mut self,
         container: &Container,
         previous: Option<PrivatePortReachability>,
@@ -340,16 +332,16 @@ impl DockerWatcher {
             .iter()
             .map(|(_, address)| address.addr())
             .collect();
-        let observation = self.tracked.entry(&container.id).observation.as_ref();
+        let observation = self.tracked.entry(&container.id).socket_observer.as_ref();
         let observed = observation
             .map(SocketObserver::observed_listening_ports)
             .unwrap_or_default();
         let inspected = match &previous {
             Some(previous)
-                if previous.reachability.are_all_ports_directly_reachable()
+                if previous.reachability.is_directly_reachable()
                     && previous.target.addresses == ips
                     && previous.observed == observed
-                    && !previous.is_address_ownership_stale() =>
+                    && !previous.is_ownership_stale() =>
             {
                 return previous.clone();
             }
@@ -359,7 +351,7 @@ impl DockerWatcher {
                 .await
                 .unwrap_or_default(),
         };
-        let engine = self
+        let daemon_location = self
             .daemon_location()
             .await
             .unwrap_or(DaemonLocation::Unknown);
@@ -371,7 +363,7 @@ impl DockerWatcher {
             bridged: Vec::new(),
         };
         if let Some(previous) = &previous
-            && (inspected.process.is_none() || engine == DaemonLocation::Unknown)
+            && (inspected.process.is_none() || daemon_location == DaemonLocation::Unknown)
             && previous.target.process.is_some()
         {
             // The container has just exited, or Docker is not responding. Keep the previous result.
@@ -386,8 +378,8 @@ impl DockerWatcher {
         for (network, address) in addresses {
             // Treat an empty driver name as a possible bridge, since a Docker socket proxy may deny
             // the inspection of the network.
-            if engine == DaemonLocation::Host
-                && target.bridged.len() < TESTED_IPS_PER_CONTAINER_MAX
+            if daemon_location == DaemonLocation::Host
+                && target.bridged.len() < TESTED_IPS_MAX
                 && ["bridge", ""].contains(&&*self.cached_network(network).await.driver)
             {
                 target.bridged.push(address);
@@ -398,36 +390,31 @@ impl DockerWatcher {
         }
         let reachability = match previous {
             Some(previous)
-                if previous.target == target
-                    && !container_has_lost_address(previous.address_ownership) =>
+                if previous.target == target && !has_lost_address(previous.address_ownership) =>
             {
                 previous.reachability
             }
             previous => {
                 let current = previous.map(|previous| previous.reachability.ip);
                 target
-                    .test_reachability(
-                        current,
-                        &bridge_addresses(),
-                        FIRST_REACHABILITY_TEST_TIMEOUT,
-                    )
+                    .test_reachability(current, &bridge_addresses(), FIRST_TEST_TIMEOUT)
                     .await
             }
         };
         PrivatePortReachability {
             ip: reachability.ip,
             address_ownership: self
-                .collect_ip_ownership_evidence(&container.id, inspected.process, &reachability)
+                .ownership_evidence(&container.id, inspected.process, &reachability)
                 .await,
             reachability,
-            inspected,
+            details: inspected,
             observed,
             target,
-            engine,
+            daemon_location,
         }
     }
 
-    async fn daemon_location(&mut self) -> Result<DaemonLocation, EngineError> {
+    async fn daemon_location(&mut self) -> Result<DaemonLocation, DaemonError> {
         Ok(if !self.client.is_daemon_on_this_host() {
             DaemonLocation::Remote
         } else if self.client.is_rootless().await? {
@@ -454,7 +441,7 @@ impl DockerWatcher {
 
     /// If a round of reachability tests is due, starts it. If a test has finished and the
     /// container's reachability has changed, schedules a refresh of the container.
-    pub(super) fn handle_reachability_test_event(&mut self, step: ReachabilityTestEvent) {
+    pub(super) fn on_reachability_event(&mut self, step: ReachabilityTestEvent) {
         let ReachabilityTestEvent::Tested(tested) = step else {
             return self.start_reachability_tests();
         };
@@ -475,28 +462,28 @@ impl DockerWatcher {
         if is_serving
             && let Some(private) = &mut self.tracked.entry(id).private
             && private.target == target
-            && (private.reachability != reachability || private.is_address_ownership_stale())
+            && (private.reachability != reachability || private.is_ownership_stale())
         {
             private.reachability = reachability;
             // Refresh after a delay, so that the exit event arrives first if the container has
             // exited.
-            self.rechecks.schedule(&target.id, Instant::now());
+            self.refreshes.schedule(&target.id, Instant::now());
         }
     }
 
     fn start_reachability_tests(&mut self) {
         let targets = self
-            .announced_private_port_access()
+            .announced_private_access()
             .map(|(_, private)| (private.target.clone(), private.reachability.ip));
         let targets: Vec<_> = targets.collect();
         self.reachability_tests.next_round =
-            (!targets.is_empty()).then(|| Instant::now() + REACHABILITY_TEST_INTERVAL);
+            (!targets.is_empty()).then(|| Instant::now() + TEST_INTERVAL);
         let bridges = Arc::new(bridge_addresses());
         for (target, current) in targets {
             let bridges = Arc::clone(&bridges);
             self.reachability_tests.running.spawn(async move {
                 let reachability = target
-                    .test_reachability(Some(current), &bridges, REACHABILITY_TEST_TIMEOUT)
+                    .test_reachability(Some(current), &bridges, TEST_TIMEOUT)
                     .await;
                 (target, reachability)
             });
@@ -504,7 +491,7 @@ impl DockerWatcher {
     }
 
     /// The announced containers with private ports, by short ID.
-    pub(super) fn announced_private_port_access(
+    pub(super) fn announced_private_access(
         &self,
     ) -> impl Iterator<Item = (&str, &PrivatePortReachability)> {
         let announced = self
@@ -536,22 +523,21 @@ impl DockerWatcher {
     /// notice says so. The notice includes a fix if the health check needs a connection.
     ///
     /// If the network is a bridge in gateway mode `routed`, returns the result of
-    /// [`diagnose_routed_bridge_ports`] instead.
+    /// [`diagnose_routed_bridge`] instead.
     pub(super) async fn diagnose_isolated_network(
         &mut self,
         container: &Container,
     ) -> Option<Diagnostic> {
         let network = container.label(labels::NETWORK_LABEL)?;
-        let mut networks = container.network_names_and_addresses();
+        let mut networks = container.addresses_by_network();
         let address = networks.find(|(name, _)| *name == network)?.1?;
         let address: IpAddr = address.parse().ok()?;
         let described = self.cached_network(network).await;
         if described.has_routed_gateway_mode(address) {
-            return diagnose_routed_bridge_ports(container, network);
+            return diagnose_routed_bridge(container, network);
         }
         let driver = described.driver.as_str();
-        let is_isolated = HOST_ISOLATING_NETWORK_DRIVERS.contains(&driver)
-            && !is_routed_via_interface_kind(driver, address);
+        let is_isolated = ISOLATING_DRIVERS.contains(&driver) && !is_routed_via(driver, address);
         let diagnostic = Diagnostic::new(format!(
             "a host cannot connect to its own containers in a {driver} network such as {network:?}: for other \
              hosts to use the service, set HealthCheck=Docker, or AlwaysSuccessful if the container has no \
@@ -578,7 +564,7 @@ impl DockerWatcher {
 
 /// Returns a diagnostic if the container is on a bridge in gateway mode `routed`, and Docker's
 /// firewall blocks other hosts from a port that has a `ServicePort_` label.
-fn diagnose_routed_bridge_ports(container: &Container, network: &str) -> Option<Diagnostic> {
+fn diagnose_routed_bridge(container: &Container, network: &str) -> Option<Diagnostic> {
     let suffixes = container
         .labels()
         .filter_map(|(label, _)| label.strip_prefix(SERVICE_PORT_LABEL_PREFIX));
@@ -607,7 +593,7 @@ fn diagnose_routed_bridge_ports(container: &Container, network: &str) -> Option<
 }
 
 /// Whether packets to the address leave through an interface of this kind.
-fn is_routed_via_interface_kind(kind: &str, address: IpAddr) -> bool {
+fn is_routed_via(kind: &str, address: IpAddr) -> bool {
     let source = source_address_for(address);
     let all = interfaces();
     let mut through = all.iter().filter(|interface| interface.kind == kind);

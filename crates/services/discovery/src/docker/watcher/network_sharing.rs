@@ -3,7 +3,7 @@
 
 use std::ops::ControlFlow;
 
-use docker::{Container, EngineError, short_id};
+use docker::{Container, DaemonError, short_id};
 use problem::{Problem, shell_quote};
 use tokio::time::Instant;
 
@@ -14,7 +14,7 @@ use super::{
     },
     DockerSessionEndReason, DockerWatcher,
     problems::container_warning,
-    tracked::{ContainerId, EventReportedContainerState},
+    tracked::{ContainerId, ReportedState},
 };
 use crate::Instance;
 
@@ -57,11 +57,11 @@ impl DockerWatcher {
         let (owner, fault) = match network {
             ContainerNetwork::Own => (None, None),
             ContainerNetwork::Shared(owners) => {
-                let fault = self.detect_lost_shared_network(container, &owners).await;
+                let fault = self.detect_lost_network(container, &owners).await;
                 (owners.last().copied(), fault)
             }
             ContainerNetwork::Absent(owner) => {
-                match self.diagnose_missing_network_owner(container, owner).await {
+                match self.diagnose_missing_owner(container, owner).await {
                     Some(fault) => (None, Some(fault)),
                     None => {
                         let previous = self.announced.get(short_id(&container.id)).cloned();
@@ -79,7 +79,7 @@ impl DockerWatcher {
                 Vec::new(),
             ),
             SharedNetworkFault::Lost(_)
-                if labels::lacks_name_and_sidecar_labels(container, &self.config.naming) =>
+                if labels::is_unconfigured(container, &self.config.naming) =>
             {
                 (None, Vec::new())
             }
@@ -92,7 +92,7 @@ impl DockerWatcher {
 
     /// Checks whether `container` has lost the network that it shares with its `owners`. That is
     /// the case if an owner is stopping, or was started later than `container`.
-    async fn detect_lost_shared_network(
+    async fn detect_lost_network(
         &self,
         container: &Container,
         owners: &[&Container],
@@ -105,11 +105,7 @@ impl DockerWatcher {
                 .unexpired_event_state(&owner.id, Instant::now());
             if matches!(
                 event_override,
-                Some(
-                    EventReportedContainerState::Stopping
-                        | EventReportedContainerState::Killed
-                        | EventReportedContainerState::Ended
-                )
+                Some(ReportedState::Stopping | ReportedState::Killed | ReportedState::Ended)
             ) {
                 return Some(SharedNetworkFault::Ending(owner.display_name().to_owned()));
             }
@@ -138,7 +134,7 @@ impl DockerWatcher {
 
     /// Explains why the owner of a container's network is not listed; `None` if it is running, or
     /// if the inspection fails.
-    async fn diagnose_missing_network_owner(
+    async fn diagnose_missing_owner(
         &self,
         container: &Container,
         owner: &str,
@@ -154,7 +150,7 @@ impl DockerWatcher {
                     lost("which owns the network, is not running")
                         .with_command(format!("docker start {short} && docker restart {user}"))
                 }
-                Err(EngineError::NotFound { .. }) => lost("which owned the network, was removed")
+                Err(DaemonError::NotFound { .. }) => lost("which owned the network, was removed")
                     .with_remedy("recreate it with the network of a running container"),
                 _ => return None,
             },
@@ -162,7 +158,7 @@ impl DockerWatcher {
     }
 
     /// Whether other containers share the network of container `id`.
-    pub(super) fn is_network_shared_by_others(&self, id: &str) -> bool {
+    pub(super) fn is_network_shared(&self, id: &str) -> bool {
         let mut owners = self
             .tracked
             .iter()
@@ -171,11 +167,11 @@ impl DockerWatcher {
     }
 
     /// Refreshes the containers that share the network of container `id`.
-    pub(super) async fn refresh_containers_sharing_network(
+    pub(super) async fn refresh_network_sharers(
         &mut self,
         id: &str,
     ) -> Result<(), DockerSessionEndReason> {
-        if self.is_network_shared_by_others(id) {
+        if self.is_network_shared(id) {
             self.resync().await?;
         }
         Ok(())

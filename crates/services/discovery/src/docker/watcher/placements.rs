@@ -10,11 +10,11 @@ use tokio::time::Instant;
 use super::{
     super::{
         compose,
-        placement::{PROJECT_PLACEMENT_VOLUME_LABEL, StoredProjectPlacement},
+        placement::{PLACEMENT_LABEL, StoredProjectPlacement},
         project,
     },
     DockerWatcher,
-    tracked::EventReportedContainerState,
+    tracked::ReportedState,
 };
 
 /// Timeout for listing Docker's volumes. The watcher is blocked during the listing, which can be
@@ -24,7 +24,7 @@ const LIST_VOLUMES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Whether the watcher has read the stored project placements (the records of which services run on
 /// this host) since its last container listing.
 #[derive(Debug)]
-pub(super) enum StoredPlacementsReadState {
+pub(super) enum PlacementsReadState {
     Due,
     Read,
     /// The placements (the records of which services run on this host) could not be read, for this
@@ -40,8 +40,7 @@ impl DockerWatcher {
         let state = self
             .tracked
             .unexpired_event_state(&container.id, Instant::now());
-        if compose::compose_project_name(container).is_none()
-            || state == Some(EventReportedContainerState::Ended)
+        if compose::compose_project_name(container).is_none() || state == Some(ReportedState::Ended)
         {
             return;
         }
@@ -56,7 +55,7 @@ impl DockerWatcher {
     /// With plain Compose, the network alias makes such a container receive the service's traffic.
     /// In a multi-host project, that traffic goes through a stand-in, which only forwards to
     /// instances. The container therefore has to become an instance to receive it.
-    pub(super) async fn relabel_one_off_if_service_alias(
+    pub(super) async fn relabel_aliased_one_off(
         &mut self,
         container: &Container,
     ) -> Option<Container> {
@@ -72,34 +71,31 @@ impl DockerWatcher {
             let aliases: Vec<_> = described.network_settings.aliases().cloned().collect();
             *known = Some(compose::has_service_alias(container, &aliases));
         }
-        (*known == Some(true)).then(|| compose::relabel_one_off_as_instance(container))
+        (*known == Some(true)).then(|| compose::relabel_one_off(container))
     }
 
     /// Reads the project placements (the records of which services run on this host) from Docker's
     /// volumes. Does nothing if they were already requested since the last container listing, or if
     /// no Compose container is running.
     pub(super) async fn load_placements_if_due(&mut self) {
-        if !matches!(self.placements_state, StoredPlacementsReadState::Due)
+        if !matches!(self.placements_state, PlacementsReadState::Due)
             || !self.compose_projects.has_containers()
         {
             return;
         }
-        let request = Box::pin(
-            self.client
-                .list_volumes(&[Filter::Label(PROJECT_PLACEMENT_VOLUME_LABEL)]),
-        );
+        let request = Box::pin(self.client.list_volumes(&[Filter::Label(PLACEMENT_LABEL)]));
         self.placements_state = match with_timeout(LIST_VOLUMES_TIMEOUT, request).await {
             Ok(volumes) => {
                 self.compose_projects.placements =
                     StoredProjectPlacement::latest_by_project(&volumes);
-                StoredPlacementsReadState::Read
+                PlacementsReadState::Read
             }
-            Err(error) => StoredPlacementsReadState::Failed(error.to_string()),
+            Err(error) => PlacementsReadState::Failed(error.to_string()),
         };
     }
 
-    pub(super) fn unreadable_project_placement_problem(&self) -> Option<Problem> {
-        let StoredPlacementsReadState::Failed(cause) = &self.placements_state else {
+    pub(super) fn unreadable_placement_problem(&self) -> Option<Problem> {
+        let PlacementsReadState::Failed(cause) = &self.placements_state else {
             return None;
         };
         let what = "cannot read the placement saved by `sidecar compose`, so a container on the wrong host may go unnoticed";

@@ -11,7 +11,7 @@ use std::{
 };
 
 use catalog::Timestamp;
-use docker::{Container, ContainerListing, EngineError, short_id};
+use docker::{Container, ContainerListing, DaemonError, short_id};
 use problem::{Problem, shell_quote};
 use sys::text::format_list;
 use tokio::time::{Instant, timeout_at};
@@ -29,17 +29,17 @@ use crate::{ContainerEdit, Diagnostic, describe_exit};
 
 /// How long a container must run for its restart loop to count as over. This is Docker's maximum
 /// restart delay.
-const RESTART_LOOP_RECOVERY_UPTIME: Duration = Duration::from_secs(60);
+const RECOVERY_UPTIME: Duration = Duration::from_secs(60);
 /// Maximum number of errors listed in a container's problem, and the maximum length of each in
 /// characters.
 const ERRORS_PER_PROBLEM_MAX: usize = 8;
-const SHOWN_LABEL_ERROR_CHARS_MAX: usize = 400;
+const LABEL_ERROR_CHARS_MAX: usize = 400;
 
 impl DockerWatcher {
     /// Returns a description of how to fix a container's configuration, and a shell command that
     /// does so (empty if there is none). `has_users` is whether other containers share this
     /// container's network.
-    pub(super) async fn suggest_fix_text_and_command(
+    pub(super) async fn suggest_fix(
         &mut self,
         container: &Container,
         correction: &ContainerCorrection,
@@ -67,7 +67,7 @@ impl DockerWatcher {
         }
         let described = timeout_at(
             self.inspect_deadline,
-            self.client.inspect_container_and_image_json(&container.id),
+            self.client.inspect_raw_with_image(&container.id),
         )
         .await;
         // If the inspection failed or timed out, the next listing retries it.
@@ -93,10 +93,7 @@ impl DockerWatcher {
     /// Returns a diagnostic for environment variables that were meant as labels. Reading the
     /// variables needs an inspection, so this is done once per container, and only if the container
     /// lacks a service name or a service port.
-    pub(super) async fn diagnose_label_like_env_vars(
-        &mut self,
-        container: &Container,
-    ) -> Option<Diagnostic> {
+    pub(super) async fn diagnose_env_vars(&mut self, container: &Container) -> Option<Diagnostic> {
         let is_named = self.config.naming.service_name(container) != container.image();
         let has_ports = container.has_service_port_labels()
             || project::multi_host_service_name(container).is_some();
@@ -121,9 +118,9 @@ impl DockerWatcher {
     /// Handles a container's start event by recording whether Docker's restart policy caused the
     /// start. The preceding exit event cannot show this, because Docker only decides on a restart
     /// after sending that event.
-    pub(super) async fn record_restart_by_restart_policy(&mut self, id: &str) {
+    pub(super) async fn record_policy_restart(&mut self, id: &str) {
         let crash = self
-            .announced_crashed_instance(short_id(id))
+            .announced_crash(short_id(id))
             .and_then(|instance| instance.crash.as_ref());
         let code = crash.map(|crash| crash.exit_code);
         let stopped = self.tracked.get(id).filter(|tracked| tracked.is_stopped);
@@ -133,7 +130,7 @@ impl DockerWatcher {
                 .inspect_container_details(id)
                 .await
                 .is_ok_and(|container| container.is_restarted)
-            && let Ok(listing) = self.client.list_running_container_by_id(id).await
+            && let Ok(listing) = self.client.list_running_by_id(id).await
             && let Some(container) = listing.containers.first()
         {
             self.record_container_restart(container, code).await;
@@ -155,11 +152,11 @@ impl DockerWatcher {
         }
         let container = match self.client.inspect_container_details(id).await {
             Ok(container) => container,
-            Err(error) => return matches!(error, EngineError::NotFound { .. }),
+            Err(error) => return matches!(error, DaemonError::NotFound { .. }),
         };
         // Also check for a recent exit, since the events for the container's first exit and restart
         // may not have been handled yet.
-        let lately = Timestamp::from(SystemTime::now()).minus(RESTART_LOOP_RECOVERY_UPTIME);
+        let lately = Timestamp::from(SystemTime::now()).minus(RECOVERY_UPTIME);
         container.ended_at.is_some_and(|at| {
             container.process.is_none()
                 || (container.is_restarted && Timestamp::from_unix_nanos(at.into()) > lately)
@@ -172,7 +169,7 @@ impl DockerWatcher {
         self.is_in_restart_loop(id)
             && self
                 .client
-                .list_running_container_by_id(id)
+                .list_running_by_id(id)
                 .await
                 .is_ok_and(is_listed)
     }
@@ -200,8 +197,7 @@ impl DockerWatcher {
         let problem = problem
             .with_cause(format!("it {exit}"))
             .with_command(logs_command(container));
-        self.tracked.entry(id).restart =
-            Some((Instant::now() + RESTART_LOOP_RECOVERY_UPTIME, problem));
+        self.tracked.entry(id).restart = Some((Instant::now() + RECOVERY_UPTIME, problem));
         self.publish_exit_problems();
     }
 
@@ -212,7 +208,7 @@ impl DockerWatcher {
             .iter()
             .filter(|(id, _)| !self.is_in_restart_loop(id));
         let crashes = crashed.filter_map(|(id, instance)| {
-            let (crash, service) = (instance.crash.as_ref()?, &instance.service.name);
+            let (crash, service) = (instance.crash.as_ref()?, &instance.record.name);
             let name = &crash.container;
             let summary = format!("container {name} ({id}) of service {service:?} has crashed");
             let problem = Problem::warning("check", summary)
@@ -243,24 +239,25 @@ impl DockerWatcher {
             .filter(|instance| {
                 instance.crash.is_none() && labels::has_service_name_or_port(instance)
             })
-            .filter_map(|instance| Some((&*instance.service.name, instance.project.as_deref()?)));
-        let mut problems = compose::service_in_many_projects_warnings(containers);
-        problems.extend(self.unreadable_project_placement_problem());
+            .filter_map(|instance| Some((&*instance.record.name, instance.project.as_deref()?)));
+        let mut problems = compose::shared_service_warnings(containers);
+        problems.extend(self.unreadable_placement_problem());
         problems.extend(self.invisible_processes_problem());
         self.projects.replace_problems(problems);
         let projects = self.compose_projects.local_compose_status();
         let instances = self.announced.values();
         let unshared = instances
             .filter(|instance| {
-                instance.crash.is_none() && !instance.service.tags.is_in_compose_project()
+                instance.crash.is_none() && !instance.record.tags.is_in_compose_project()
             })
             .filter_map(|instance| instance.compose_service.clone())
             .filter(|service| !projects.uncovered.contains_key(service))
             .collect();
         self.config.host_tx.send_if_modified(|host| {
-            let is_changed = host.plain_compose_services != unshared || host.projects != projects;
+            let is_changed =
+                host.plain_compose_services != unshared || host.compose_issues != projects;
             host.plain_compose_services = unshared;
-            host.projects = projects;
+            host.compose_issues = projects;
             is_changed
         });
     }
@@ -278,7 +275,7 @@ pub(super) fn config_problem(container: &Container, diagnostics: &[Diagnostic]) 
         diagnostic
             .text
             .chars()
-            .take(SHOWN_LABEL_ERROR_CHARS_MAX)
+            .take(LABEL_ERROR_CHARS_MAX)
             .collect()
     };
     let texts: Vec<String> = diagnostics
@@ -289,9 +286,8 @@ pub(super) fn config_problem(container: &Container, diagnostics: &[Diagnostic]) 
     // The details are confidential: a diagnostic may quote `HealthCheckArgs`, and the remedy
     // repeats the container's whole configuration.
     let headline = container_warning(container, &public_summary(container, diagnostics)).what;
-    (!texts.is_empty()).then(|| {
-        container_warning(container, &texts.join("; ")).redact_for_unauthorized_readers(&headline)
-    })
+    (!texts.is_empty())
+        .then(|| container_warning(container, &texts.join("; ")).confidential(&headline))
 }
 
 /// Names the labels and ports that the diagnostics would change. It quotes no value, so any reader
@@ -325,7 +321,7 @@ fn public_summary(container: &Container, diagnostics: &[Diagnostic]) -> String {
 
 /// Builds the problem for a port that Docker cannot publish on this host's address
 /// ([`labels::unpublishable_ports`]), when there is no tunnel to reach it either.
-pub(super) fn unpublishable_without_tunnel_problem(
+pub(super) fn unpublishable_problem(
     container: &Container,
     port: u16,
     advertise_ip: IpAddr,

@@ -8,8 +8,8 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
-use catalog::ContainerIpOwnershipEvidence;
-use docker::{EngineEndpoint, EngineError};
+use catalog::AddressOwnership;
+use docker::{DaemonEndpoint, DaemonError};
 use hyper::StatusCode;
 use sys::text::pluralize;
 use tokio::time::Instant;
@@ -38,14 +38,14 @@ impl DockerWatcher {
     /// Records that the Docker daemon has exited, if `error` indicates an exit. Instances are
     /// withdrawn while a daemon starts. If the daemon exits before it has finished starting, they
     /// are announced again.
-    pub(super) async fn handle_possible_daemon_exit(
+    pub(super) async fn detect_daemon_exit(
         &mut self,
-        error: &EngineError,
+        error: &DaemonError,
     ) -> Result<(), DockerSessionEndReason> {
         // A daemon that hangs or returns an error has not exited.
         let has_ended = matches!(
             error,
-            EngineError::Closed | EngineError::Connection(_) | EngineError::Connect(_)
+            DaemonError::Closed | DaemonError::Connection(_) | DaemonError::Connect(_)
         );
         if !has_ended {
             return Ok(());
@@ -66,7 +66,7 @@ impl DockerWatcher {
             mem::replace(&mut self.restart, DaemonRestartState::Exited)
         {
             self.announced = withdrawn;
-            self.publish_status_and_host_state();
+            self.publish_state();
             for instance in self.announced.values() {
                 self.send(SourceEvent::Apply(instance.clone())).await?;
             }
@@ -78,18 +78,16 @@ impl DockerWatcher {
     /// without Docker. Such a container can stay announced until it exits.
     fn is_stopping_with_known_process(&self, id: &str) -> bool {
         self.is_stopping(id)
-            && self
-                .announced_private_port_access()
-                .any(|(other, private)| {
-                    other == id
-                        && matches!(
-                            private.address_ownership,
-                            ContainerIpOwnershipEvidence::Known {
-                                process: Some(_),
-                                ..
-                            }
-                        )
-                })
+            && self.announced_private_access().any(|(other, private)| {
+                other == id
+                    && matches!(
+                        private.address_ownership,
+                        AddressOwnership::Known {
+                            process: Some(_),
+                            ..
+                        }
+                    )
+            })
     }
 
     /// Withdraws a container for which no exit event arrived.
@@ -104,7 +102,7 @@ impl DockerWatcher {
     /// Withdraws all instances if a new Docker daemon is starting, because it may give the
     /// containers new ports. A daemon counts as starting if the previous one has exited and a ping
     /// times out.
-    pub(super) async fn withdraw_instances_if_daemon_starting(
+    pub(super) async fn withdraw_if_daemon_starting(
         &mut self,
     ) -> Result<(), DockerSessionEndReason> {
         if !matches!(self.restart, DaemonRestartState::Exited) {
@@ -113,7 +111,7 @@ impl DockerWatcher {
         match self.client.ping(STARTUP_PING_TIMEOUT).await {
             // With socket activation, a ping also times out while the old daemon is still stopping
             // its containers. That does not mean that a new daemon is starting.
-            Err(EngineError::Timeout(_))
+            Err(DaemonError::Timeout(_))
                 if !self
                     .announced
                     .keys()
@@ -125,7 +123,7 @@ impl DockerWatcher {
             endpoint = %self.config.endpoint,
             "docker engine starting: withdrawing {} until it lists its containers", pluralize(withdrawn.len(), "instance")
         );
-        self.publish_status_and_host_state();
+        self.publish_state();
         for id in withdrawn.keys().cloned() {
             self.send(SourceEvent::Delete { id }).await?;
         }
@@ -136,16 +134,16 @@ impl DockerWatcher {
     /// Whether to reconnect to the daemon without a backoff delay. This applies if the failed
     /// attempt has already waited for a timeout. It also applies if no daemon is behind the local
     /// socket, because the start of a new daemon must be noticed at once.
-    pub(super) fn should_retry_without_backoff(&self, error: &EngineError) -> bool {
+    pub(super) fn should_skip_backoff(&self, error: &DaemonError) -> bool {
         let is_absent = match error {
-            EngineError::Timeout(_) => return true,
-            EngineError::Connect(_) => true,
+            DaemonError::Timeout(_) => return true,
+            DaemonError::Connect(_) => true,
             // A socket proxy returns 503 when the daemon behind it is down.
-            EngineError::Status { status, .. } => *status == StatusCode::SERVICE_UNAVAILABLE,
+            DaemonError::Status { status, .. } => *status == StatusCode::SERVICE_UNAVAILABLE,
             _ => false,
         };
         is_absent
-            && matches!(self.config.endpoint, EngineEndpoint::Unix(_))
+            && matches!(self.config.endpoint, DaemonEndpoint::Unix(_))
             && !self.announced.is_empty()
     }
 }

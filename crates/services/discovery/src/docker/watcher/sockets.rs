@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{
     super::{
         labels,
-        observation::{ContainerProcessVisibility, SocketObserver},
+        observation::{ProcessVisibility, SocketObserver},
         project,
     },
     DockerSessionEndReason, DockerWatcher,
@@ -20,7 +20,7 @@ use crate::Instance;
 
 /// Maximum time for which polling the sockets of several containers may delay event handling.
 /// Containers that were not polled in that time are polled in the next batch.
-const SOCKET_POLL_BATCH_TIME_LIMIT: Duration = Duration::from_millis(20);
+const BATCH_TIME_LIMIT: Duration = Duration::from_millis(20);
 /// Maximum number of services that one problem message names.
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
@@ -32,7 +32,7 @@ impl DockerWatcher {
         let id = &container.id;
         let is_wanted = project::is_reachable_via_stand_ins(container)
             && !labels::is_hidden_from_discovery(container);
-        if !is_wanted || self.tracked.entry(id).observation.is_some() {
+        if !is_wanted || self.tracked.entry(id).socket_observer.is_some() {
             return;
         }
         let process = self
@@ -46,10 +46,8 @@ impl DockerWatcher {
             container.is_up_under_a_minute(),
             Instant::now(),
         );
-        self.tracked.entry(id).observation = poll_sockets_within_time_limit(vec![observation])
-            .await
-            .pop();
-        self.schedule_next_socket_poll();
+        self.tracked.entry(id).socket_observer = poll_batch(vec![observation]).await.pop();
+        self.schedule_socket_poll();
     }
 
     /// Adds a container's listening sockets to its instance.
@@ -57,12 +55,8 @@ impl DockerWatcher {
     /// A worker may inherit `EXPOSE` from a server's image without ever opening those ports. If
     /// `sidecar deploy` accepted the service without a listening port, the default health check
     /// therefore ignores the exposed ports until the container listens on one of them.
-    pub(super) fn add_observed_sockets_to_instance(
-        &mut self,
-        container: &Container,
-        instance: &mut Instance,
-    ) {
-        let Some(observation) = &mut self.tracked.entry(&container.id).observation else {
+    pub(super) fn add_observed_sockets(&mut self, container: &Container, instance: &mut Instance) {
+        let Some(observation) = &mut self.tracked.entry(&container.id).socket_observer else {
             return;
         };
         instance.sockets.clone_from(&observation.listeners);
@@ -81,27 +75,25 @@ impl DockerWatcher {
 
     /// Polls a container's sockets immediately. The caller must announce any change.
     pub(super) async fn reread_sockets(&mut self, id: &str) {
-        let known = &mut self.tracked.entry(id).observation;
+        let known = &mut self.tracked.entry(id).socket_observer;
         if let Some(observation) =
-            known.take_if(|known| known.visibility == ContainerProcessVisibility::Visible)
+            known.take_if(|known| known.visibility == ProcessVisibility::Visible)
         {
-            *known = poll_sockets_within_time_limit(vec![observation])
-                .await
-                .pop();
-            self.schedule_next_socket_poll();
+            *known = poll_batch(vec![observation]).await.pop();
+            self.schedule_socket_poll();
         }
     }
 
     /// Schedules an immediate read of a container's socket tables. Used when a sign other than the
     /// socket counters, such as a connection test, suggests that the sockets have changed.
     pub(super) fn schedule_socket_reread(&mut self, id: &str) {
-        if let Some(observation) = &mut self.tracked.entry(id).observation {
+        if let Some(observation) = &mut self.tracked.entry(id).socket_observer {
             observation.force_read_on_next_poll(Instant::now());
-            self.schedule_next_socket_poll();
+            self.schedule_socket_poll();
         }
     }
 
-    fn schedule_next_socket_poll(&mut self) {
+    fn schedule_socket_poll(&mut self) {
         self.poll_at = self
             .socket_observers()
             .map(|(_, observation)| observation.due_at)
@@ -109,15 +101,13 @@ impl DockerWatcher {
     }
 
     /// Polls the containers that are due, and announces their changes.
-    pub(super) async fn poll_due_container_sockets(
-        &mut self,
-    ) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn poll_due_sockets(&mut self) -> Result<(), DockerSessionEndReason> {
         let now = Instant::now();
         let all = self.socket_observers().map(|(_, observation)| observation);
         let mut due = Vec::from_iter(all.filter(|observation| observation.due_at <= now).cloned());
         self.forced_reads.force_due_socket_reads(&mut due, now);
-        for polled in poll_sockets_within_time_limit(due).await {
-            let Some(known) = &mut self.tracked.entry(&polled.id).observation else {
+        for polled in poll_batch(due).await {
+            let Some(known) = &mut self.tracked.entry(&polled.id).socket_observer else {
                 continue;
             };
             let before = std::mem::replace(known, polled);
@@ -129,20 +119,20 @@ impl DockerWatcher {
                 self.publish_compose_projects();
             }
         }
-        self.schedule_next_socket_poll();
+        self.schedule_socket_poll();
         Ok(())
     }
 
     /// Returns a problem if the agent cannot see the processes of some containers.
     pub(super) fn invisible_processes_problem(&self) -> Option<Problem> {
-        let hidden = self.socket_observers().filter(|(_, observation)| {
-            observation.visibility == ContainerProcessVisibility::Hidden
-        });
+        let hidden = self
+            .socket_observers()
+            .filter(|(_, observation)| observation.visibility == ProcessVisibility::Hidden);
         let instances = hidden.filter_map(|(id, _)| self.announced.get(id));
         // Skip containers that are stopping or paused. A killed container may have no visible
         // process although its exit is reported only much later.
         let running = instances.filter(|instance| !instance.is_leaving);
-        let services = BTreeSet::from_iter(running.map(|instance| instance.service.name.as_str()));
+        let services = BTreeSet::from_iter(running.map(|instance| instance.record.name.as_str()));
         if services.is_empty() {
             return None;
         }
@@ -167,21 +157,19 @@ impl DockerWatcher {
     fn socket_observers(&self) -> impl Iterator<Item = (&str, &SocketObserver)> {
         self.tracked
             .iter()
-            .filter_map(|(id, tracked)| Some((id, tracked.observation.as_ref()?)))
+            .filter_map(|(id, tracked)| Some((id, tracked.socket_observer.as_ref()?)))
     }
 }
 
 /// Polls the containers' sockets on a blocking thread, and stops once
-/// [`SOCKET_POLL_BATCH_TIME_LIMIT`] is used up. The first container is always polled.
-async fn poll_sockets_within_time_limit(
-    mut observations: Vec<SocketObserver>,
-) -> Vec<SocketObserver> {
+/// [`BATCH_TIME_LIMIT`] is used up. The first container is always polled.
+async fn poll_batch(mut observations: Vec<SocketObserver>) -> Vec<SocketObserver> {
     let now = Instant::now();
     let polled = sys::task::spawn_blocking(move || {
         let start = std::time::Instant::now();
         for observation in &mut observations {
             observation.poll(now);
-            if start.elapsed() > SOCKET_POLL_BATCH_TIME_LIMIT {
+            if start.elapsed() > BATCH_TIME_LIMIT {
                 break;
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! The state is updated as a whole when its container has [started](TrackedContainer::on_start),
 //! has [exited](TrackedContainer::on_exit) or is
-//! [listed](TrackedContainer::reconcile_with_docker_listing). It is dropped when a listing no
+//! [listed](TrackedContainer::reconcile). It is dropped when a listing no
 //! longer has the container.
 //!
 //! Docker sends an exit event before its listings reflect the exit, and listings never show a stop
@@ -40,7 +40,7 @@ pub(super) struct TrackedContainers(BTreeMap<ContainerId, TrackedContainer>);
 #[derive(Debug, Default)]
 pub(super) struct TrackedContainer {
     /// State from an event that listings may not reflect yet, and the time at which it expires.
-    event_override: Option<(EventReportedContainerState, Instant)>,
+    event_override: Option<(ReportedState, Instant)>,
     /// Whether the container was stopped deliberately, so that its exit is not a crash.
     pub(super) is_stopped: bool,
     /// Exit code from the container's latest exit event.
@@ -68,7 +68,7 @@ pub(super) struct TrackedContainer {
     pub(super) private: Option<PrivatePortReachability>,
     /// Observes the sockets on which the container has listened since it last started. Only set if
     /// the container is part of a multi-host project.
-    pub(super) observation: Option<SocketObserver>,
+    pub(super) socket_observer: Option<SocketObserver>,
 }
 
 /// A cached suggestion for fixing a container's configuration, as `((subject, correction), (remedy,
@@ -78,7 +78,7 @@ pub(super) type CachedFixSuggestion = ((String, String), (String, String));
 
 /// A container state that an event reported. It overrides Docker's listings, which may lag behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EventReportedContainerState {
+pub(super) enum ReportedState {
     /// The container has exited.
     Ended,
     /// The container is paused.
@@ -154,15 +154,11 @@ impl TrackedContainers {
 
     /// Returns the state that a recent event reported for a container, while it still overrides
     /// listings.
-    pub(super) fn unexpired_event_state(
-        &self,
-        id: &str,
-        now: Instant,
-    ) -> Option<EventReportedContainerState> {
+    pub(super) fn unexpired_event_state(&self, id: &str, now: Instant) -> Option<ReportedState> {
         self.get(id)?.unexpired_event_state(now)
     }
 
-    /// When the next [`EventReportedContainerState`] expires. The containers must then be listed
+    /// When the next [`ReportedState`] expires. The containers must then be listed
     /// again.
     pub(super) fn next_event_state_expiry(&self) -> Option<Instant> {
         self.0
@@ -173,7 +169,7 @@ impl TrackedContainers {
 
     /// Applies a full container listing, keyed by short ID. Returns the containers whose listed
     /// state contradicts an earlier event.
-    pub(super) fn reconcile_with_docker_listing(
+    pub(super) fn reconcile(
         &mut self,
         listing: &BTreeMap<&str, ListedContainerState>,
         now: Instant,
@@ -183,7 +179,7 @@ impl TrackedContainers {
             let Some(listed) = listing.get(id.as_str()) else {
                 return false;
             };
-            let contradiction = tracked.reconcile_with_docker_listing(*listed, now);
+            let contradiction = tracked.reconcile(*listed, now);
             contradictions.extend(contradiction.map(|kind| (id.clone(), kind)));
             true
         });
@@ -202,25 +198,22 @@ impl TrackedContainer {
         self.is_out_of_memory = false;
         self.health = LastKnownDockerHealth::Unknown;
         self.private = None;
-        self.observation = None;
+        self.socket_observer = None;
     }
 
     /// Records an exit event.
     pub(super) fn on_exit(&mut self, now: Instant) {
         self.is_stopped |= self.is_stopping(now);
-        self.event_override = Some((
-            EventReportedContainerState::Ended,
-            now + DOCKER_LISTING_LAG_MAX,
-        ));
+        self.event_override = Some((ReportedState::Ended, now + DOCKER_LISTING_LAG_MAX));
         self.health = LastKnownDockerHealth::Unknown;
         self.connected_at = None;
         self.private = None;
-        self.observation = None;
+        self.socket_observer = None;
     }
 
     /// Updates the container's state from a new container listing. If the listing contradicts an
     /// earlier event, returns the contradiction.
-    fn reconcile_with_docker_listing(
+    fn reconcile(
         &mut self,
         listed: ListedContainerState,
         now: Instant,
@@ -237,7 +230,7 @@ impl TrackedContainer {
         };
         // The container is listed as running, so clear `is_stopped`, unless it exited so recently
         // that the listing may be out of date.
-        self.is_stopped &= in_effect == Some(EventReportedContainerState::Ended);
+        self.is_stopped &= in_effect == Some(ReportedState::Ended);
         self.restart.take_if(|(until, _)| *until <= now);
         self.connected_at = None;
         if !has_health {
@@ -246,11 +239,9 @@ impl TrackedContainer {
         }
         let (expired, _) = self.event_override.take_if(|(_, until)| *until <= now)?;
         match expired {
-            EventReportedContainerState::Ended => Some(ListingEventMismatch::StillListed),
-            EventReportedContainerState::Stopping | EventReportedContainerState::Killed => {
-                Some(ListingEventMismatch::Survived)
-            }
-            EventReportedContainerState::Paused | EventReportedContainerState::Resumed => None,
+            ReportedState::Ended => Some(ListingEventMismatch::StillListed),
+            ReportedState::Stopping | ReportedState::Killed => Some(ListingEventMismatch::Survived),
+            ReportedState::Paused | ReportedState::Resumed => None,
         }
     }
 
@@ -262,37 +253,37 @@ impl TrackedContainer {
             return;
         }
         let state = match is_paused {
-            true => EventReportedContainerState::Paused,
-            false => EventReportedContainerState::Resumed,
+            true => ReportedState::Paused,
+            false => ReportedState::Resumed,
         };
         self.event_override = Some((state, now + DOCKER_LISTING_LAG_MAX));
     }
 
     /// Records that the container has received a stop signal, and has until `until` to exit.
     pub(super) fn set_stopping(&mut self, until: Instant) {
-        self.event_override = Some((EventReportedContainerState::Stopping, until));
+        self.event_override = Some((ReportedState::Stopping, until));
     }
 
     /// Records that the container has received SIGKILL. Listings may show it as running until
     /// `until`.
     pub(super) fn record_sigkill(&mut self, until: Instant) {
-        self.event_override = Some((EventReportedContainerState::Killed, until));
+        self.event_override = Some((ReportedState::Killed, until));
     }
 
     /// Whether the container has received a stop signal and is still within its grace period.
     pub(super) fn is_stopping(&self, now: Instant) -> bool {
         matches!(
             self.unexpired_event_state(now),
-            Some(EventReportedContainerState::Stopping | EventReportedContainerState::Killed)
+            Some(ReportedState::Stopping | ReportedState::Killed)
         )
     }
 
-    /// When the container's [`EventReportedContainerState`] expires.
+    /// When the container's [`ReportedState`] expires.
     pub(super) fn event_state_expires_at(&self) -> Option<Instant> {
         self.event_override.map(|(_, until)| until)
     }
 
-    fn unexpired_event_state(&self, now: Instant) -> Option<EventReportedContainerState> {
+    fn unexpired_event_state(&self, now: Instant) -> Option<ReportedState> {
         let (state, until) = self.event_override?;
         (until > now).then_some(state)
     }
@@ -315,19 +306,19 @@ mod tests {
             tracked.event_state_expires_at(),
             Some(now + DOCKER_LISTING_LAG_MAX)
         );
-        assert_eq!(tracked.reconcile_with_docker_listing(RUNNING, now), None);
+        assert_eq!(tracked.reconcile(RUNNING, now), None);
         assert_eq!(
             tracked.unexpired_event_state(now),
-            Some(EventReportedContainerState::Ended)
+            Some(ReportedState::Ended)
         );
         let later = now + DOCKER_LISTING_LAG_MAX;
         assert_eq!(tracked.unexpired_event_state(later), None);
-        let contradiction = tracked.reconcile_with_docker_listing(RUNNING, later);
+        let contradiction = tracked.reconcile(RUNNING, later);
         assert_eq!(contradiction, Some(ListingEventMismatch::StillListed));
         assert_eq!(tracked.event_state_expires_at(), None);
         tracked.on_exit(later);
         assert_eq!(
-            tracked.reconcile_with_docker_listing(ListedContainerState::Stopped, later),
+            tracked.reconcile(ListedContainerState::Stopped, later),
             None
         );
         assert_eq!(tracked.event_state_expires_at(), None);
@@ -345,12 +336,12 @@ mod tests {
         tracked.set_paused(true, now);
         tracked.set_paused(false, now);
         let late = now + Duration::from_secs(14);
-        assert_eq!(tracked.reconcile_with_docker_listing(RUNNING, late), None);
+        assert_eq!(tracked.reconcile(RUNNING, late), None);
         assert_eq!(
             tracked.unexpired_event_state(late),
-            Some(EventReportedContainerState::Stopping)
+            Some(ReportedState::Stopping)
         );
-        let contradiction = tracked.reconcile_with_docker_listing(RUNNING, until);
+        let contradiction = tracked.reconcile(RUNNING, until);
         assert_eq!(contradiction, Some(ListingEventMismatch::Survived));
         assert_eq!(tracked.unexpired_event_state(until), None);
         assert!(!tracked.is_stopped);
@@ -361,10 +352,7 @@ mod tests {
         let now = Instant::now();
         let ends: [fn(&mut TrackedContainer, Instant); 2] =
             [TrackedContainer::on_exit, |tracked, now| {
-                assert_eq!(
-                    tracked.reconcile_with_docker_listing(ListedContainerState::Stopped, now),
-                    None
-                );
+                assert_eq!(tracked.reconcile(ListedContainerState::Stopped, now), None);
             }];
         for end in ends {
             let mut tracked = TrackedContainer::default();
@@ -399,7 +387,7 @@ mod tests {
             let state = |runs| if runs { RUNNING } else { ListedContainerState::Stopped };
             let listing = listed.iter().map(|(index, runs)| (short_id(&ids[*index]), state(*runs)));
             let listing: BTreeMap<_, _> = listing.collect();
-            containers.reconcile_with_docker_listing(&listing, now);
+            containers.reconcile(&listing, now);
             for (id, tracked) in containers.iter() {
                 prop_assert!(listing.contains_key(id));
                 prop_assert!(listing[id] == RUNNING || tracked.event_state_expires_at().is_none());

@@ -210,7 +210,7 @@ async fn exec_plugin_runs_again_after_a_change_or_expiry() {
     let cache = CredentialCache::new(ApiAccess::Kubeconfig(path));
     let runs = async || {
         let credentials = cache.current().await.unwrap();
-        cache.discard_failed_credentials(&credentials, false).await;
+        cache.discard_failed(&credentials, false).await;
         fs::read_to_string(&runs).unwrap().lines().count()
     };
     assert_eq!((runs().await, runs().await), (1, 1));

@@ -75,7 +75,7 @@ fn pod_is_announced_at_its_node_ports() {
     let [instance] = announced(&update)[..] else {
         panic!("{update:?}");
     };
-    let service = &instance.service;
+    let service = &instance.record;
     assert_eq!([&service.id, &service.name], ["5b5e", "web"]);
     assert_eq!(
         [&service.image, &service.hostname],
@@ -88,11 +88,11 @@ fn pod_is_announced_at_its_node_ports() {
         port: 30020,
         service_port: 10020,
         ip: "10.30.0.4".to_owned(),
-        access: catalog::PortReachability::Public,
+        reachability: catalog::PortReachability::Public,
         claim_state: catalog::ServicePortOwnership::Holding,
     };
     assert_eq!(service.ports.as_deref(), Some(&[port][..]));
-    assert_eq!(instance.engine_health.as_ref().unwrap().healthy, Some(true));
+    assert_eq!(instance.docker_health.as_ref().unwrap().healthy, Some(true));
     assert!(update.diagnostics.is_empty() && update.is_complete);
 }
 
@@ -127,7 +127,7 @@ fn announces_only_eligible_pods() {
     };
     let ids = |update: &PodInstanceChanges| -> Vec<String> {
         let instances = announced(update);
-        let ids = instances.iter().map(|instance| instance.service.id.clone());
+        let ids = instances.iter().map(|instance| instance.record.id.clone());
         ids.collect()
     };
     let (_, update) = store(Some("node-a"), pods());
@@ -138,12 +138,12 @@ fn announces_only_eligible_pods() {
         .map(|entry| entry.0.as_str())
         .collect();
     assert_eq!(remarked, ["shop/leaving", "shop/odd"]);
-    let sick = announced(&update)[2].engine_health.clone().unwrap();
+    let sick = announced(&update)[2].docker_health.clone().unwrap();
     assert_eq!(sick.healthy, Some(false));
 
     let (_, update) = store(None, pods());
     assert_eq!(ids(&update), ["elsewhere", "plain", "shown", "sick"]);
-    let elsewhere = &announced(&update)[0].service;
+    let elsewhere = &announced(&update)[0].record;
     assert_eq!(elsewhere.hostname, "node-b");
     assert_eq!(elsewhere.port_list()[0].ip, "10.30.0.5");
 }
@@ -153,11 +153,11 @@ fn uses_only_services_of_the_pod_namespace() {
     let (mut store, _) = store(None, vec![pod("a", |_| {})]);
     let other = service("other", "web", json!([{ "port": 1, "nodePort": 30001 }]));
     let update = store.apply_service_event(ObjectEvent::Apply(other));
-    assert_eq!(announced(&update)[0].service.port_list().len(), 1);
+    assert_eq!(announced(&update)[0].record.port_list().len(), 1);
     // A second Service adds its ports; of two with one port the first by name counts.
     let ports = json!([{ "port": 10020, "nodePort": 30099 }, { "port": 10021, "nodePort": 30021 }]);
     let update = store.apply_service_event(ObjectEvent::Apply(service("shop", "web-2", ports)));
-    let ports = announced(&update)[0].service.port_list();
+    let ports = announced(&update)[0].record.port_list();
     let ports: Vec<_> = ports
         .iter()
         .map(|port| (port.service_port, port.port))
@@ -167,7 +167,7 @@ fn uses_only_services_of_the_pod_namespace() {
     store.apply_service_event(ObjectEvent::Delete(service("shop", "web", json!([]))));
     let update =
         store.apply_service_event(ObjectEvent::Delete(service("shop", "web-2", json!([]))));
-    assert_eq!(announced(&update)[0].service.ports, None);
+    assert_eq!(announced(&update)[0].record.ports, None);
     let remark = &update.diagnostics[0].1[0];
     assert!(remark.contains("ServiceName=web"), "{remark}");
 }
@@ -191,7 +191,7 @@ fn sends_only_relevant_changes() {
     );
 
     let update = store.apply_pod_event(ObjectEvent::Apply(pod("b", |_| {})));
-    assert!(matches!(&update.events[..], [SourceEvent::Apply(new)] if new.service.id == "b"));
+    assert!(matches!(&update.events[..], [SourceEvent::Apply(new)] if new.record.id == "b"));
     assert_eq!(store.instance_count(), 2);
     let leaving = pod("b", |pod| {
         pod["metadata"]["deletionTimestamp"] = "now".into();
@@ -221,7 +221,7 @@ fn sends_only_relevant_changes() {
 
 /// Returns the instance and diagnostics of the recorded pod `web-0`, with this recorded Service and
 /// the recorded node `n1`. `change` modifies the pod, the Service and the node.
-fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (Service, Vec<String>) {
+fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (InstanceRecord, Vec<String>) {
     let find = |list: &str, name: &str| {
         let mut objects = recorded_list_items(list).into_iter();
         objects
@@ -244,7 +244,7 @@ fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (Service, Ve
     store.apply_pod_event(ObjectEvent::InitApply(object(pod)));
     let update = store.apply_pod_event(ObjectEvent::InitDone);
     let remarks = update.diagnostics.iter().flat_map(|entry| entry.1.clone());
-    (announced(&update)[0].service.clone(), remarks.collect())
+    (announced(&update)[0].record.clone(), remarks.collect())
 }
 
 #[test]
@@ -339,7 +339,7 @@ fn annotations_set_the_balancing() {
             json!({ "Sticky": "header:X-User", "Backup": "true", "OnUnhealthy": "close" });
     });
     let (_, update) = store(None, vec![annotated]);
-    let traits = &announced(&update)[0].service.tags;
+    let traits = &announced(&update)[0].record.tags;
     assert_eq!(traits.sticky_mode().unwrap().to_string(), "header:x-user");
-    assert!(traits.is_backup() && traits.closes_connections_on_failure());
+    assert!(traits.is_backup() && traits.closes_on_failure());
 }

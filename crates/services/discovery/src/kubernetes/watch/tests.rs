@@ -90,7 +90,7 @@ fn paged_listing_is_followed_by_a_watch() {
 #[test]
 fn cached_listing_has_one_page() {
     let mut list_watch = list_watch(true);
-    list_watch.selection.namespace = Some("shop".to_owned());
+    list_watch.filter.namespace = Some("shop".to_owned());
     let path = "/api/v1/namespaces/shop/nodes?resourceVersion=0&labelSelector=a%2Cb%21%3Dc";
     assert_eq!(list_watch.next_request().path, path);
     // Go writes an empty list as `null`.
@@ -98,7 +98,7 @@ fn cached_listing_has_one_page() {
     list_watch.receive_page(nothing).unwrap();
     assert_eq!(drain(&mut list_watch), ["init", "done"]);
     // Another server's cache may be older, so it does not count any more.
-    list_watch.restart_with_full_listing();
+    list_watch.relist();
     let path = "/api/v1/namespaces/shop/nodes?limit=0&labelSelector=a%2Cb%21%3Dc";
     assert_eq!(list_watch.next_request().path, path);
 }
@@ -128,7 +128,7 @@ fn expired_continue_token_restarts_without_pages() {
 
 #[test]
 fn follows_recorded_pod_lifecycle() {
-    let mut list_watch = ListWatch::<Pod>::new(list_watch(true).selection);
+    let mut list_watch = ListWatch::<Pod>::new(list_watch(true).filter);
     let (empty, life) = (
         recorded_response_body("list-empty"),
         recorded_response_body("watch-pod-life"),

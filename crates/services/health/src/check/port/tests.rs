@@ -20,7 +20,7 @@ fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) ->
         port: *port,
         service_port: *service_port,
         ip: if ip.is_empty() { "10.20.0.11" } else { ip }.to_owned(),
-        access: catalog::PortReachability::Public,
+        reachability: catalog::PortReachability::Public,
         claim_state: catalog::ServicePortOwnership::Holding,
     });
     let bindings = ports
@@ -32,7 +32,7 @@ fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) ->
             container_ips: vec!["172.17.0.2".parse().unwrap()],
         });
     let mut instance = instance("a", kind, Some(args).filter(|args| !args.is_empty()));
-    instance.service.ports = Some(announced.collect());
+    instance.record.ports = Some(announced.collect());
     instance.bindings = bindings.collect();
     instance
 }
@@ -87,7 +87,7 @@ fn default_port_is_independent_of_listing_order() {
 #[test]
 fn container_without_announced_port_is_checked_directly() {
     let mut instance = container(&[("::", 32769, 80, 10080)], Some("Tcp"), "");
-    instance.service.ports = Some(Vec::new());
+    instance.record.ports = Some(Vec::new());
     let plan = planned(&instance);
     assert_eq!(plan.check.to_string(), "172.17.0.2:80");
     assert_eq!(notices(&plan), "");
@@ -128,7 +128,7 @@ fn container_without_an_address_has_a_notice() {
     assert!(notices.contains("Docker reports no address"), "{notices}");
     // A container that is announced by its own address is checked there.
     let mut instance = container(&[("172.17.0.2", 80, 80, 10080)], Some("Tcp"), "");
-    instance.service.ports.as_mut().unwrap()[0].ip = "172.17.0.2".to_owned();
+    instance.record.ports.as_mut().unwrap()[0].ip = "172.17.0.2".to_owned();
     let plan = planned(&instance);
     assert_eq!(behind(&plan), None);
 }
@@ -166,12 +166,12 @@ fn missing_port_suggests_a_service_port() {
 
 /// Adds a private port 80 with the service port 9500.
 fn with_private(mut instance: Instance) -> Instance {
-    instance.service.ports.get_or_insert_default().push(Port {
+    instance.record.ports.get_or_insert_default().push(Port {
         kind: "tcp".to_owned(),
         port: 80,
         service_port: 9500,
         ip: "172.17.0.2".to_owned(),
-        access: catalog::PortReachability::Local,
+        reachability: catalog::PortReachability::Local,
         claim_state: catalog::ServicePortOwnership::Holding,
     });
     instance
@@ -194,7 +194,7 @@ fn private_port_is_checked_at_the_container_address() {
 #[test]
 fn private_port_does_not_change_the_default_check() {
     let mut udp = container(&[("", 32770, 53, 10053)], None, "");
-    udp.service.ports.as_mut().unwrap()[0].kind = "udp".to_owned();
+    udp.record.ports.as_mut().unwrap()[0].kind = "udp".to_owned();
     udp.bindings.clear();
     for instance in [
         container(&[("", 32770, 443, 10443)], None, ""),
@@ -214,7 +214,7 @@ fn default_check_of_a_known_port_is_tcp() {
     assert_eq!(planned(&database).check.to_string(), "10.20.0.11:8080");
     assert_eq!(kind(&container(&[("", 3306, 80, 0)], None, "")), "HttpGet");
     let mut private = with_private(container(&[], None, ""));
-    private.service.ports.as_mut().unwrap()[0].port = 5432;
+    private.record.ports.as_mut().unwrap()[0].port = 5432;
     assert_eq!(kind(&private), "Tcp");
     // Configuring a header forces an HTTP check.
     database.check.headers.0.insert("Host".into(), "db".into());

@@ -23,13 +23,9 @@ fn uncontested_claim_holds_from_its_first_passed_check() {
 fn one_passed_check_among_the_instances_is_enough() {
     let (mut agent, web) = (Agent::new(), web());
     let own = [Failed, Passed, Pending].map(|check| contender(&web, check));
-    agent.local_claims.decide_hold_or_wait_for_port(
-        &claim(&web),
-        &own,
-        &[],
-        |_| false,
-        agent.start,
-    );
+    agent
+        .local_claims
+        .decide_claim(&claim(&web), &own, &[], |_| false, agent.start);
     assert_eq!(agent.local_state(), Some(Holding));
 }
 
@@ -38,7 +34,7 @@ fn new_claim_waits_for_the_holder_of_its_port_or_mode() {
     for holder in [
         wiki(),
         failing(wiki()),
-        wiki().with_service_port_ownership(ServicePortOwnership::Acting),
+        wiki().with_claim_state(ServicePortOwnership::Acting),
         in_mode("http", at_port(81, sibling())),
     ] {
         assert_eq!(
@@ -54,7 +50,7 @@ fn new_claim_does_not_wait_for_an_instance_that_cannot_get_its_requests() {
     for other in [
         at_port(81, wiki()),
         over_udp(wiki()),
-        wiki().with_service_port_ownership(ServicePortOwnership::Waiting),
+        wiki().with_claim_state(ServicePortOwnership::Waiting),
         at_ip("0.0.0.0", wiki()),
         at_ip("127.0.0.1", wiki()),
         with_access(PortReachability::Local, wiki()),
@@ -66,7 +62,7 @@ fn new_claim_does_not_wait_for_an_instance_that_cannot_get_its_requests() {
 #[test]
 fn holder_on_loopback_counts_on_its_own_machine() {
     let holder = at_ip("127.0.0.1", wiki());
-    let neighbour = Service {
+    let neighbour = InstanceRecord {
         hostname: "here".into(),
         ..holder.clone()
     };
@@ -82,7 +78,7 @@ fn holder_on_loopback_counts_on_its_own_machine() {
 
 #[test]
 fn renamed_instance_does_not_wait_for_its_own_record() {
-    let previous = Service {
+    let previous = InstanceRecord {
         name: "old-name".into(),
         ..web()
     };
@@ -91,17 +87,17 @@ fn renamed_instance_does_not_wait_for_its_own_record() {
 
 #[test]
 fn new_instance_shares_the_claim_state_of_its_service() {
-    let rival = wiki().with_service_port_ownership(ServicePortOwnership::Waiting);
+    let rival = wiki().with_claim_state(ServicePortOwnership::Waiting);
     for (other, expected) in [
         (sibling(), Holding),
         (with_status(Status::Draining, sibling()), Holding),
         (
-            sibling().with_service_port_ownership(ServicePortOwnership::Acting),
+            sibling().with_claim_state(ServicePortOwnership::Acting),
             Acting,
         ),
         // None of these shows that the service has served at the port.
         (
-            sibling().with_service_port_ownership(ServicePortOwnership::Waiting),
+            sibling().with_claim_state(ServicePortOwnership::Waiting),
             Untried,
         ),
         (failing(sibling()), Untried),
@@ -125,7 +121,7 @@ fn waiting_claim_takes_a_free_port_only_while_its_check_passes() {
 
 #[test]
 fn failed_check_gives_the_port_away_only_if_none_has_ever_passed() {
-    let rival = wiki().with_service_port_ownership(ServicePortOwnership::Waiting);
+    let rival = wiki().with_claim_state(ServicePortOwnership::Waiting);
     for (first_check, expected) in [(Pending, Waiting), (Passed, Holding)] {
         let mut agent = Agent::new();
         agent.decide(first_check, &[]);
@@ -135,14 +131,14 @@ fn failed_check_gives_the_port_away_only_if_none_has_ever_passed() {
 
 #[test]
 fn weaker_of_two_holders_starts_to_wait() {
-    let acting = older(wiki()).with_service_port_ownership(ServicePortOwnership::Acting);
+    let acting = older(wiki()).with_claim_state(ServicePortOwnership::Acting);
     for (own, rival, expected) in [
         (Holding, wiki(), Holding),
         (Holding, older(wiki()), Waiting),
         (Holding, acting, Holding),
         (Acting, wiki(), Waiting),
     ] {
-        let record = web().with_service_port_ownership(own.to_announced_claim_state());
+        let record = web().with_claim_state(own.to_announced_claim_state());
         let local_state = Agent::with_stored(Some(own)).decide(Passed, &[&record, &rival]);
         assert_eq!(local_state, expected, "{own:?} against {rival:?}");
     }
@@ -150,7 +146,7 @@ fn weaker_of_two_holders_starts_to_wait() {
 
 #[test]
 fn service_contends_with_the_age_of_its_oldest_instance() {
-    let rival = Service {
+    let rival = InstanceRecord {
         created: seconds(3),
         ..wiki()
     };

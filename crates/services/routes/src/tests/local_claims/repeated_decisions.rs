@@ -12,21 +12,17 @@ fn only_a_new_claim_state_has_to_be_announced() {
         (Passed, &[&rival], false),
     ] {
         let own = [contender(&web, check)];
-        let has_changed = agent.local_claims.decide_hold_or_wait_for_port(
-            &claim(&web),
-            &own,
-            records,
-            |_| false,
-            agent.start,
-        );
+        let has_changed =
+            agent
+                .local_claims
+                .decide_claim(&claim(&web), &own, records, |_| false, agent.start);
         assert_eq!(has_changed, is_new, "{check:?} {records:?}");
     }
 }
 
 #[test]
 fn claim_is_decided_again_after_a_record_that_can_change_it() {
-    let waiting =
-        |service: Service| service.with_service_port_ownership(ServicePortOwnership::Waiting);
+    let waiting = |service: InstanceRecord| service.with_claim_state(ServicePortOwnership::Waiting);
     for (local_state, record, has_rival, is_due) in [
         (Holding, wiki(), true, true),
         (Holding, at_port(81, wiki()), true, false),
@@ -63,7 +59,7 @@ fn untried_claim_holds_once_its_service_has_served_elsewhere() {
         (
             Untried,
             Status::Unknown,
-            sibling().with_service_port_ownership(ServicePortOwnership::Waiting),
+            sibling().with_claim_state(ServicePortOwnership::Waiting),
             Untried,
         ),
         // For an instance on this host, only its own check shows that it has served.
@@ -84,7 +80,7 @@ fn claim_is_due_once_when_its_wait_ends() {
         let now = agent.at(second).now();
         let expected = Vec::from_iter(is_due.then(|| claim(&web())));
         assert_eq!(
-            agent.local_claims.take_claims_with_expired_wait(now),
+            agent.local_claims.take_expired_waits(now),
             expected,
             "at {second} s"
         );
@@ -96,22 +92,12 @@ fn claim_without_a_live_rival_is_in_doubt_while_it_waits_or_the_port_is_reserved
     let claim = claim(&web());
     for (local_state, expected) in [(None, false), (Some(Holding), false), (Some(Waiting), true)] {
         let agent = Agent::with_stored(local_state);
-        assert_eq!(
-            agent
-                .local_claims
-                .is_waiting_or_reserved_by_other(&claim, agent.now()),
-            expected
-        );
+        assert_eq!(agent.local_claims.is_blocked(&claim, agent.now()), expected);
     }
     let mut agent = Agent::new();
     agent.see(Status::Alive, ended(wiki()));
     for (second, expected) in [(59, true), (60, false)] {
         let now = agent.at(second).now();
-        assert_eq!(
-            agent
-                .local_claims
-                .is_waiting_or_reserved_by_other(&claim, now),
-            expected
-        );
+        assert_eq!(agent.local_claims.is_blocked(&claim, now), expected);
     }
 }

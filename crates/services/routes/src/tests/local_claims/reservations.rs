@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn portless(service: Service) -> Service {
-    Service {
+fn portless(service: InstanceRecord) -> InstanceRecord {
+    InstanceRecord {
         ports: None,
         ..service
     }
@@ -48,9 +48,7 @@ fn reservation_does_not_hold_back_the_same_program_under_a_new_name() {
     ] {
         // The new instance may start before or after the end of the former one.
         for mut agent in [Agent::new(), Agent::behind(&former)] {
-            agent
-                .local_claims
-                .record_port_claims_released(&former, was, agent.now());
+            agent.local_claims.release_claims(&former, was, agent.now());
             agent.see(Status::Alive, ended(former.clone()));
             let web = web();
             let own = LocalPortClaimant {
@@ -75,11 +73,9 @@ fn waiting_rival_of_this_host_does_not_overtake_a_renamed_program() {
         agent.decide_for(contender(&rival, Passed), &[&former]),
         Waiting
     );
-    agent.local_claims.record_port_claims_released(
-        &former,
-        RenameStableWorkload::Static,
-        agent.now(),
-    );
+    agent
+        .local_claims
+        .release_claims(&former, RenameStableWorkload::Static, agent.now());
     agent.see(Status::Alive, ended(former));
     let web = web();
     let own = LocalPortClaimant {
@@ -96,11 +92,9 @@ fn renamed_program_waits_for_the_reservation_of_a_third_service() {
     let former = instance("here", "old-1", "old", 1, &[(80, 8080)]);
     let mut agent = Agent::new();
     agent.see(Status::Alive, ended(wiki()));
-    agent.local_claims.record_port_claims_released(
-        &former,
-        RenameStableWorkload::Static,
-        agent.now(),
-    );
+    agent
+        .local_claims
+        .release_claims(&former, RenameStableWorkload::Static, agent.now());
     agent.see(Status::Alive, ended(former));
     let web = web();
     let own = LocalPortClaimant {
@@ -119,7 +113,7 @@ fn newcomer_waits_only_for_a_port_that_another_service_has_held() {
         (Status::Tombstone, ended(wiki()), Holding),
         (
             Status::Alive,
-            ended(wiki()).with_service_port_ownership(ServicePortOwnership::Waiting),
+            ended(wiki()).with_claim_state(ServicePortOwnership::Waiting),
             Holding,
         ),
         (Status::Alive, ended(at_port(79, wiki())), Holding),
@@ -193,14 +187,14 @@ fn port_that_is_taken_from_a_lost_host_returns_with_that_host() {
     );
     assert_eq!(agent.decide(Passed, &[]), Waiting);
     assert_eq!(agent.at(60).decide(Passed, &[]), Acting);
-    let own = web().with_service_port_ownership(ServicePortOwnership::Acting);
+    let own = web().with_claim_state(ServicePortOwnership::Acting);
     assert_eq!(agent.decide(Passed, &[&own]), Acting);
     assert_eq!(agent.decide(Passed, &[&own, &wiki()]), Waiting);
 }
 
 #[test]
 fn successor_inherits_the_port_within_the_minute() {
-    let rival = wiki().with_service_port_ownership(ServicePortOwnership::Waiting);
+    let rival = wiki().with_claim_state(ServicePortOwnership::Waiting);
     for (second, expected) in [(59, Holding), (60, Waiting), (61, Waiting)] {
         let mut agent = Agent::new();
         agent.see(Status::Alive, ended(sibling()));
@@ -243,13 +237,13 @@ fn service_named_after_its_image_passes_the_port_to_other_versions_only() {
         let mut agent = Agent::new();
         agent.see(
             Status::Alive,
-            ended(Service {
+            ended(InstanceRecord {
                 name: previous.into(),
                 image: previous.into(),
                 ..wiki()
             }),
         );
-        let own = Service {
+        let own = InstanceRecord {
             name: next.into(),
             ..web()
         };
@@ -266,7 +260,7 @@ fn chosen_names_that_differ_after_a_colon_are_different_services() {
     let mut agent = Agent::new();
     agent.see(
         Status::Alive,
-        ended(Service {
+        ended(InstanceRecord {
             name: "web:admin".into(),
             ..wiki()
         }),
@@ -311,7 +305,7 @@ fn lost_port_is_free_at_once_unless_another_service_was_serving_at_it() {
         (
             wiki(),
             Status::Alive,
-            wiki().with_service_port_ownership(ServicePortOwnership::Waiting),
+            wiki().with_claim_state(ServicePortOwnership::Waiting),
         ),
         (other_mode.clone(), Status::Alive, portless(other_mode)),
     ] {
@@ -323,11 +317,11 @@ fn lost_port_is_free_at_once_unless_another_service_was_serving_at_it() {
 
 #[test]
 fn holder_that_never_served_gains_nothing_from_its_predecessor() {
-    let same_host = Service {
+    let same_host = InstanceRecord {
         id: "wiki-2".into(),
         ..wiki()
     };
-    let same_id = Service {
+    let same_id = InstanceRecord {
         hostname: "yonder".into(),
         ..wiki()
     };

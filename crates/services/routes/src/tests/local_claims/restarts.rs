@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn agent_resumes_from_its_record_and_its_file() {
-    let record = |claim_state| Some(web().with_service_port_ownership(claim_state));
+    let record = |claim_state| Some(web().with_claim_state(claim_state));
     let on_loopback = at_ip("127.0.0.1", web());
     for (announced, stored, expected) in [
         (None, None, Untried),
@@ -71,7 +71,7 @@ fn instance_with_an_unknown_past_contends_by_age_with_a_possible_junior() {
             announced,
             ..contender(&web, Passed)
         };
-        agent.local_claims.decide_hold_or_wait_for_port(
+        agent.local_claims.decide_claim(
             &claim(&web),
             &[own],
             &[&holder],

@@ -95,7 +95,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
         Operation::new("GET /api/v2/inventories/{name}", "inventories", &["documents"])
             .summary("The containers and volumes with data of a Compose project, on all members")
             .text("path", "name", "The name that the project has in Compose.")
-            .json(200, "The answers within 5 s", types.subschema_for::<ProjectContainersAndVolumesByHost>()),
+            .json(200, "The answers within 5 s", types.subschema_for::<ProjectInventory>()),
         Operation::new("GET /api/v2/problems", "problems", &["documents"])
             .summary("The problems of the other members, and releases that differ between hosts")
             .json(200, "The answers within 3 s", types.subschema_for::<ClusterProblems>()),
@@ -158,14 +158,14 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .secured()
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
             .text("query", "except", "IDs of the instances that are not held, with commas between them.")
-            .json(200, "The hold is in force", types.subschema_for::<NewInstanceTrafficHoldState>())
+            .json(200, "The hold is in force", types.subschema_for::<TrafficHoldState>())
             .json(409, "This host has too many holds", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("POST /api/v2/holds/{service}/end", "endHold", &["commands"])
             .summary("End that hold")
             .secured()
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
-            .json(200, "The hold has ended", types.subschema_for::<NewInstanceTrafficHoldState>())
+            .json(200, "The hold has ended", types.subschema_for::<TrafficHoldState>())
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("GET /api/v2/admissions", "admissions", &["documents"])
             .summary("Invitations, expulsions and guests")
@@ -222,7 +222,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
         Operation::new("GET /api/v2/names/{name}", "named", &["documents"])
             .summary("The service and the container of this host that have a name")
             .text("path", "name", "Name of a service or a container.")
-            .json(200, "The meanings, also of an unknown name", types.subschema_for::<ServiceOrContainerLookupResponse>()),
+            .json(200, "The meanings, also of an unknown name", types.subschema_for::<NameLookupResponse>()),
         Operation::new("GET /api/v2/settings", "settings", &["documents"])
             .summary("The settings of this agent, without secrets")
             .json(200, "The settings", types.subschema_for::<Settings>()),

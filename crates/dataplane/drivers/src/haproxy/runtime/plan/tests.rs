@@ -180,7 +180,7 @@ proptest! {
 
     #[test]
     fn server_name_is_always_one_word(hostname in any::<String>(), id in any::<String>()) {
-        let endpoint = Endpoint { hostname, id, address: ([10, 0, 0, 1], 80).into(), weight: 7, tunnel: None, residence: None, is_watched: false };
+        let endpoint = Endpoint { hostname, id, address: ([10, 0, 0, 1], 80).into(), weight: 7, tunnel: None, address_ownership: None, is_watched: false };
         let name = desired_server(&endpoint).name;
         prop_assert!(name.len() <= SERVER_NAME_BYTES_MAX);
         prop_assert!(name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'));

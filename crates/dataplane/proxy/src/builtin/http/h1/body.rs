@@ -12,8 +12,7 @@ use tokio::task::coop;
 use super::{
     buffer::{DEFAULT_BUFFER_BYTES, ReadBuffer},
     chunks::{
-        ChunkError, ChunkedBodyOrigin, ChunkedDecoder, OutgoingBodyEncoding,
-        parse_forwardable_trailers,
+        ChunkError, ChunkedBodyOrigin, ChunkedDecoder, OutgoingBodyEncoding, forwardable_trailers,
     },
     head::Framing,
     socket::{Reader, Writer},
@@ -190,7 +189,7 @@ impl BodyRelay {
 
     /// Returns the parsed trailers, for an HTTP/2 client, which gets them in a separate frame.
     pub(super) fn trailers(&self) -> Vec<httparse::Header<'_>> {
-        parse_forwardable_trailers(&self.trailers)
+        forwardable_trailers(&self.trailers)
     }
 
     /// Handles EOF from the sender, which is an error unless EOF delimits the body.

@@ -34,14 +34,14 @@ use super::{
     endpoint::H1EndpointAttempt,
     endpoint_connection::H1Connection,
     head::{Framing, write_field},
-    request::ACCEPT_TRAILERS_HEADER_LINES,
+    request::TE_TRAILERS_HEADERS,
     response::{ParsedResponseHead, parse_head},
     socket::{Reader, Writer},
 };
 use crate::builtin::{
     http::{
         error_responses::ProxyError,
-        header_fields::{HeaderKind, is_connection_based_auth_scheme},
+        header_fields::{HeaderKind, is_connection_auth},
     },
     tcp::copy::CopyError,
     upstream::h1_pool::KeepAliveTimeout,
@@ -64,12 +64,12 @@ pub(in super::super) async fn forward_over_http1(
     exchange: &mut HttpExchange<'_>,
     attempt: &Attempt<'_>,
 ) -> Result<(), AttemptError> {
-    let mut link = H1Connection::take_from_pool_or_connect(attempt, Instant::now(), None).await?;
+    let mut link = H1Connection::reuse_or_connect(attempt, Instant::now(), None).await?;
     let failed = move |failure| attempt.record_failure(failure, link.is_fresh);
     // All requests of an HTTP/2 client share the endpoint connections, so connection-based
     // authentication (NTLM, Negotiate) lasts for this request only.
-    let _login = has_ntlm_or_negotiate_auth(&request.head.headers)
-        .then(|| link.reserve_for_client_login(attempt.upstream()));
+    let _login = has_connection_auth(&request.head.headers)
+        .then(|| link.reserve_for_client(attempt.upstream()));
     let progress = UploadProgress::new(!request.body.is_empty());
     let mut out = WriteBuffer::new();
     let encoding = write_request(&request.head, !progress.has_body, &mut out);
@@ -94,7 +94,7 @@ pub(in super::super) async fn forward_over_http1(
             return Err(failed(ProxyError::unrequested_upgrade().into()));
         }
         if head.keep_alive.is_none() {
-            progress.mark_endpoint_may_stop_reading();
+            progress.mark_endpoint_closing();
         }
         let mut body = ResponseBody {
             from: endpoint.from,
@@ -133,10 +133,10 @@ pub(in super::super) fn parse_head_and_relay_if_1xx(
 
 /// Returns whether the request's credentials authenticate the whole endpoint connection (NTLM,
 /// Negotiate) rather than one request.
-fn has_ntlm_or_negotiate_auth(fields: &HeaderMap) -> bool {
+fn has_connection_auth(fields: &HeaderMap) -> bool {
     let names = [header::AUTHORIZATION, header::PROXY_AUTHORIZATION];
     let mut credentials = names.iter().filter_map(|name| fields.get(name));
-    credentials.any(|value| is_connection_based_auth_scheme(value.as_bytes()))
+    credentials.any(|value| is_connection_auth(value.as_bytes()))
 }
 
 /// Encodes an HTTP/2 request head as HTTP/1.1 into `out`. Returns the encoding for the body.
@@ -147,7 +147,7 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Ou
     }
     for (name, value) in &head.headers {
         if name == header::TE {
-            out.extend_from_slice(ACCEPT_TRAILERS_HEADER_LINES);
+            out.extend_from_slice(TE_TRAILERS_HEADERS);
         } else {
             write_field(out, name.as_str(), value.as_bytes());
         }

@@ -11,7 +11,7 @@ use std::{
 
 use super::{
     super::head_error::{HeadError, HeadParseResult},
-    head::{check_head_within_size_limit, may_contain_head_end},
+    head::{check_head_size, may_contain_head_end},
 };
 use crate::builtin::link::BorrowedProxyStream;
 
@@ -20,10 +20,10 @@ use crate::builtin::link::BorrowedProxyStream;
 pub(super) const DEFAULT_BUFFER_BYTES: usize = 16 * 1024;
 /// Maximum number of unused read buffers that a thread keeps in its pool. Write buffers have the
 /// same limit.
-const POOLED_BUFFERS_PER_THREAD_MAX: usize = 32;
+const POOLED_BUFFERS_MAX: usize = 32;
 /// Maximum capacity in bytes of a write buffer that is returned to the pool. Larger buffers are
 /// freed.
-const POOLED_BUFFER_CAPACITY_MAX: usize = 2 * DEFAULT_BUFFER_BYTES;
+const POOLED_CAPACITY_MAX: usize = 2 * DEFAULT_BUFFER_BYTES;
 
 thread_local! {
     static BUFFER_POOL: RefCell<BufferPool> = const {
@@ -69,7 +69,7 @@ impl ReadBuffer {
             return Ok(None);
         }
         if examined > 0 && !may_contain_head_end(bytes, examined) {
-            return check_head_within_size_limit(bytes).map(|()| None);
+            return check_head_size(bytes).map(|()| None);
         }
         let Some((length, head)) = parse(bytes)? else {
             return Ok(None);
@@ -135,7 +135,7 @@ impl ReadBuffer {
             // exiting thread needs no spare buffers.
             let _ = BUFFER_POOL.try_with(|spare| {
                 let inputs = &mut spare.borrow_mut().inputs;
-                if inputs.len() < POOLED_BUFFERS_PER_THREAD_MAX {
+                if inputs.len() < POOLED_BUFFERS_MAX {
                     inputs.push(buffer);
                 }
             });
@@ -180,13 +180,13 @@ impl Drop for WriteBuffer {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.0);
         adjust_checked_out_count(-1);
-        if bytes.capacity() == 0 || bytes.capacity() > POOLED_BUFFER_CAPACITY_MAX {
+        if bytes.capacity() == 0 || bytes.capacity() > POOLED_CAPACITY_MAX {
             return;
         }
         bytes.clear();
         let _ = BUFFER_POOL.try_with(|spare| {
             let outputs = &mut spare.borrow_mut().outputs;
-            if outputs.len() < POOLED_BUFFERS_PER_THREAD_MAX {
+            if outputs.len() < POOLED_BUFFERS_MAX {
                 outputs.push(bytes);
             }
         });

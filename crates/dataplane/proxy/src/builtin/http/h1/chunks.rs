@@ -11,14 +11,14 @@ use crate::builtin::http::header_fields::HeaderKind;
 
 /// Maximum total length of all chunk extensions of a body, and maximum length of its trailers, in
 /// bytes.
-const CHUNK_EXTENSION_BYTES_MAX: usize = 16 * 1024;
+const EXTENSION_BYTES_MAX: usize = 16 * 1024;
 const TRAILER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of trailer fields.
 const TRAILER_FIELDS_MAX: usize = 100;
 
 /// Maximum length in bytes of a trailer's name and value in
 /// [`OutgoingBodyEncoding::ChunksWithShortTrailers`].
-const CURL_SAFE_TRAILER_BYTES_MAX: usize = 4000;
+const SHORT_TRAILER_BYTES_MAX: usize = 4000;
 
 /// Encoding in which a body is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub(super) enum ChunkError {
     SizeTooLarge,
     #[error("a chunk does not end where its size says")]
     End,
-    #[error("the extensions of chunks are longer than {CHUNK_EXTENSION_BYTES_MAX} bytes")]
+    #[error("the extensions of chunks are longer than {EXTENSION_BYTES_MAX} bytes")]
     Extensions,
     #[error("the trailers are malformed or longer than {TRAILER_BYTES_MAX} bytes")]
     Trailers,
@@ -71,7 +71,7 @@ pub(super) enum ChunkError {
 /// Parser state of a chunked body.
 #[derive(Debug)]
 pub(super) struct ChunkedDecoder {
-    sender: ChunkedBodyOrigin,
+    origin: ChunkedBodyOrigin,
     state: ChunkState,
     extension_bytes: usize,
     trailers: Vec<u8>,
@@ -97,9 +97,9 @@ enum ChunkState {
 }
 
 impl ChunkedDecoder {
-    pub(super) fn new(sender: ChunkedBodyOrigin) -> Self {
+    pub(super) fn new(origin: ChunkedBodyOrigin) -> Self {
         Self {
-            sender,
+            origin,
             state: ChunkState::Start,
             extension_bytes: 0,
             trailers: Vec::new(),
@@ -229,7 +229,7 @@ impl ChunkedDecoder {
 
     fn count_extension_byte(&mut self) -> Result<(), ChunkError> {
         self.extension_bytes += 1;
-        if self.extension_bytes > CHUNK_EXTENSION_BYTES_MAX {
+        if self.extension_bytes > EXTENSION_BYTES_MAX {
             return Err(ChunkError::Extensions);
         }
         Ok(())
@@ -242,7 +242,7 @@ impl ChunkedDecoder {
         out: &mut Vec<u8>,
     ) -> Result<(), ChunkError> {
         let mut trailers = std::mem::take(&mut self.trailers);
-        if self.sender == ChunkedBodyOrigin::Endpoint {
+        if self.origin == ChunkedBodyOrigin::Endpoint {
             unfold_header_lines(&mut trailers).map_err(|_| ChunkError::Trailers)?;
         }
         let mut header_slots = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
@@ -258,7 +258,7 @@ impl ChunkedDecoder {
         }
         out.extend_from_slice(b"0\r\n");
         for field in fields.iter().filter(|field| is_allowed_trailer(field.name)) {
-            let is_short = field.name.len() + field.value.len() <= CURL_SAFE_TRAILER_BYTES_MAX;
+            let is_short = field.name.len() + field.value.len() <= SHORT_TRAILER_BYTES_MAX;
             if is_short || encoding == OutgoingBodyEncoding::Chunks {
                 super::head::write_field(out, field.name, field.value);
             }
@@ -279,7 +279,7 @@ fn hex_digit_value(byte: u8) -> Option<u64> {
 }
 
 /// Parses trailers that the decoder has validated, and returns the fields that may be forwarded.
-pub(super) fn parse_forwardable_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
+pub(super) fn forwardable_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
     let mut header_slots = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
     match httparse::parse_headers(trailers, &mut header_slots) {
         Ok(httparse::Status::Complete((_, fields))) => {

@@ -20,10 +20,7 @@ use super::{
         head_error::HeadParseResult,
         host_watch::WatchedConnection,
         retry::{Attempt, AttemptError, RetryState},
-        upload::{
-            PostResponseUploadOutcome, RequestBodyUpload, UploadProgress, is_success,
-            stall_timeout_after_response,
-        },
+        upload::{RequestBodyUpload, UploadOutcome, UploadProgress, is_success, stall_timeout},
     },
     ClientConnection, ClientConnectionOutcome, NextStepAfterResponse, PendingRequest,
     body::BodyRelay,
@@ -64,20 +61,20 @@ impl ClientConnection<'_> {
         let counts = &self.port.counts;
         let is_repeatable = head.is_idempotent && head.framing == Framing::Empty;
         let mut exchange = HttpExchange {
-            attempts: RetryState::new(self.port, self.shared, pending.started, is_repeatable),
+            retry: RetryState::new(self.port, self.shared, pending.started, is_repeatable),
             caller: self.caller,
             call: CallTracker::start_request(self.meter, pending.started),
             rejection: pending.rejection,
             response_timeout: self.shared.limits.response_timeout,
             timer: DeadlineTimer(self.timer.0.as_mut()),
-            record: pending.record,
+            log_entry: pending.record,
         };
         if head.asks_upgrade {
-            exchange.attempts.kind = CallKind::Upgrade;
+            exchange.retry.kind = CallKind::Upgrade;
         }
-        exchange.attempts.read_sticky_session_key(&pending.out[..]);
-        exchange.attempts.authenticated_upstream =
-            self.login.as_ref().map(|login| login.upstream.clone());
+        exchange.retry.read_sticky_key(&pending.out[..]);
+        exchange.retry.authenticated_upstream =
+            self.auth.as_ref().map(|auth| auth.upstream.clone());
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
         let (from, to) = socket::split_with_byte_counters(
             BorrowedProxyStream::Tcp(self.client),
@@ -87,14 +84,14 @@ impl ClientConnection<'_> {
         );
         let mut request = H1Request {
             out: pending.out,
-            rest: RemainingRequestBodyReader { from, body },
+            remaining_body: RemainingBodyReader { from, body },
         };
         let mut client = H1Responder {
             to,
             address: &self.caller.address,
             port: self.port,
             shared: self.shared,
-            login: &mut self.login,
+            auth: &mut self.auth,
             head,
             interim: Vec::new(),
             next: NextStepAfterResponse::End(ClientConnectionOutcome::Reset),
@@ -112,7 +109,7 @@ struct H1Responder<'a> {
     address: &'a SocketAddr,
     port: &'a ServedPort,
     shared: &'a ProxyState,
-    login: &'a mut Option<AuthenticatedConnectionGuard>,
+    auth: &'a mut Option<AuthenticatedConnectionGuard>,
     head: RequestProperties,
     /// Unsent bytes of an informational (1xx) response.
     interim: Vec<u8>,
@@ -125,11 +122,11 @@ struct H1Request<'a> {
     /// Buffer that holds the start of the request for the endpoint, and is then reused for the
     /// response to the client.
     out: WriteBuffer,
-    rest: RemainingRequestBodyReader<'a>,
+    remaining_body: RemainingBodyReader<'a>,
 }
 
 /// What the client sends after the first read of a request: the rest of the body, and possibly EOF.
-struct RemainingRequestBodyReader<'a> {
+struct RemainingBodyReader<'a> {
     from: Reader<'a>,
     body: BodyRelay,
 }
@@ -145,28 +142,26 @@ impl<'a> ClientSide for H1Responder<'a> {
     type Request = H1Request<'a>;
     type Head = ResponseProperties;
 
-    async fn forward_request_once(
+    async fn forward_once(
         &mut self,
         request: &mut H1Request<'a>,
         exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
         let mut link =
-            H1Connection::take_from_pool_or_connect(attempt, attempt.begun, self.login.as_ref())
-                .await?;
-        if link.login.is_none() {
+            H1Connection::reuse_or_connect(attempt, attempt.begun, self.auth.as_ref()).await?;
+        if link.auth_id.is_none() {
             // NTLM and Negotiate authenticate a connection, not a request. This endpoint connection
             // is not authenticated, so any earlier login of the client no longer applies. If this
             // request has such credentials, reserve the connection for this client.
-            *self.login = if self.head.authenticates_connection {
-                Some(link.reserve_for_client_login(attempt.upstream()))
+            *self.auth = if self.head.authenticates_connection {
+                Some(link.reserve_for_client(attempt.upstream()))
             } else {
                 None
             };
         }
-        let progress = UploadProgress::new(!request.rest.body.is_finished());
-        let receiving = self
-            .send_request_and_receive_response(&mut link, request, &progress, exchange, attempt);
+        let progress = UploadProgress::new(!request.remaining_body.body.is_finished());
+        let receiving = self.round_trip(&mut link, request, &progress, exchange, attempt);
         let response = match receiving.await {
             Ok(Some(response)) => response,
             // The response was cut off after its head, so no retry is possible. `next` keeps its
@@ -176,9 +171,8 @@ impl<'a> ClientSide for H1Responder<'a> {
         };
         if response.head.status == 101 {
             attempt.selected.set_idle(true);
-            let tunnel = box_cold_future(
-                self.relay_upgraded_connection(&mut link, request, exchange, attempt),
-            );
+            let tunnel =
+                box_cold_future(self.relay_upgraded(&mut link, request, exchange, attempt));
             if let Err(error) = tunnel.await {
                 tracing::debug!(port = attempt.port.address.port(), endpoint = %attempt.selected.destination(), %error,
                     "an upgraded connection broke");
@@ -190,21 +184,18 @@ impl<'a> ClientSide for H1Responder<'a> {
         // reuse it.
         link.pool_if_reusable(response.head.keep_alive, &progress, response.at, attempt);
         if self.to.write(&request.out).await.is_ok() {
-            exchange.record_response_body_end(response.body_bytes, true);
+            exchange.record_body_end(response.body_bytes, true);
             // Discard any unread part of the request body before reusing the client's connection.
             // Otherwise it would be parsed as the next request.
             let keeps_client = response.head.keeps_client
-                && (request.rest.body.is_finished()
-                    || box_cold_future(request.rest.discard_body()).await);
+                && (request.remaining_body.body.is_finished()
+                    || box_cold_future(request.remaining_body.discard_body()).await);
             self.next = NextStepAfterResponse::after_response(keeps_client, response.at);
         }
         Ok(())
     }
 
-    fn poll_ready_for_response_head(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<(), AttemptError>> {
+    fn poll_ready_for_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         if !self.interim.is_empty() {
             let to = self.to.half;
             let mut sent = 0;
@@ -223,7 +214,7 @@ impl<'a> ClientSide for H1Responder<'a> {
     ) -> HeadParseResult<Option<ResponseProperties>> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= progress.sent_bytes() == 0;
-        let reuse = if !progress.is_body_send_finished_or_failed() {
+        let reuse = if !progress.has_stopped() {
             // The request body is still being uploaded, and closing the client's connection would
             // abort it. So keep the connection open even if the proxy wants its clients to
             // disconnect. It is closed after a later response instead.
@@ -251,7 +242,7 @@ impl<'a> ClientSide for H1Responder<'a> {
         message: String,
     ) -> Option<usize> {
         let keeps_client = self.head.keeps_alive
-            && request.rest.body.is_finished()
+            && request.remaining_body.body.is_finished()
             && !error.is_client_error()
             && !self.shared.should_close_after_response(self.port);
         let out = &mut request.out;
@@ -269,7 +260,7 @@ impl H1Responder<'_> {
     /// Sends the request and receives the response. A response that arrives in one piece is left in
     /// the request's buffer; any other is relayed here. Returns `None` if the response was cut
     /// short.
-    async fn send_request_and_receive_response(
+    async fn round_trip(
         &mut self,
         link: &mut H1Connection,
         request: &mut H1Request<'_>,
@@ -278,16 +269,20 @@ impl H1Responder<'_> {
         attempt: &Attempt<'_>,
     ) -> Result<Option<FullyReceivedResponse>, AttemptError> {
         // A client that has started to send its body no longer waits for `100 Continue`.
-        self.head.expects_continue &= request.rest.body.data_bytes == 0;
+        self.head.expects_continue &= request.remaining_body.body.data_bytes == 0;
         let (mut endpoint, to) = H1EndpointAttempt::new(link, attempt, &mut request.out, progress);
-        let started = exchange.attempts.started;
+        let started = exchange.retry.started;
         let sending = pin!(async {
             if progress.has_body {
-                return box_cold_future(request.rest.send_and_watch_client(&to, progress, attempt))
-                    .await;
+                return box_cold_future(
+                    request
+                        .remaining_body
+                        .send_and_watch_client(&to, progress, attempt),
+                )
+                .await;
             }
             request
-                .rest
+                .remaining_body
                 .forward_half_close(&to, progress, started)
                 .await
         });
@@ -310,12 +305,12 @@ impl H1Responder<'_> {
             return Err(ProxyError::unrequested_upgrade().into());
         }
         for (name, value) in exchange
-            .attempts
+            .retry
             .sticky_cookie_headers(attempt)
             .iter()
             .flatten()
         {
-            response::append_field_to_encoded_head(endpoint.out, name, value);
+            response::append_field(endpoint.out, name, value);
         }
         let mut body = BodyRelay::new(ChunkedBodyOrigin::Endpoint, head.framing, head.encoding);
         if let Err(error) = body.move_buffered_bytes(endpoint.from.buffer, endpoint.out) {
@@ -328,9 +323,7 @@ impl H1Responder<'_> {
                 .set_idle(!matches!(head.framing, Framing::Length(_)));
             let mut download =
                 Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out, drop));
-            let relayed = upload
-                .run_alongside_response_download(download.as_mut())
-                .await;
+            let relayed = upload.run_alongside(download.as_mut()).await;
             drop(download);
             if let Err(error) = relayed {
                 tracing::debug!(port = attempt.port.address.port(), client = %self.address,
@@ -338,20 +331,15 @@ impl H1Responder<'_> {
                 if matches!(error, CopyError::From(_)) && !progress.has_client_left() {
                     exchange.fail(attempt, Outcome::Failed);
                 }
-                exchange.record_response_body_end(body.data_bytes, false);
+                exchange.record_body_end(body.data_bytes, false);
                 return Ok(None);
             }
             if !progress.is_complete()
-                && box_cold_future(self.send_remaining_request_body(
-                    &mut upload,
-                    &mut head,
-                    attempt,
-                ))
-                .await
-                    == PostResponseUploadOutcome::Lost
+                && box_cold_future(self.send_remaining_body(&mut upload, &mut head, attempt)).await
+                    == UploadOutcome::Lost
             {
                 exchange.fail(attempt, Outcome::Failed);
-                exchange.record_response_body_end(body.data_bytes, false);
+                exchange.record_body_end(body.data_bytes, false);
                 return Ok(None);
             }
             at = Instant::now();
@@ -365,40 +353,37 @@ impl H1Responder<'_> {
 
     /// Sends the rest of the request body after the response has ended. Updates `head` to say
     /// whether the client connection and the endpoint connection can be reused.
-    async fn send_remaining_request_body(
+    async fn send_remaining_body(
         &self,
         upload: &mut RequestBodyUpload<'_>,
         head: &mut ResponseProperties,
         attempt: &Attempt<'_>,
-    ) -> PostResponseUploadOutcome {
+    ) -> UploadOutcome {
         // A client that waits for `100 Continue` and gets an error status instead never sends its
         // body.
         if self.head.expects_continue && !is_success(head.status) {
-            return PostResponseUploadOutcome::Abandoned;
+            return UploadOutcome::Abandoned;
         }
         // The response may be delimited by EOF, so shut down the write half now.
         if !head.keeps_client && self.to.half.shutdown().await.is_err() {
-            return PostResponseUploadOutcome::Abandoned;
+            return UploadOutcome::Abandoned;
         }
         if head.keep_alive.is_none() {
-            upload.progress.mark_endpoint_may_stop_reading();
+            upload.progress.mark_endpoint_closing();
         }
-        let stall_limit = stall_timeout_after_response(head.status, &self.shared.limits);
+        let stall_limit = stall_timeout(head.status, &self.shared.limits);
         let end = upload
             .finish_after_response(head.status, stall_limit, attempt)
             .await;
-        head.keeps_client &= matches!(
-            end,
-            PostResponseUploadOutcome::Whole | PostResponseUploadOutcome::Declined
-        );
+        head.keeps_client &= matches!(end, UploadOutcome::Whole | UploadOutcome::Declined);
         // After an upload that outlasted its response, reuse the endpoint connection only if the
         // client has authenticated it (NTLM, Negotiate).
-        head.keep_alive.take_if(|_| self.login.is_none());
+        head.keep_alive.take_if(|_| self.auth.is_none());
         end
     }
 
     /// Relays bytes in both directions after an endpoint has accepted a protocol upgrade.
-    async fn relay_upgraded_connection(
+    async fn relay_upgraded(
         &mut self,
         link: &mut H1Connection,
         request: &mut H1Request<'_>,
@@ -409,13 +394,16 @@ impl H1Responder<'_> {
         // hours.
         link.stream.set_options(SocketUse::Relayed);
         self.to.write(&request.out).await?;
-        exchange.record_response_body_end(0, true);
+        exchange.record_body_end(0, true);
         // Drop the access log record, so that its line is written now rather than when the upgraded
         // connection ends.
-        exchange.record = None;
+        exchange.log_entry = None;
         let (from, to) = link.split(attempt.upstream());
         // Either side may have sent bytes of the new protocol together with its head.
-        for (early, to) in [(from.buffer, &self.to), (request.rest.from.buffer, &to)] {
+        for (early, to) in [
+            (from.buffer, &self.to),
+            (request.remaining_body.from.buffer, &to),
+        ] {
             to.write(early.bytes()).await?;
             early.consume(early.bytes().len());
         }
@@ -433,7 +421,7 @@ impl H1Responder<'_> {
     }
 }
 
-impl RemainingRequestBodyReader<'_> {
+impl RemainingBodyReader<'_> {
     /// Sends the rest of the request body, and then watches for the client to disconnect. Completes
     /// only with an error.
     ///

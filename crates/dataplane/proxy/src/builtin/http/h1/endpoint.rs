@@ -97,8 +97,7 @@ impl<C: ClientSide> EndpointSide<C> for H1EndpointAttempt<'_> {
                 Ok(None) => {}
                 Ok(Some(head)) => return Poll::Ready(Ok(head)),
                 Err(error) => {
-                    break response::invalid_response_head_error(self.from.buffer.bytes(), error)
-                        .into();
+                    break response::invalid_head_error(self.from.buffer.bytes(), error).into();
                 }
             }
             match ready!(self.from.poll_fill_buffer(cx, false)) {

@@ -35,7 +35,7 @@ pub(super) struct H1Connection {
     /// Whether the connection was opened for the current request, not taken from the pool.
     pub(super) is_fresh: bool,
     /// ID of the login (NTLM or Negotiate) with which a client has authenticated the connection.
-    pub(super) login: Option<u64>,
+    pub(super) auth_id: Option<u64>,
 }
 
 impl H1Connection {
@@ -44,7 +44,7 @@ impl H1Connection {
             stream,
             read_buffer: ReadBuffer::default(),
             is_fresh: true,
-            login: None,
+            auth_id: None,
         }
     }
 
@@ -54,13 +54,13 @@ impl H1Connection {
     ///
     /// # Errors
     /// When connecting to the endpoint fails.
-    pub(super) async fn take_from_pool_or_connect(
+    pub(super) async fn reuse_or_connect(
         attempt: &Attempt<'_>,
         now: Instant,
-        login: Option<&AuthenticatedConnectionGuard>,
+        auth: Option<&AuthenticatedConnectionGuard>,
     ) -> Result<Self, AttemptError> {
         let own =
-            login.and_then(|login| Self::take_from_pool(attempt, now, false, Some(login.number)));
+            auth.and_then(|auth| Self::take_from_pool(attempt, now, false, Some(auth.number)));
         let skip_near_expiry = !attempt.is_repeatable;
         if let Some(link) =
             own.or_else(|| Self::take_from_pool(attempt, now, skip_near_expiry, None))
@@ -78,34 +78,31 @@ impl H1Connection {
         attempt: &Attempt<'_>,
         now: Instant,
         skip_near_expiry: bool,
-        login: Option<u64>,
+        auth_id: Option<u64>,
     ) -> Option<Self> {
         let pool = &attempt.upstream().h1_pool;
         Some(Self {
             stream: pool.take(
                 now,
                 skip_near_expiry,
-                login,
+                auth_id,
                 attempt.shared.limits.unheard_max,
             )?,
             read_buffer: ReadBuffer::default(),
             is_fresh: false,
-            login,
+            auth_id,
         })
     }
 
     /// Reserves the connection for the client that is logging in on it with NTLM or Negotiate, so
     /// that no other client's request uses it.
-    pub(super) fn reserve_for_client_login(
+    pub(super) fn reserve_for_client(
         &mut self,
         upstream: &Arc<Upstream>,
     ) -> AuthenticatedConnectionGuard {
-        static NEXT_AUTHENTICATED_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
-        let (upstream, number) = (
-            upstream.clone(),
-            NEXT_AUTHENTICATED_CONNECTION_ID.fetch_add(1, Relaxed),
-        );
-        self.login = Some(number);
+        static NEXT_AUTH_ID: AtomicU64 = AtomicU64::new(0);
+        let (upstream, number) = (upstream.clone(), NEXT_AUTH_ID.fetch_add(1, Relaxed));
+        self.auth_id = Some(number);
         AuthenticatedConnectionGuard { upstream, number }
     }
 
@@ -148,6 +145,6 @@ impl H1Connection {
             return;
         }
         let pool = &upstream.h1_pool;
-        pool.put(self.stream, self.login, keep_alive, now, upstream);
+        pool.put(self.stream, self.auth_id, keep_alive, now, upstream);
     }
 }

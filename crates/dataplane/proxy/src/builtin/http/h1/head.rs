@@ -12,8 +12,7 @@ use super::super::{
     head_error::{HEADER_FIELDS_MAX, HeadError},
 };
 use crate::builtin::http::header_fields::{
-    HeaderKind, comma_list_contains, is_connection_based_auth_scheme, parse_digits,
-    split_comma_list,
+    HeaderKind, comma_list_contains, is_connection_auth, parse_digits, split_comma_list,
 };
 
 /// Maximum total length of the Connection headers, in bytes. The limit bounds the cost of searching
@@ -24,7 +23,7 @@ const HEADERS_ON_STACK_MAX: usize = 100;
 
 /// Runs `parse` with stack arrays for a head's fields and their kinds. If it fails with
 /// [`HeadError::TooLarge`], runs it again with larger arrays on the heap.
-pub(super) fn parse_with_stack_or_heap_buffers<'a, T>(
+pub(super) fn with_field_buffers<'a, T>(
     mut parse: impl FnMut(
         &mut [MaybeUninit<httparse::Header<'a>>],
         &mut [HeaderKind],
@@ -44,7 +43,7 @@ pub(super) fn parse_with_stack_or_heap_buffers<'a, T>(
 ///
 /// # Errors
 /// When `bytes` exceeds the limit.
-pub(super) fn check_head_within_size_limit(bytes: &[u8]) -> Result<(), HeadError> {
+pub(super) fn check_head_size(bytes: &[u8]) -> Result<(), HeadError> {
     if bytes.len() <= MESSAGE_HEAD_BYTES_MAX {
         return Ok(());
     }
@@ -189,7 +188,7 @@ impl<'a> ParsedHeaderProperties<'a> {
                 HeaderKind::ForwardedProto => info.has_forwarded_proto = true,
                 HeaderKind::Date => info.has_date = true,
                 HeaderKind::Authorization | HeaderKind::ProxyAuthorization => {
-                    info.authenticates_connection |= is_connection_based_auth_scheme(value);
+                    info.authenticates_connection |= is_connection_auth(value);
                 }
                 HeaderKind::MaxForwards => info.max_forwards = parse_digits(value),
                 HeaderKind::KeepAlive => {
@@ -206,7 +205,7 @@ impl<'a> ParsedHeaderProperties<'a> {
 
     /// Returns whether the field at index `at` is forwarded unchanged: it is neither rewritten nor
     /// hop-by-hop.
-    pub(super) fn is_field_forwarded_unchanged(
+    pub(super) fn is_forwarded_unchanged(
         &self,
         fields: &[httparse::Header<'_>],
         at: usize,
@@ -229,7 +228,7 @@ impl<'a> ParsedHeaderProperties<'a> {
 
     /// Merges all header fields of this `kind` into one comma-separated line, and appends the item
     /// that `write_last` writes.
-    pub(super) fn write_list_field_with_extra_item(
+    pub(super) fn write_extended_list(
         &self,
         kind: HeaderKind,
         name: &str,

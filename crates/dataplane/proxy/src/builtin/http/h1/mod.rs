@@ -118,7 +118,7 @@ struct ClientConnection<'a> {
     shared: &'a ProxyState,
     read_buffer: ReadBuffer,
     timer: DeadlineTimer,
-    login: Option<AuthenticatedConnectionGuard>,
+    auth: Option<AuthenticatedConnectionGuard>,
     /// Whether the client may be waiting for the server to speak first.
     may_expect_server_banner: bool,
 }
@@ -166,7 +166,7 @@ pub(super) async fn serve_connection(
         shared,
         read_buffer: ReadBuffer::default(),
         timer: DeadlineTimer(Box::pin(deadline_timer::sleep_without_deadline())),
-        login: None,
+        auth: None,
         may_expect_server_banner: is_new,
     };
     let mut since = Instant::now();
@@ -298,7 +298,7 @@ impl ClientConnection<'_> {
                     };
                     let mut due = *since + interval;
                     while due < deadline && self.timer.poll(cx, Some(due)).is_ready() {
-                        if self.shared.has_clients_waiting_for_permit() {
+                        if self.shared.has_waiting_clients() {
                             return Poll::Ready(Err(RequestReadError::End(
                                 ClientConnectionOutcome::Closed,
                             )));

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use super::{
     super::head_error::HeadParseResult,
     head::{
-        Framing, ParsedHeaderProperties, check_head_within_size_limit,
-        parse_with_stack_or_heap_buffers, write_field, write_numeric_field,
+        Framing, ParsedHeaderProperties, check_head_size, with_field_buffers, write_field,
+        write_numeric_field,
     },
 };
 use crate::builtin::http::{
@@ -18,7 +18,7 @@ use crate::builtin::http::{
 
 /// Headers that ask an endpoint for trailers. TE is hop-by-hop, so Connection has to name it (RFC
 /// 9110, 10.1.4).
-pub(super) const ACCEPT_TRAILERS_HEADER_LINES: &[u8] = b"te: trailers\r\nconnection: te\r\n";
+pub(super) const TE_TRAILERS_HEADERS: &[u8] = b"te: trailers\r\nconnection: te\r\n";
 
 /// Properties of a request that are needed until its response is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,16 +62,16 @@ pub(super) fn parse_and_rewrite_head(
     out: &mut Vec<u8>,
     mut on_request_line: impl FnMut(RequestLine<'_>),
 ) -> HeadParseResult<RequestProperties> {
-    parse_with_stack_or_heap_buffers(|header_slots, kinds| {
+    with_field_buffers(|header_slots, kinds| {
         let mut head = httparse::Request::new(&mut []);
         let length = match head.parse_with_uninit_headers(bytes, header_slots)? {
             httparse::Status::Complete(length) => length,
             httparse::Status::Partial => {
-                check_head_within_size_limit(bytes)?;
+                check_head_size(bytes)?;
                 return Ok(None);
             }
         };
-        check_head_within_size_limit(&bytes[..length])?;
+        check_head_size(&bytes[..length])?;
         let (Some(method), Some(target), Some(minor)) = (head.method, head.path, head.version)
         else {
             return Ok(None);
@@ -108,18 +108,10 @@ pub(super) fn parse_and_rewrite_head(
             authenticates_connection: info.authenticates_connection,
             rejection: None,
         };
-        match request_target_to_forward(method, target, &info, is_1_1) {
+        match forwarded_target(method, target, &info, is_1_1) {
             Ok(target) => {
                 let from_to = (client, server);
-                write_forwarded_request_head(
-                    method,
-                    &target,
-                    head.headers,
-                    &info,
-                    &request,
-                    from_to,
-                    out,
-                );
+                write_forwarded_head(method, &target, head.headers, &info, &request, from_to, out);
             }
             Err(rejection) => request.rejection = Some(rejection),
         }
@@ -128,7 +120,7 @@ pub(super) fn parse_and_rewrite_head(
 }
 
 /// Determines the request target for the endpoint.
-fn request_target_to_forward<'a>(
+fn forwarded_target<'a>(
     method: &str,
     target: &'a str,
     info: &ParsedHeaderProperties<'_>,
@@ -150,7 +142,7 @@ fn request_target_to_forward<'a>(
     Ok(target)
 }
 
-fn write_forwarded_request_head(
+fn write_forwarded_head(
     method: &str,
     target: &RequestTarget<'_>,
     fields: &[httparse::Header<'_>],
@@ -175,7 +167,7 @@ fn write_forwarded_request_head(
             HeaderKind::MaxForwards => uses_max_forwards(method) && info.max_forwards.is_some(),
             _ => false,
         };
-        if !is_written_anew && info.is_field_forwarded_unchanged(fields, at) {
+        if !is_written_anew && info.is_forwarded_unchanged(fields, at) {
             write_field(out, field.name, field.value);
         }
     }
@@ -183,7 +175,7 @@ fn write_forwarded_request_head(
         write_numeric_field(out, "max-forwards", hops.saturating_sub(1));
     }
     if info.takes_trailers && !request.asks_upgrade {
-        out.extend_from_slice(ACCEPT_TRAILERS_HEADER_LINES);
+        out.extend_from_slice(TE_TRAILERS_HEADERS);
     }
     if request.asks_upgrade {
         out.extend_from_slice(b"connection: upgrade\r\n");
@@ -194,7 +186,7 @@ fn write_forwarded_request_head(
         }
     }
     let add_client = |out: &mut Vec<u8>| out.extend_from_slice(client);
-    info.write_list_field_with_extra_item(
+    info.write_extended_list(
         HeaderKind::ForwardedFor,
         "x-forwarded-for",
         fields,
@@ -210,7 +202,7 @@ fn write_forwarded_request_head(
         VIA_HTTP_1_0
     };
     let sign = |out: &mut Vec<u8>| out.extend_from_slice(via.as_bytes());
-    info.write_list_field_with_extra_item(HeaderKind::Via, "via", fields, out, sign);
+    info.write_extended_list(HeaderKind::Via, "via", fields, out, sign);
     if info.is_chunked {
         out.extend_from_slice(b"transfer-encoding: chunked\r\n");
     } else if let Some(length) = info.length {

@@ -11,8 +11,8 @@ use super::{
     chunks::OutgoingBodyEncoding,
     folding::unfold_header_lines,
     head::{
-        Framing, ParsedHeaderProperties, check_head_within_size_limit,
-        parse_with_stack_or_heap_buffers, write_field, write_numeric_field,
+        Framing, ParsedHeaderProperties, check_head_size, with_field_buffers, write_field,
+        write_numeric_field,
     },
     request::RequestProperties,
 };
@@ -29,7 +29,7 @@ use crate::builtin::{
 const KEEP_ALIVE_HEADERS: &[u8] = b"connection: keep-alive\r\nkeep-alive: timeout=600\r\n";
 
 /// Maximum number of bytes of a header name that an error message quotes.
-const QUOTED_HEADER_NAME_BYTES_MAX: usize = 64;
+const QUOTED_NAME_BYTES_MAX: usize = 64;
 
 /// Properties of a response that are needed while it is relayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,14 +94,12 @@ pub(super) fn parse_head<T>(
     is_head: bool,
     mut on_head: impl FnMut(ParsedResponseHead<'_>) -> T,
 ) -> HeadParseResult<T> {
-    match parse_head_rejecting_folds(bytes, is_head, &mut on_head) {
+    match parse_unfolded_head(bytes, is_head, &mut on_head) {
         // httparse reports a folded line as an invalid header name, so only then is unfolding
         // needed.
-        Err(HeadError::Malformed(httparse::Error::HeaderName)) => parse_head_rejecting_folds(
-            &copy_with_folded_lines_joined(bytes)?,
-            is_head,
-            &mut on_head,
-        ),
+        Err(HeadError::Malformed(httparse::Error::HeaderName)) => {
+            parse_unfolded_head(&unfold_head(bytes)?, is_head, &mut on_head)
+        }
         parsed => parsed,
     }
 }
@@ -125,7 +123,7 @@ fn first_field_offset(head: &[u8]) -> usize {
 
 /// Copies a head, with each field on one line.
 #[cold]
-fn copy_with_folded_lines_joined(head: &[u8]) -> Result<Vec<u8>, HeadError> {
+fn unfold_head(head: &[u8]) -> Result<Vec<u8>, HeadError> {
     let mut copy = head.to_vec();
     unfold_header_lines(&mut copy[first_field_offset(head)..])?;
     Ok(copy)
@@ -134,7 +132,7 @@ fn copy_with_folded_lines_joined(head: &[u8]) -> Result<Vec<u8>, HeadError> {
 /// Converts the error with which [`parse_head`] has rejected `head` to an error for the client. The
 /// message quotes no header value, since values may be secrets.
 #[cold]
-pub(super) fn invalid_response_head_error(head: &[u8], error: HeadError) -> ProxyError {
+pub(super) fn invalid_head_error(head: &[u8], error: HeadError) -> ProxyError {
     let fault = match error {
         HeadError::TooLarge | HeadError::LineTooLong => return ProxyError::ResponseTooLarge,
         HeadError::Length => "the field Content-Length is not one number on one line".to_owned(),
@@ -154,7 +152,7 @@ pub(super) fn invalid_response_head_error(head: &[u8], error: HeadError) -> Prox
 
 /// Finds the first malformed header line, and returns its field name if it has one.
 fn first_invalid_field_name(head: &[u8]) -> Option<String> {
-    let joined = copy_with_folded_lines_joined(head);
+    let joined = unfold_head(head);
     let head = joined.as_deref().unwrap_or(head);
     let mut lines = head[first_field_offset(head)..].split_inclusive(|byte| *byte == b'\n');
     let line = lines.find(|line| {
@@ -164,29 +162,29 @@ fn first_invalid_field_name(head: &[u8]) -> Option<String> {
         parser_config().parse_response(&mut parsed, &alone).is_err()
     })?;
     let colon = line.iter().position(|byte| *byte == b':')?;
-    let name = &line[..colon.min(QUOTED_HEADER_NAME_BYTES_MAX)];
+    let name = &line[..colon.min(QUOTED_NAME_BYTES_MAX)];
     Some(name.escape_ascii().to_string())
 }
 
 /// Like [`parse_head`], but rejects header fields that continue on a second line (obsolete line
 /// folding).
-fn parse_head_rejecting_folds<T>(
+fn parse_unfolded_head<T>(
     bytes: &[u8],
     is_head: bool,
     on_head: &mut impl FnMut(ParsedResponseHead<'_>) -> T,
 ) -> HeadParseResult<T> {
-    parse_with_stack_or_heap_buffers(|header_slots, kinds| {
+    with_field_buffers(|header_slots, kinds| {
         let mut head = httparse::Response::new(&mut []);
         let parsed =
             parser_config().parse_response_with_uninit_headers(&mut head, bytes, header_slots)?;
         let length = match parsed {
             httparse::Status::Complete(length) => length,
             httparse::Status::Partial => {
-                check_head_within_size_limit(bytes)?;
+                check_head_size(bytes)?;
                 return Ok(None);
             }
         };
-        check_head_within_size_limit(&bytes[..length])?;
+        check_head_size(&bytes[..length])?;
         let (Some(status), Some(minor)) = (head.code, head.version) else {
             return Ok(None);
         };
@@ -273,12 +271,12 @@ pub(super) fn parse_and_rewrite_head(
                 && (has_known_length || encoding != OutgoingBodyEncoding::Plain),
         };
         out.clear();
-        write_forwarded_response_head(&head, request, &response, out);
+        write_forwarded_head(&head, request, &response, out);
         ResponseMessage::Response(response)
     })
 }
 
-fn write_forwarded_response_head(
+fn write_forwarded_head(
     head: &ParsedResponseHead<'_>,
     request: &RequestProperties,
     response: &ResponseProperties,
@@ -320,7 +318,7 @@ fn write_forwarded_response_head(
 }
 
 /// Adds a field to the head that [`parse_and_rewrite_head`] has written.
-pub(super) fn append_field_to_encoded_head(head: &mut Vec<u8>, name: &str, value: &str) {
+pub(super) fn append_field(head: &mut Vec<u8>, name: &str, value: &str) {
     head.truncate(head.len() - b"\r\n".len());
     write_field(head, name, value.as_bytes());
     head.extend_from_slice(b"\r\n");
@@ -339,7 +337,7 @@ fn encode_1xx_response(head: &ParsedResponseHead<'_>) -> Vec<u8> {
 fn write_forwarded_fields(head: &ParsedResponseHead<'_>, out: &mut Vec<u8>) {
     let ParsedResponseHead { fields, info, .. } = head;
     for (at, field) in fields.iter().enumerate() {
-        if info.is_field_forwarded_unchanged(fields, at) {
+        if info.is_forwarded_unchanged(fields, at) {
             write_field(out, field.name, field.value);
         }
     }
@@ -349,7 +347,7 @@ fn write_forwarded_fields(head: &ParsedResponseHead<'_>, out: &mut Vec<u8>) {
         VIA_HTTP_1_0
     };
     let sign = |out: &mut Vec<u8>| out.extend_from_slice(via.as_bytes());
-    info.write_list_field_with_extra_item(HeaderKind::Via, "via", fields, out, sign);
+    info.write_extended_list(HeaderKind::Via, "via", fields, out, sign);
 }
 
 /// Writes the status line, in the HTTP version of the client.

@@ -27,10 +27,7 @@ use super::{
         h1::bridge,
         head_error::HeadParseResult,
         retry::{Attempt, AttemptError, RetryState},
-        upload::{
-            PostResponseUploadOutcome, RequestBodyUpload, UploadProgress,
-            stall_timeout_after_response,
-        },
+        upload::{RequestBodyUpload, UploadOutcome, UploadProgress, stall_timeout},
     },
     body::{self, BodyPart, BodySource, H2Body},
     endpoint, endpoint_connection, grpc,
@@ -54,7 +51,7 @@ use crate::builtin::{
 /// Time for a client to stop its upload after an error status, if the endpoint no longer reads the
 /// body. After that the stream is reset. An immediate reset would not work with curl 7, which
 /// discards a response that arrives together with a reset.
-pub const UPLOAD_GRACE_AFTER_ERROR_STATUS: Duration = Duration::from_millis(500);
+pub const FAILED_UPLOAD_GRACE: Duration = Duration::from_millis(500);
 
 /// Common state of the requests on one client connection.
 #[derive(Debug)]
@@ -114,24 +111,20 @@ impl ClientConnection {
                 started,
             )
         });
-        let rejection = h2_header_rewrite::rewrite_request_for_endpoint(
-            head,
-            &self.forwarded_for,
-            self.port.address,
-        )
-        .err();
+        let rejection =
+            h2_header_rewrite::rewrite_request(head, &self.forwarded_for, self.port.address).err();
         let is_repeatable = request.body.is_empty() && is_idempotent(head.method.as_str());
         let unset = pin!(deadline_timer::sleep_without_deadline());
         let mut exchange = HttpExchange {
-            attempts: RetryState::new(&self.port, &self.shared, started, is_repeatable),
+            retry: RetryState::new(&self.port, &self.shared, started, is_repeatable),
             caller: self.caller,
             call: CallTracker::start_request(&self.meter, started),
             rejection: rejection.map(ProxyError::Refused),
             response_timeout: self.shared.limits.response_timeout,
             timer: DeadlineTimer(unset),
-            record,
+            log_entry: record,
         };
-        exchange.attempts.read_sticky_session_key(&head.headers);
+        exchange.retry.read_sticky_key(&head.headers);
         let kind = head.headers.get(header::CONTENT_TYPE);
         let grpc_variant = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
         let mut client = H2Responder {
@@ -157,7 +150,7 @@ impl ClientSide for H2Responder<'_> {
     type Request = H2Request;
     type Head = bridge::ResponseHeadForH2Client;
 
-    async fn forward_request_once(
+    async fn forward_once(
         &mut self,
         request: &mut H2Request,
         exchange: &mut HttpExchange<'_>,
@@ -181,7 +174,7 @@ impl ClientSide for H2Responder<'_> {
             // The endpoint supports only HTTP/1.1, where each request takes a connection of its
             // own.
             if self.permit.is_none() {
-                self.acquire_h1_connection_permit(attempt.shared).await?;
+                self.acquire_h1_permit(attempt.shared).await?;
             }
             return bridge::forward_over_http1(self, request, exchange, attempt).await;
         };
@@ -197,10 +190,7 @@ impl ClientSide for H2Responder<'_> {
         outcome
     }
 
-    fn poll_ready_for_response_head(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<(), AttemptError>> {
+    fn poll_ready_for_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         Poll::Ready(match self.respond.poll_reset(cx) {
             Poll::Ready(_) => Err(ProxyError::ClientGone.into()),
             Poll::Pending => Ok(()),
@@ -264,7 +254,7 @@ impl H2Responder<'_> {
             .unwrap_or_else(|| Outcome::of_status(status));
         exchange.record_response_head(attempt, status, outcome);
         for (name, value) in exchange
-            .attempts
+            .retry
             .sticky_cookie_headers(attempt)
             .iter()
             .flatten()
@@ -300,12 +290,12 @@ impl H2Responder<'_> {
                 }
             }
         });
-        let mut outcome = upload.run_alongside_response_download(pin!(sending)).await;
+        let mut outcome = upload.run_alongside(pin!(sending)).await;
         let is_uploaded = upload.progress.is_complete();
         if keeps_uploading && !is_uploaded && outcome.is_ok() {
             outcome = box_cold_future(self.finish_upload(upload, &mut to, status, attempt)).await;
         }
-        exchange.record_response_body_end(body.received_bytes(), outcome.is_ok());
+        exchange.record_body_end(body.received_bytes(), outcome.is_ok());
         if let Err(CopyError::From(error)) = &outcome {
             // Reset the client's stream, so that the truncated response does not look complete.
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
@@ -330,7 +320,7 @@ impl H2Responder<'_> {
     ///
     /// # Errors
     /// When the endpoint reported success but did not get the whole body: see
-    /// [`PostResponseUploadOutcome::Lost`].
+    /// [`UploadOutcome::Lost`].
     async fn finish_upload(
         &mut self,
         upload: &mut RequestBodyUpload<'_>,
@@ -342,17 +332,16 @@ impl H2Responder<'_> {
         let _late = GaugeGuard::new(&self.connection.late_uploads);
         let finishing = async {
             if status < 400 {
-                let stall_limit =
-                    stall_timeout_after_response(status, &self.connection.shared.limits);
+                let stall_limit = stall_timeout(status, &self.connection.shared.limits);
                 return upload
                     .finish_after_response(status, stall_limit, attempt)
                     .await;
             }
-            let stopping = sleep(UPLOAD_GRACE_AFTER_ERROR_STATUS);
+            let stopping = sleep(FAILED_UPLOAD_GRACE);
             let end = upload
-                .finish_after_response(status, UPLOAD_GRACE_AFTER_ERROR_STATUS, attempt)
+                .finish_after_response(status, FAILED_UPLOAD_GRACE, attempt)
                 .await;
-            if end != PostResponseUploadOutcome::Whole {
+            if end != UploadOutcome::Whole {
                 stopping.await;
             }
             end
@@ -362,13 +351,11 @@ impl H2Responder<'_> {
             end = finishing => end,
             // Watch for the client resetting the stream. The upload itself would not notice a reset
             // while it waits for the endpoint.
-            _ = poll_fn(|cx| to.poll_reset(cx)) => PostResponseUploadOutcome::Abandoned,
+            _ = poll_fn(|cx| to.poll_reset(cx)) => UploadOutcome::Abandoned,
         };
         match end {
-            PostResponseUploadOutcome::Whole
-            | PostResponseUploadOutcome::Declined
-            | PostResponseUploadOutcome::Abandoned => Ok(()),
-            PostResponseUploadOutcome::Lost => Err(CopyError::From(ErrorKind::BrokenPipe.into())),
+            UploadOutcome::Whole | UploadOutcome::Declined | UploadOutcome::Abandoned => Ok(()),
+            UploadOutcome::Lost => Err(CopyError::From(ErrorKind::BrokenPipe.into())),
         }
     }
 
@@ -379,10 +366,7 @@ impl H2Responder<'_> {
     ///
     /// [`AttemptError::Delayed`] if the request had to wait, so that the endpoint is selected
     /// again; the permit is kept. `ClientGone` if the client has cancelled the request.
-    async fn acquire_h1_connection_permit(
-        &mut self,
-        shared: &ProxyState,
-    ) -> Result<(), AttemptError> {
+    async fn acquire_h1_permit(&mut self, shared: &ProxyState) -> Result<(), AttemptError> {
         let mut acquiring = pin!(
             self.connection
                 .connection_owner
@@ -408,6 +392,6 @@ impl H2Responder<'_> {
 
 /// Rewrites an endpoint's response head for the client.
 fn to_client_response(mut head: response::Parts) -> Response<()> {
-    h2_header_rewrite::rewrite_response_for_client(&mut head);
+    h2_header_rewrite::rewrite_response(&mut head);
     Response::from_parts(head, ())
 }

@@ -54,7 +54,7 @@ pub(super) async fn forward_over_http2(
             // 8.1).
             let reset = poll_fn(|cx| Poll::Ready(to.poll_reset(cx))).await;
             if matches!(reset, Poll::Ready(Ok(Reason::NO_ERROR))) {
-                progress.mark_endpoint_may_stop_reading();
+                progress.mark_endpoint_closing();
             }
         }
         progress.record_upload_result(sent)

@@ -21,8 +21,8 @@ use h2::client::SendRequest;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    super::MESSAGE_HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, DATA_FRAME_MEMORY_OVERHEAD_BYTES_MAX,
-    STREAM_WINDOW_BYTES, StreamFlowControlWindow, TRACKED_RESET_STREAMS_MAX,
+    super::MESSAGE_HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, FRAME_OVERHEAD_BYTES_MAX,
+    RESET_STREAMS_MAX, STREAM_WINDOW_BYTES, StreamFlowControlWindow,
 };
 use crate::{
     builtin::{
@@ -82,7 +82,7 @@ pub(super) async fn get_or_open_connection(
     if let Some(found) = pooled() {
         return Ok(found);
     }
-    let may_move = attempt.selected.can_client_use_other_endpoint();
+    let may_move = attempt.selected.has_alternative();
     if may_move && *last_pause > Some(attempt.begun) {
         return Err(AttemptError::Unsent);
     }
@@ -174,8 +174,8 @@ async fn handshake(
         .max_header_list_size(MESSAGE_HEAD_BYTES_MAX as u32)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .data_frame_budget(DATA_FRAME_MEMORY_OVERHEAD_BYTES_MAX)
-        .max_concurrent_reset_streams(TRACKED_RESET_STREAMS_MAX)
+        .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
+        .max_concurrent_reset_streams(RESET_STREAMS_MAX)
         .handshake(io)
         .await
         .map_err(|_| NoHttp2::Closed)?;

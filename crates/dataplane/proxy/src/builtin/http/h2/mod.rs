@@ -44,26 +44,26 @@ use crate::builtin::{
 
 /// Maximum number of concurrent requests on one client connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 256;
-/// Flow-control window of a stream in bytes, while at most [`STREAMS_BEFORE_WINDOWS_SHRINK`]
+/// Flow-control window of a stream in bytes, while at most [`FULL_WINDOW_STREAMS_MAX`]
 /// streams share a connection. It shrinks to `STREAM_WINDOW_BYTES_MIN` at
 /// [`STREAMS_PER_CONNECTION_MAX`] streams.
 pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const STREAM_WINDOW_BYTES_MIN: u32 = 64 << 10;
 /// Maximum number of streams on a connection that get the full window. With more, all windows
 /// shrink.
-const STREAMS_BEFORE_WINDOWS_SHRINK: usize = 16;
+const FULL_WINDOW_STREAMS_MAX: usize = 16;
 /// Flow-control window of a connection, in bytes. It is large enough that stalled streams cannot
 /// block the others. If [`STREAMS_PER_CONNECTION_MAX`] streams are opened one after the other,
 /// their initial windows add up to 48 MiB, so slow receivers can hold no more than that.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Maximum memory overhead, in bytes, that one connection may spend on buffering small DATA frames
 /// until the proxy merges them.
-const DATA_FRAME_MEMORY_OVERHEAD_BYTES_MAX: usize = 128 << 20;
+const FRAME_OVERHEAD_BYTES_MAX: usize = 128 << 20;
 /// Maximum number of reset streams per connection that the crate `h2` remembers, so that it can
 /// ignore their late frames. A frame for a forgotten stream counts as a peer error, and 1,024 such
 /// errors over a connection's lifetime close it. The limit is high because a client may repeatedly
 /// cancel all of its requests at once.
-const TRACKED_RESET_STREAMS_MAX: usize = 4 * STREAMS_PER_CONNECTION_MAX as usize;
+const RESET_STREAMS_MAX: usize = 4 * STREAMS_PER_CONNECTION_MAX as usize;
 
 /// Flow-control window of each stream on one connection, in bytes.
 #[derive(Debug)]
@@ -92,7 +92,7 @@ impl StreamFlowControlWindow {
 /// connection.
 fn window_bytes_per_stream(streams: usize) -> u32 {
     let share = streams
-        .div_ceil(STREAMS_BEFORE_WINDOWS_SHRINK)
+        .div_ceil(FULL_WINDOW_STREAMS_MAX)
         .max(1)
         .next_power_of_two();
     let share = u32::try_from(share).unwrap_or(u32::MAX);
@@ -120,8 +120,8 @@ pub(super) async fn serve(
         .max_header_list_size(MESSAGE_HEAD_BYTES_MAX as u32)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .data_frame_budget(DATA_FRAME_MEMORY_OVERHEAD_BYTES_MAX)
-        .max_concurrent_reset_streams(TRACKED_RESET_STREAMS_MAX)
+        .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
+        .max_concurrent_reset_streams(RESET_STREAMS_MAX)
         .handshake::<_, Bytes>(io);
     let Ok(Ok(mut connection)) = timeout(shared.limits.client_timeout, handshake).await else {
         return;
@@ -176,7 +176,7 @@ pub(super) async fn serve(
             }
             // Close an idle connection if other clients are waiting for capacity.
             () = sleep(shared.limits.idle_timeout_when_full()), if streams.is_empty() && !is_retiring => {
-                if shared.has_clients_waiting_for_permit() {
+                if shared.has_waiting_clients() {
                     is_retiring = true;
                     connection.graceful_shutdown();
                 }

@@ -48,7 +48,7 @@ fn choices(
             .request_affinity(format!("GET / HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
         Some(
             port.pool
-                .pick_sticky_endpoint(affinity, &[], Instant::now())?
+                .pick_sticky(affinity, &[], Instant::now())?
                 .destination()
                 .address
                 .port(),
@@ -232,9 +232,7 @@ async fn connection_outlasts_its_instance_and_ends_with_its_home() {
     let (mut rig, mut peer) = Rig::scripted(quick()).await;
     let mut route = route("shop/db", ProxyMode::Tcp, &[peer.address]);
     route.home = Some(route.endpoints[0].hostname.clone());
-    let token = route
-        .home_hash_if_endpoint_on_home(&route.endpoints[0])
-        .unwrap();
+    let token = route.home_hash_for(&route.endpoints[0]).unwrap();
     rig.change(|routes| routes.homes = Arc::new([token].into()))
         .await;
     apply(&mut rig, route).await;

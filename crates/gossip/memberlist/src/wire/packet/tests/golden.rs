@@ -85,11 +85,7 @@ fn containers_match_go_byte_for_byte() {
         ("compress-one-a", b"a"),
         ("stream-compressed-ack", &ack),
     ] {
-        assert_eq!(
-            wrap_as_compressed_message(inner),
-            golden_bytes(name),
-            "{name}"
-        );
+        assert_eq!(wrap_compressed(inner), golden_bytes(name), "{name}");
     }
     for (name, error) in [
         ("compress-40-a", WireError::UnknownType { type_id: b'a' }),

@@ -5,9 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{
-    sim::go_sidecar::validate_and_unwrap_datagram, wire::limits::MESSAGES_AND_ERRORS_PER_PACKET_MAX,
-};
+use crate::{sim::go_sidecar::validate_and_unwrap, wire::limits::RESULTS_PER_PACKET_MAX};
 
 fn any_name() -> impl Strategy<Value = String> {
     "[a-zA-Z0-9äß. -]{1,40}"
@@ -106,7 +104,7 @@ proptest! {
             prop_assert!(builder.push(&encode_message(message, &cluster)));
         }
         let datagram = builder.build_datagram(compress, crc);
-        prop_assert_eq!(validate_and_unwrap_datagram(&datagram, &cluster).err(), None);
+        prop_assert_eq!(validate_and_unwrap(&datagram, &cluster).err(), None);
         prop_assert_eq!(decode_packet(&datagram, &cluster_name_filter(&cluster)), good(messages));
     }
 
@@ -122,9 +120,9 @@ proptest! {
         content in proptest::collection::vec(any::<u8>(), 0..200),
     ) {
         let message = [&[type_id][..], &content].concat();
-        for datagram in [crc(&message), compound(&[&message, &message]), wrap_as_compressed_message(&message), message] {
+        for datagram in [crc(&message), compound(&[&message, &message]), wrap_compressed(&message), message] {
             let packet = decode(&datagram);
-            prop_assert!(packet.errors.len() <= MESSAGES_AND_ERRORS_PER_PACKET_MAX);
+            prop_assert!(packet.errors.len() <= RESULTS_PER_PACKET_MAX);
         }
     }
 
@@ -156,7 +154,7 @@ proptest! {
         for damaged in [&datagram[..], &datagram[..at]] {
             let packet = decode_packet(damaged, &cluster_name_filter(""));
             prop_assert!(packet.messages.len() <= MESSAGES_PER_PACKET_MAX);
-            prop_assert!(packet.messages.len() + packet.errors.len() <= MESSAGES_AND_ERRORS_PER_PACKET_MAX);
+            prop_assert!(packet.messages.len() + packet.errors.len() <= RESULTS_PER_PACKET_MAX);
         }
     }
 }
@@ -181,6 +179,6 @@ fn each_open_compound_can_add_an_error_beyond_the_cap() {
     assert_eq!(packet.messages.len(), MESSAGES_PER_PACKET_MAX);
     assert_eq!(
         packet.messages.len() + packet.errors.len(),
-        MESSAGES_AND_ERRORS_PER_PACKET_MAX
+        RESULTS_PER_PACKET_MAX
     );
 }

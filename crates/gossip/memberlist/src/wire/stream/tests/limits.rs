@@ -42,9 +42,8 @@ fn declared_counts_have_ranges() {
         assert_eq!(feed(&declare(max)), Ok(StreamProgress::NeedMore));
     }
     // No more entries than the bytes of a compressed table can hold.
-    let stream = packet::wrap_as_compressed_message(
-        &[push_pull_header(b"\x02", b"\x00"), vec![0; 39]].concat(),
-    );
+    let stream =
+        packet::wrap_compressed(&[push_pull_header(b"\x02", b"\x00"), vec![0; 39]].concat());
     assert_eq!(refused(&stream), length("Nodes", 2, 1));
 }
 
@@ -74,7 +73,7 @@ fn stream_is_capped_raw_and_inflated() {
         .find(|progress| *progress != Ok(StreamProgress::NeedMore));
     assert_eq!(outcome, Some(Err(too_large_error())));
     // 40 MiB and one byte of zeros.
-    let bomb = packet::wrap_as_compressed_message(&vec![0; DECOMPRESSED_STREAM_BYTES_MAX + 1]);
+    let bomb = packet::wrap_compressed(&vec![0; DECOMPRESSED_STREAM_BYTES_MAX + 1]);
     assert!(bomb.len() < 40_000);
     let max = DECOMPRESSED_STREAM_BYTES_MAX;
     let problem = CompressionProblem::TooLarge { max };

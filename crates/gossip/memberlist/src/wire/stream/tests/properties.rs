@@ -58,7 +58,7 @@ proptest! {
         content in proptest::collection::vec(any::<u8>(), 0..300),
     ) {
         let plain = [&[type_id][..], &content].concat();
-        for stream in [packet::wrap_as_compressed_message(&plain), plain] {
+        for stream in [packet::wrap_compressed(&plain), plain] {
             let _ = feed(&stream);
         }
     }

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::docker::{
-    fixtures::{default_conversion_context, parse},
-    labels::convert_container_to_instance,
+    fixtures::{default_context, parse},
+    labels::to_instance,
 };
 
 const IPV4: &str = "10.20.0.11";
@@ -31,8 +31,7 @@ fn container(bindings: &[(&str, u16, u16)]) -> Container {
 /// Returns the announced endpoints and the warnings.
 fn announced(container: &Container, advertise_ip: &str) -> (Vec<String>, String) {
     let mut warnings = Vec::new();
-    let ports =
-        collect_published_or_direct_ports(container, advertise_ip.parse().unwrap(), &mut warnings);
+    let ports = collect_ports(container, advertise_ip.parse().unwrap(), &mut warnings);
     let endpoints = ports.announced.iter();
     let endpoints =
         endpoints.map(|port| format!("{} {} <- {}", port.ip, port.port, port.service_port));
@@ -42,9 +41,7 @@ fn announced(container: &Container, advertise_ip: &str) -> (Vec<String>, String)
 
 /// The endpoints in the container behind a port of an IPv4 host.
 fn behind(container: &Container, port: u16) -> Vec<String> {
-    let bindings =
-        collect_published_or_direct_ports(container, IPV4.parse().unwrap(), &mut Vec::new())
-            .bindings;
+    let bindings = collect_ports(container, IPV4.parse().unwrap(), &mut Vec::new()).bindings;
     let binding = bindings.iter().find(|binding| binding.port == port);
     let endpoints = binding.unwrap().container_endpoints();
     endpoints.map(|endpoint| endpoint.to_string()).collect()
@@ -194,7 +191,7 @@ fn old_engines_serve_both_families_at_one_port() {
         let container = container(&[(listed, 80, 32768)]);
         let advertise_ip: IpAddr = advertise_ip.parse().unwrap();
         let announced = |container: &Container| {
-            let ports = collect_published_or_direct_ports(container, advertise_ip, &mut Vec::new());
+            let ports = collect_ports(container, advertise_ip, &mut Vec::new());
             ports.announced.first().map(|port| port.ip.clone())
         };
         assert_eq!(announced(&container), None);
@@ -217,16 +214,14 @@ fn port_that_only_loopback_has_gets_a_tunnel_with_a_key() {
             &[Public, Public],
         ),
     ] {
-        let context = ContainerConversionContext {
+        let context = ConversionContext {
             has_gossip_key,
-            ..default_conversion_context()
+            ..default_context()
         };
-        let instance = convert_container_to_instance(&container(bindings), context)
-            .instance
-            .unwrap();
-        let ports = instance.service.port_list().iter();
+        let instance = to_instance(&container(bindings), context).instance.unwrap();
+        let ports = instance.record.port_list().iter();
         assert_eq!(
-            Vec::from_iter(ports.map(|port| port.access)),
+            Vec::from_iter(ports.map(|port| port.reachability)),
             expected,
             "{bindings:?}"
         );
@@ -246,14 +241,12 @@ fn locality_any_is_announced_only_where_it_is_not_the_default() {
             "Labels": {"ServicePort_80": "10080", "Locality": locality},
             "Ports": [{"IP": ip, "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp"}],
         }));
-        let context = ContainerConversionContext {
+        let context = ConversionContext {
             has_gossip_key: true,
-            ..default_conversion_context()
+            ..default_context()
         };
-        let instance = convert_container_to_instance(&container, context)
-            .instance
-            .unwrap();
-        let is_announced = instance.service.tags.has_any_locality_tag();
+        let instance = to_instance(&container, context).instance.unwrap();
+        let is_announced = instance.record.tags.has_any_locality_tag();
         assert_eq!(is_announced, expected, "{ip} {locality:?}");
     }
 }

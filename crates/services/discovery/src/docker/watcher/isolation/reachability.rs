@@ -25,7 +25,7 @@ use net::{
 use sys::process::descriptors::is_resource_exhaustion;
 
 /// Maximum number of a container's ports that are tested.
-const TESTED_PORTS_PER_CONTAINER_MAX: usize = 16;
+const TESTED_PORTS_MAX: usize = 16;
 /// A port number on which no process can listen, so that the kernel always refuses connections to
 /// it.
 const ALWAYS_REFUSED_PORT: u16 = 0;
@@ -87,7 +87,7 @@ enum ConnectOutcome {
 
 impl ContainerReachability {
     /// Whether all ports are reachable without entering the container's namespace.
-    pub(super) fn are_all_ports_directly_reachable(&self) -> bool {
+    pub(super) fn is_directly_reachable(&self) -> bool {
         self.is_bridged && self.namespace.is_none() && self.unreachable.is_empty()
     }
 
@@ -133,7 +133,7 @@ impl ReachabilityTarget {
         if outcomes.as_deref().is_some_and(all_connections_accepted) {
             return reachability;
         }
-        match (self.find_container_network_namespace(ip), outcomes) {
+        match (self.find_namespace(ip), outcomes) {
             (Ok(netns), None) => {
                 reachability.namespace = Some(netns);
                 // Also test the ports from inside the container's network namespace, because the
@@ -235,12 +235,7 @@ impl ReachabilityTarget {
         limit: Duration,
     ) -> Vec<ConnectOutcome> {
         let mut tests = JoinSet::new();
-        for port in self
-            .ports
-            .iter()
-            .copied()
-            .take(TESTED_PORTS_PER_CONTAINER_MAX)
-        {
+        for port in self.ports.iter().copied().take(TESTED_PORTS_MAX) {
             tests.spawn(async move {
                 let test = |port| test_port(SocketAddr::new(ip, port), netns, limit);
                 let outcome = match test(port).await {
@@ -261,10 +256,7 @@ impl ReachabilityTarget {
 
     /// Finds the container's network namespace, and verifies that it can be entered and has the
     /// address `ip`.
-    fn find_container_network_namespace(
-        &self,
-        ip: IpAddr,
-    ) -> Result<NetworkNamespace, EnterNamespaceError> {
+    fn find_namespace(&self, ip: IpAddr) -> Result<NetworkNamespace, EnterNamespaceError> {
         use std::os::unix::fs::MetadataExt as _;
 
         let to_namespace_error = |error: io::Error| match error.kind() {

@@ -38,7 +38,7 @@ use crate::builtin::{
 
 const SERVER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
 /// Maximum number of messages that are read from one connection.
-const MESSAGES_PER_CONNECTION_MAX: usize = 8;
+const MESSAGES_MAX: usize = 8;
 /// When the fuzz input plays an endpoint's response, it is treated as the response to one of these
 /// requests.
 const SAMPLE_REQUESTS: [&str; 4] = [
@@ -96,7 +96,7 @@ async fn forward_fuzz_input(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<Forwar
     if let Some(keep_alive) = relay.forward_response(&request).await {
         let idle_time = Duration::from_millis(u64::from(idle).pow(2));
         let has_surplus = relay.wire.sent_bytes > relay.offset;
-        assert_reused_only_when_safe(relay.link, keep_alive, idle_time, has_surplus);
+        assert_safe_reuse(relay.link, keep_alive, idle_time, has_surplus);
     }
     relay.forwarded
 }
@@ -105,7 +105,7 @@ fn rewrite_request_head(bytes: &[u8], out: &mut Vec<u8>) -> HeadParseResult<Requ
     request::parse_and_rewrite_head(bytes, b"10.1.2.3", SERVER_ADDRESS, out, |_| ())
 }
 
-fn assert_reused_only_when_safe(
+fn assert_safe_reuse(
     link: H1Connection,
     keep_alive: KeepAliveTimeout,
     idle_time: Duration,
@@ -129,7 +129,7 @@ fn assert_reused_only_when_safe(
 impl<'a> RelayHarness<'a> {
     /// Forwards requests until the proxy would close the connection.
     async fn forward_requests(&mut self) -> Option<()> {
-        for _ in 0..MESSAGES_PER_CONNECTION_MAX {
+        for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
             let (head, request) = self
                 .receive_head(|bytes| rewrite_request_head(bytes, &mut out))
@@ -156,7 +156,7 @@ impl<'a> RelayHarness<'a> {
     /// Forwards a response and the informational ones before it. Returns `None` if the connection
     /// is not to be reused.
     async fn forward_response(&mut self, request: &RequestProperties) -> Option<KeepAliveTimeout> {
-        for _ in 0..MESSAGES_PER_CONNECTION_MAX {
+        for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
             let read = |bytes: &[u8]| {
                 response::parse_and_rewrite_head(
@@ -247,7 +247,7 @@ impl<'a> RelayHarness<'a> {
         }
         let sent_head = Head::read(&out).expect("a complete head");
         assert_eq!(sent_head.bytes.len(), head_bytes);
-        sent_head.assert_head_has_one_interpretation(kind);
+        sent_head.assert_unambiguous_head(kind);
         let lines = sent_head.bytes.split(|byte| *byte == b'\n');
         let lines = lines.filter(|line| !line.starts_with(b"date: "));
         let lines = lines.map(<[u8]>::to_vec).collect();

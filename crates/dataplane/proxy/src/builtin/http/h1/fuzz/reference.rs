@@ -81,11 +81,11 @@ impl<'a> Head<'a> {
     }
 
     /// Panics if two readers could understand the head differently.
-    pub(super) fn assert_head_has_one_interpretation(&self, kind: MessageKind) {
+    pub(super) fn assert_unambiguous_head(&self, kind: MessageKind) {
         let text = self.bytes.escape_ascii();
         let mut lines = self.bytes.split_inclusive(|byte| *byte == b'\n');
         assert!(lines.next().is_some_and(is_printable_crlf_line), "{text}");
-        assert!(lines.all(is_empty_or_lowercase_field_line), "{text}");
+        assert!(lines.all(is_normalized_line), "{text}");
         let (lengths, codings) = (
             self.field_values("content-length"),
             self.field_values("transfer-encoding"),
@@ -151,7 +151,7 @@ fn parse_chunked_body(text: &[u8]) -> Option<Body> {
             split_field(line).0,
             b"content-length" | b"transfer-encoding"
         );
-        is_canonical &= is_empty_or_lowercase_field_line(line) && !is_framing;
+        is_canonical &= is_normalized_line(line) && !is_framing;
         if matches!(line, b"\n" | b"\r\n") {
             let length = text.len() - rest.len();
             return Some(Body {
@@ -193,7 +193,7 @@ fn is_printable_crlf_line(line: &[u8]) -> bool {
 
 /// Returns whether a line is empty, or a field whose name is in lower case and directly before its
 /// colon.
-fn is_empty_or_lowercase_field_line(line: &[u8]) -> bool {
+fn is_normalized_line(line: &[u8]) -> bool {
     let is_in_name =
         |byte: &&u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9') || b"!#$%&'*+-.^_`|~".contains(byte);
     let name_bytes = line.iter().take_while(is_in_name).count();

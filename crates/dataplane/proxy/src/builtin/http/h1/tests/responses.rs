@@ -161,7 +161,7 @@ fn rejection_names_the_field_but_not_its_value() {
             &mut Vec::new(),
         )
         .unwrap_err();
-        let text = response::invalid_response_head_error(&head, error).body_text("web");
+        let text = response::invalid_head_error(&head, error).body_text("web");
         let expected = format!("web sent a malformed response: {fault}");
         assert!(
             text.contains(&expected) && !text.contains("secret"),
