@@ -1,10 +1,10 @@
 //! Fuzz target for records and states in the JSON of peers and clients.
 
-use catalog::{Service, json};
+use catalog::{InstanceRecord, json};
 
 /// Reads `input` as a record, as a state and as a list of records.
 pub fn run(input: &[u8]) {
-    check_record(&json::decode_service(input));
+    check_record(&json::decode_record(input));
     for records in [
         json::decode_state_records(input),
         json::decode_records(input),
@@ -16,16 +16,16 @@ pub fn run(input: &[u8]) {
     }
 }
 
-fn check_record(record: &Result<Service, json::DecodeError>) {
+fn check_record(record: &Result<InstanceRecord, json::DecodeError>) {
     match record {
         Ok(service) => reads_back(service),
         Err(error) => check_error(error),
     }
 }
 
-fn reads_back(service: &Service) {
-    let text = json::encode_service(service);
-    let again = json::decode_service(text.as_bytes());
+fn reads_back(service: &InstanceRecord) {
+    let text = json::encode_record(service);
+    let again = json::decode_record(text.as_bytes());
     assert_eq!(again.as_ref().ok(), Some(service), "{text}: {again:?}");
 }
 

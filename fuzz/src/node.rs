@@ -65,7 +65,7 @@ fn config(switches: u8, seed: u64) -> Config {
         config.members_max = 4;
     }
     if on(3) {
-        config.profile = MemberlistVariant::HashiCorp;
+        config.variant = MemberlistVariant::HashiCorp;
     }
     if on(4) {
         config.udp_buffer_size = 9000;
@@ -354,7 +354,7 @@ impl Bench {
         for node in &mut ours.nodes {
             if node.state == NodeState::Left {
                 // The fork has no such state; only peers of the other generation receive it.
-                assert_eq!(self.node.config().profile, MemberlistVariant::HashiCorp);
+                assert_eq!(self.node.config().variant, MemberlistVariant::HashiCorp);
                 node.state = NodeState::Dead;
             }
         }

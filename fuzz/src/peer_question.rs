@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use catalog::{Snapshot, Timestamp};
 use cluster_state::{
-    data_homes::{HomesQuery, HomesResponse, machine_copy::ClonedMachineQuery},
+    data_homes::{HomesQuery, HomesResponse, cloned_machine::ClonedMachineQuery},
     locks::LockGrantor,
     peer_query::QueryResponder,
     sync::message::{Message, MessageHeader},
@@ -49,7 +49,7 @@ fn responder() -> QueryResponder {
     let own = ClonedMachineQuery {
         name: "us".to_owned(),
         address: [192, 0, 2, 1].into(),
-        is_copy: false,
+        is_clone: false,
     };
     responder.add_handler(move |other| Some(own.detect_clone(other, &watch::Sender::default())));
     responder.add_handler(merge_homes);

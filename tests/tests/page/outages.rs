@@ -176,7 +176,7 @@ impl Desk {
                 fixture.responders[host].set_raw(CHECKOUT, "");
             }
             Outage::FailingCalls => {
-                fixture.responders[host].set(CHECKOUT, MockResponse::status(500))
+                fixture.responders[host].set(CHECKOUT, MockResponse::status(500));
             }
             Outage::Crash => {
                 let exit = format!("exec -d {service} /bin/sh -c 'echo 3 > /exit'");

@@ -229,7 +229,7 @@ impl Agent {
     /// Starts the task that serves the API. The task cancels `api_logged` once it has logged either
     /// the web UI's URL or the reason why the port cannot be bound yet.
     fn start_http_server(&self, api: Api, api_logged: CancellationToken) {
-        self.spawn_until_shutdown(http::poll_status(api.clone()));
+        self.spawn_until_shutdown(http::publish_polled_events(api.clone()));
         let (address, entrance) = (self.config.http_bind, self.api_loopback_alias().address);
         let page_url = web_ui_url(address, self.advertised_ip(), api.tls.is_some());
         let shutdown = self.shutdown.clone();

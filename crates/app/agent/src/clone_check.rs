@@ -1,4 +1,4 @@
-//! Start-up of the check whether this machine is a [clone](machine_copy) of a data home (a host
+//! Start-up of the check whether this machine is a [clone](cloned_machine) of a data home (a host
 //! that holds a stateful service's data).
 
 use std::net::SocketAddr;

@@ -74,7 +74,7 @@ impl JoinState {
 }
 
 impl Agent {
-    /// Publishes the join state, and whether this host [is excluded](JoinState::is_excluded).
+    /// Publishes the join state, and whether this host [is excluded](JoinState::is_refused_or_expelled).
     pub(super) fn publish_join_state(
         &self,
         gossip: &Handle,

@@ -303,7 +303,7 @@ impl InstanceRecord {
             status: _,
             weight,
             locality,
-            tags: tags,
+            tags,
         } = self;
         *id == other.id
             && *name == other.name

@@ -255,7 +255,7 @@ impl Tags {
         self.tag_value(LATE_TAG).is_some()
     }
 
-    /// Marks an unhealthy instance as [late](crate::Service::is_late).
+    /// Marks an unhealthy instance as [late](crate::InstanceRecord::is_late).
     pub fn mark_as_late(&mut self) {
         self.add_tag(LATE_TAG, "");
     }

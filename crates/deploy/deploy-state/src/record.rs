@@ -259,7 +259,7 @@ impl DeployRecord {
                 }),
                 baseline: earlier.baseline_for_new_deploy(&desired, &self.revision, &own),
                 is_unproven: true,
-                desired: desired,
+                desired,
                 ..ServiceDeployRecord::default()
             };
             if !service.desired.has_work {

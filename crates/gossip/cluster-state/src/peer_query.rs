@@ -53,7 +53,7 @@ pub enum QueryTopic {
     /// The inventory of a Compose project's data on the member's Docker daemon.
     Inventory,
     /// Whether the asking machine is a clone of the queried host, see
-    /// [`crate::data_homes::machine_copy`].
+    /// [`crate::data_homes::cloned_machine`].
     MachineCopy,
     /// The member's current problems, and its releases.
     Problems,

@@ -88,7 +88,7 @@ impl GuestServer {
         send(
             &mut connection,
             &ClusterStateDelta {
-                rejection: rejection,
+                rejection,
                 ..ClusterStateDelta::default()
             },
         )

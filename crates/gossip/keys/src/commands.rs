@@ -409,7 +409,7 @@ async fn collect_member_rosters(
     {
         match outcome {
             Ok(KeyExchangeOutcome::Synced(key_status)) => {
-                unreached.absent.extend(key_status.absent)
+                unreached.absent.extend(key_status.absent);
             }
             Ok(KeyExchangeOutcome::ManualKeys(_)) => with_own_keys.push(member),
             Err(_) => {

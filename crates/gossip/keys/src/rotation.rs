@@ -16,7 +16,8 @@ use std::{
     time::Duration,
 };
 
-use cluster_state::member_meta::{self, Kind};
+use catalog::MemberImplementation;
+use cluster_state::member_meta;
 use memberlist::{Key, Member, PeerRequestErrorKind};
 use sys::{task::run_blocking_work, text::suggest};
 
@@ -102,7 +103,7 @@ pub enum HostKeyProblem {
     /// The host runs an older version without key rotation.
     OutdatedVersion,
     /// The member is a Go Sidecar or another memberlist application.
-    Foreign(Kind),
+    Foreign(MemberImplementation),
 }
 
 /// The change that the operator must still make by hand on a host whose keys are managed manually.
@@ -163,7 +164,7 @@ impl fmt::Display for HostKeyProblem {
                 "cannot save the keys: make its SIDECAR_STATE_DIR writable, or run the command on another host",
             ),
             Self::OutdatedVersion => f.write_str("runs a version without key rotation: upgrade it first"),
-            Self::Foreign(Kind::Go) => {
+            Self::Foreign(MemberImplementation::Go) => {
                 f.write_str("is a Go Sidecar, which cannot read encrypted gossip")
             }
             Self::Foreign(_) => f.write_str("is not an agent, so sidecar cannot change its keys"),
@@ -491,18 +492,20 @@ impl KeyChangeOutcome {
 
 fn key_problem_from_error(member: &Member, error: ExchangeError) -> HostKeyProblem {
     match (member_meta::software_kind(&member.meta), error) {
-        (Kind::Ours, ExchangeError::Compat(error))
+        (MemberImplementation::Ours, ExchangeError::Compat(error))
             if error.kind == PeerRequestErrorKind::Unsupported =>
         {
             HostKeyProblem::OutdatedVersion
         }
-        (Kind::Ours, ExchangeError::Compat(error)) if error.suggests_key_mismatch() => {
+        (MemberImplementation::Ours, ExchangeError::Compat(error))
+            if error.suggests_key_mismatch() =>
+        {
             HostKeyProblem::NoKey
         }
-        (Kind::Ours, ExchangeError::Untrusted(_) | ExchangeError::Refused(_)) => {
+        (MemberImplementation::Ours, ExchangeError::Untrusted(_) | ExchangeError::Refused(_)) => {
             HostKeyProblem::NoKey
         }
-        (Kind::Ours, error) => HostKeyProblem::Silent(error.to_string()),
+        (MemberImplementation::Ours, error) => HostKeyProblem::Silent(error.to_string()),
         (kind, _) => HostKeyProblem::Foreign(kind),
     }
 }

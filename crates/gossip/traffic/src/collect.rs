@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use catalog::{DepartedHost, DepartureKind, Snapshot, Timestamp};
+use catalog::{DepartedHost, DepartureKind, MemberImplementation, Snapshot, Timestamp};
 use cluster_state::{
-    member_meta::{self, Kind},
+    member_meta,
     peer_query::{self, QueryTopic},
 };
 use memberlist::{Handle, Member, PeerRequestError, PeerRequestErrorKind};
@@ -110,7 +110,8 @@ impl ClusterTrafficCollector {
             .map(Handle::members)
             .unwrap_or_default();
         members.retain(|member| {
-            member.name != from && member_meta::software_kind(&member.meta) != Kind::Foreign
+            member.name != from
+                && member_meta::software_kind(&member.meta) != MemberImplementation::Foreign
         });
         self.query_members(from, query, members).await
     }
@@ -138,7 +139,7 @@ impl ClusterTrafficCollector {
 /// cannot have made any calls since `window_start`.
 fn missing_stats_reason(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
     match host.departure {
-        _ if host.kind == Some(Kind::Foreign) => None,
+        _ if host.kind == Some(MemberImplementation::Foreign) => None,
         // Always report a dead host as missing. Its proxy may still serve clients, if only its
         // agent is down or the host is behind a partition.
         DepartureKind::Dead => Some("it is dead"),
@@ -194,16 +195,31 @@ mod tests {
     fn dead_hosts_are_missing_and_so_are_those_that_left_in_the_window() {
         let time = |seconds| Timestamp::EPOCH.plus(Duration::from_secs(seconds));
         for (departure, kind, at, expected) in [
-            (DepartureKind::Dead, Kind::Ours, 10, Some("it is dead")),
-            (DepartureKind::Dead, Kind::Go, 10, Some("it is dead")),
-            (DepartureKind::Dead, Kind::Foreign, 110, None),
+            (
+                DepartureKind::Dead,
+                MemberImplementation::Ours,
+                10,
+                Some("it is dead"),
+            ),
+            (
+                DepartureKind::Dead,
+                MemberImplementation::Go,
+                10,
+                Some("it is dead"),
+            ),
+            (
+                DepartureKind::Dead,
+                MemberImplementation::Foreign,
+                110,
+                None,
+            ),
             (
                 DepartureKind::Left,
-                Kind::Ours,
+                MemberImplementation::Ours,
                 110,
                 Some("it has left the cluster"),
             ),
-            (DepartureKind::Left, Kind::Ours, 10, None),
+            (DepartureKind::Left, MemberImplementation::Ours, 10, None),
         ] {
             let host = DepartedHost {
                 name: "b".to_owned(),

@@ -2,7 +2,7 @@
 //!
 //! A check waits in the same queue as the clients, so a peak can make the checks of all instances
 //! time out while each of them works. Such an instance is unhealthy, but is announced as
-//! [late](catalog::Service::is_late) for a short time. Routes use it if no instance is healthy.
+//! [late](catalog::InstanceRecord::is_late) for a short time. Routes use it if no instance is healthy.
 //!
 //! A timeout can also be how the check of an isolated primary says no. The grace period is
 //! therefore short, and any answer that fails the check ends it.

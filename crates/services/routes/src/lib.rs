@@ -13,7 +13,7 @@
 //! 4. A service port belongs to the service with the strongest claim. If all claims are in the
 //!    waiting state, the port has no owner and no route.
 //! 5. The endpoints are the alive instances of the owner. Instances of silent hosts are endpoints
-//!    only if there are no others. If none is alive, [late](catalog::Service::is_late) instances
+//!    only if there are no others. If none is alive, [late](catalog::InstanceRecord::is_late) instances
 //!    are the endpoints in http and ws mode, unless the service has a backup or
 //!    `OnUnhealthy=close`.
 //! 6. A port without endpoints is *vacant*. In http and ws mode it keeps an empty route, for which

@@ -8,7 +8,7 @@
 //! nearby instances are healthy.
 //!
 //! No host needs to know another's actual load. Each host simulates the requests of all hosts, in
-//! widening [locality tiers](LocalityTiers): host, zone, region, cluster. In each tier, the
+//! widening locality tiers: host, zone, region, cluster. In each tier, the
 //! requests that are still unassigned go to the instances that still have capacity. Instances that
 //! get no requests form the *reserve*, which a data plane uses when no other instance responds.
 //!

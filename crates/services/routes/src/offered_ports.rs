@@ -115,7 +115,7 @@ impl ServiceInstances {
         self.records().next().is_some() && self.records().all(|instance| instance.tags.is_backup())
     }
 
-    /// Whether the service's [late](Service::is_late) instances get its HTTP traffic.
+    /// Whether the service's [late](InstanceRecord::is_late) instances get its HTTP traffic.
     pub(super) fn uses_late_instances(&self) -> bool {
         self.records().any(InstanceRecord::is_late) && should_use_fallbacks(self.records())
     }

@@ -14,7 +14,7 @@ pub fn only_backups_problem(service: &str) -> Problem {
               Backup=true is meant for another tool, add SidecarBackup=false")
 }
 
-/// Returns the problem of a service whose traffic goes to [late](catalog::Service::is_late)
+/// Returns the problem of a service whose traffic goes to [late](catalog::InstanceRecord::is_late)
 /// instances.
 pub fn late_instances_problem(service: &str) -> Problem {
     Problem::warning(

@@ -93,7 +93,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 pub use ui::WebUi;
-pub use v2::{EventLog, HostListCache, RETAINED_CHANGES_MAX, poll_status};
+pub use v2::{EventLog, HostListCache, RETAINED_CHANGES_MAX, publish_polled_events};
 
 use crate::{
     explain::DockerSettings,

@@ -301,7 +301,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
             join_tx: mpsc::channel(1).0,
         })),
     };
-    tokio::spawn(poll_status(api.clone()));
+    tokio::spawn(publish_polled_events(api.clone()));
     let agent = Agent {
         views_tx,
         ready_tx,

@@ -119,7 +119,7 @@ impl LocalApi {
             );
         }
         sys::task::spawn(auto_confirm_routing(self.guest_name(), self.routing_rx));
-        sys::task::spawn(http::poll_status(self.api.clone()));
+        sys::task::spawn(http::publish_polled_events(self.api.clone()));
         sys::task::spawn(async move {
             let _beacon = api_beacon::publish_api_address(address);
             http::serve(vec![listener], self.api, CancellationToken::new()).await;

@@ -1,4 +1,4 @@
-//! Enforces the per-host limits on instances and ports. [`crate::load`] describes the rules.
+//! Enforces the per-host limits on instances and ports. [`crate::host_limits`] describes the rules.
 
 use std::sync::Arc;
 

@@ -2,7 +2,7 @@
 //!
 //! An agent drives only a worker of its own build. It stops or replaces a worker of any other
 //! version, older or newer, so these messages must stay readable in both directions:
-//! [`FromWorker::WorkerHello`], [`FromWorker::Status`], [`FromWorker::HandOver`],
+//! [`FromWorker::Hello`], [`FromWorker::Status`], [`FromWorker::HandOver`],
 //! [`ToWorker::HandOver`] and [`ToWorker::Stop`]. Unknown fields are ignored and missing ones have
 //! defaults. No field may be removed or change its type, since released versions require the fields
 //! that they know. `tests/vectors/worker` has the recorded messages of each released version. The

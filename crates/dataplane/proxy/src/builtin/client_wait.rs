@@ -79,7 +79,7 @@ pub(super) enum RetryDecision {
 
 /// Tracks how long one connection or request has waited for a host or an instance.
 #[derive(Debug)]
-pub(super) struct InstanceWaitTracker {
+pub(super) struct ClientWait {
     /// When the client began to wait for unresponsive hosts.
     host_wait_start: Option<Instant>,
     /// Whether a client that has waited for a new instance may then wait the full
@@ -88,7 +88,7 @@ pub(super) struct InstanceWaitTracker {
     has_waited_for_instance: bool,
 }
 
-impl InstanceWaitTracker {
+impl ClientWait {
     pub(super) fn for_request() -> Self {
         Self {
             host_wait_start: None,
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn client_waits_only_for_a_host_without_a_substitute() {
         for (count, expected) in [(1, RetryAfterDelay), (2, GiveUp)] {
-            let (selected, mut wait) = (one_of(count), InstanceWaitTracker::for_request());
+            let (selected, mut wait) = (one_of(count), ClientWait::for_request());
             assert_eq!(
                 wait.decide_retry(UnresponsiveHost(&selected), Instant::now()),
                 expected
@@ -228,7 +228,7 @@ mod tests {
         let (selected, start) = (one_of(1), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         let decide = |second| {
-            InstanceWaitTracker::for_request().decide_retry(UnresponsiveHost(&selected), at(second))
+            ClientWait::for_request().decide_retry(UnresponsiveHost(&selected), at(second))
         };
         assert_eq!(
             [1, 20, 21, 70].map(decide),
@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn wait_ends_although_the_endpoint_answers_others() {
         let (selected, start) = (one_of(1), Instant::now());
-        let (mut wait, end) = (InstanceWaitTracker::for_request(), start + HOST_WAIT_MAX);
+        let (mut wait, end) = (ClientWait::for_request(), start + HOST_WAIT_MAX);
         assert_eq!(
             wait.decide_retry(UnresponsiveHost(&selected), start),
             RetryAfterDelay
@@ -253,10 +253,7 @@ mod tests {
 
     #[test]
     fn client_waits_for_an_instance_once() {
-        for mut wait in [
-            InstanceWaitTracker::for_connection(),
-            InstanceWaitTracker::for_request(),
-        ] {
+        for mut wait in [ClientWait::for_connection(), ClientWait::for_request()] {
             assert_eq!(
                 wait.decide_retry(NoEndpoint, Instant::now()),
                 WaitForInstance
@@ -268,8 +265,8 @@ mod tests {
     #[test]
     fn only_a_connection_waits_anew_for_the_host_of_the_next_instance() {
         for (mut wait, expected) in [
-            (InstanceWaitTracker::for_connection(), RetryAfterDelay),
-            (InstanceWaitTracker::for_request(), GiveUp),
+            (ClientWait::for_connection(), RetryAfterDelay),
+            (ClientWait::for_request(), GiveUp),
         ] {
             let (old, new, start) = (one_of(1), one_of(1), Instant::now());
             let end = start + HOST_WAIT_MAX;

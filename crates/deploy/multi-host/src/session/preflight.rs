@@ -161,7 +161,7 @@ pub async fn run(
     work.notes = notes.routine;
     let prepared = PrepareResponse {
         work,
-        desired_state: desired_state,
+        desired_state,
         secrets,
         answers: invocation.compose_cache.borrow().clone(),
         outdated: changes.outdated,

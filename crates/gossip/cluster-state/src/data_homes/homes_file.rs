@@ -35,7 +35,7 @@ pub struct HomesTableScope {
     /// ID of the cluster in which the table was written. The table's generation numbers are
     /// comparable only within that cluster.
     pub(crate) cluster: Option<String>,
-    /// Whether this machine is a [clone](super::machine_copy) of the host named in `host`.
+    /// Whether this machine is a [clone](super::cloned_machine) of the host named in `host`.
     #[serde(rename = "is_copy")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_clone: bool,

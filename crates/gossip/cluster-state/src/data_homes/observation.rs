@@ -2,11 +2,11 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use catalog::Moment;
+use catalog::{MemberImplementation, Moment};
 use memberlist::Member;
 use routes::RoutingView;
 
-use crate::member_meta::{self, Feature, Kind, MemberMeta};
+use crate::member_meta::{self, Feature, MemberMeta};
 
 /// The host and cluster state passed with each input to the homes state machines.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl DataHomesClusterSnapshot {
     pub(super) fn agents_without_home_support(&self) -> Vec<String> {
         let older = self.members.iter().filter(|member| {
             let meta = MemberMeta::parse(&member.meta);
-            meta.kind == Kind::Ours && !meta.supports(Feature::Homes)
+            meta.kind == MemberImplementation::Ours && !meta.supports(Feature::Homes)
         });
         older.map(|member| member.name.clone()).collect()
     }

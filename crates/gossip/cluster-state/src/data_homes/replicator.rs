@@ -137,7 +137,7 @@ impl HomesReplicator {
         self.store_table().await;
     }
 
-    /// Stores whether this host has turned out to be a [clone](super::machine_copy).
+    /// Stores whether this host has turned out to be a [clone](super::cloned_machine).
     pub async fn store_clone_check_result(&self, is_clone: bool) {
         {
             let scope = &mut lock(&self.table).scope;

@@ -14,7 +14,7 @@ pub mod silent_host_evidence;
 
 use std::{sync::Arc, time::Duration};
 
-use catalog::{DepartedHost, Snapshot, Timestamp};
+use catalog::{DepartedHost, MemberImplementation, Snapshot, Timestamp};
 use memberlist::{ClusterId, Handle, Member, NodeState, node::NAME_BYTES_MAX};
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_pcg::Pcg64Mcg;
@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::departures_file::DEPARTED_HOSTS_FILE;
 use crate::{
-    member_meta::{self, Feature, Kind, MemberMeta},
+    member_meta::{self, Feature, MemberMeta},
     peer_query::{self, QueryTopic},
     writer::{WriterCommand, now},
 };
@@ -140,7 +140,8 @@ impl DepartedHostsSync {
     fn other_agents(&self) -> Vec<Member> {
         let (own, mut members) = (self.snapshot().hostname.clone(), self.gossip.members());
         members.retain(|member| {
-            *member.name != *own && member_meta::software_kind(&member.meta) == Kind::Ours
+            *member.name != *own
+                && member_meta::software_kind(&member.meta) == MemberImplementation::Ours
         });
         members
     }

@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use memberlist::Member;
 use rand::{Rng, seq::IndexedRandom as _};
 
-use crate::member_meta::{Feature, Kind, MemberMeta};
+use crate::member_meta::{Feature, MemberMeta};
+use catalog::MemberImplementation;
 
 /// How changes can be fetched from a member, best method first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,9 +41,9 @@ impl SourceCandidates {
             let meta = MemberMeta::parse(&member.meta);
             let protocol = match meta.kind {
                 _ if meta.supports(Feature::DetachedHosts) => FetchProtocol::Feed,
-                Kind::Ours => FetchProtocol::Roots,
-                Kind::Go => FetchProtocol::WholeState,
-                Kind::Foreign => return None,
+                MemberImplementation::Ours => FetchProtocol::Roots,
+                MemberImplementation::Go => FetchProtocol::WholeState,
+                MemberImplementation::Foreign => return None,
             };
             Some((member.addr, protocol))
         }));

@@ -11,8 +11,7 @@
 use std::{borrow::Cow, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
-pub use catalog::MemberImplementation as Kind;
-use catalog::{Fingerprint, Locality, Timestamp, TunnelHost, json};
+use catalog::{Fingerprint, Locality, MemberImplementation, Timestamp, TunnelHost, json};
 use memberlist::{ClusterAffiliation, ClusterId, ClusterIdCodec, Member, node::META_BYTES_MAX};
 use serde_json::value::RawValue;
 use sys::version::Version;
@@ -78,7 +77,7 @@ pub enum Feature {
     Homes,
     /// Responds to the requests of [`crate::locks`].
     Locks,
-    /// Responds to the queries of [`crate::inventories`] and [`crate::data_homes::machine_copy`].
+    /// Responds to the queries of [`crate::inventories`] and [`crate::data_homes::cloned_machine`].
     Inventories,
     /// Responds to queries for its problems and releases.
     Problems,
@@ -99,7 +98,7 @@ pub enum TunnelMode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberMeta<'a> {
     /// The software that the member runs.
-    pub kind: Kind,
+    pub kind: MemberImplementation,
     /// Name of the member's cluster.
     pub cluster_name: Cow<'a, str>,
     /// The member's zone, not validated; see [`Self::locality`].
@@ -145,17 +144,17 @@ struct RawMemberMetaFields<'a> {
 impl<'a> RawMemberMetaFields<'a> {
     /// Parses the metadata and detects which software wrote it. Metadata that is empty, or a JSON
     /// object without this agent's `Generation`, comes from Go Sidecar.
-    fn parse(meta: &'a [u8]) -> (Kind, Self) {
+    fn parse(meta: &'a [u8]) -> (MemberImplementation, Self) {
         if meta.is_empty() {
-            return (Kind::Go, Self::default());
+            return (MemberImplementation::Go, Self::default());
         }
         let text = str::from_utf8(meta).unwrap_or_default();
         match sys::json::decode::<Self>(text) {
             Ok(fields) if raw_json_text(fields.generation) == PROTOCOL_GENERATION => {
-                (Kind::Ours, fields)
+                (MemberImplementation::Ours, fields)
             }
-            Ok(fields) => (Kind::Go, fields),
-            Err(_) => (Kind::Foreign, Self::default()),
+            Ok(fields) => (MemberImplementation::Go, fields),
+            Err(_) => (MemberImplementation::Foreign, Self::default()),
         }
     }
 }
@@ -176,7 +175,7 @@ impl<'a> MemberMeta<'a> {
     /// fields empty.
     pub fn new(cluster_name: &'a str) -> Self {
         Self {
-            kind: Kind::Ours,
+            kind: MemberImplementation::Ours,
             cluster_name: cluster_name.into(),
             zone: "",
             region: "",
@@ -200,7 +199,7 @@ impl<'a> MemberMeta<'a> {
             name => Cow::Borrowed(name),
         };
         let started = raw_json_text(fields.started).parse::<u32>().ok();
-        let started = started.filter(|_| kind == Kind::Ours);
+        let started = started.filter(|_| kind == MemberImplementation::Ours);
         let version = unquoted_json_string(fields.version).split_once('+');
         Self {
             kind,
@@ -306,13 +305,13 @@ impl<'a> MemberMeta<'a> {
             Feature::Problems => self.level >= 8,
             Feature::CatalogPages => self.level >= 9,
         };
-        self.kind == Kind::Ours && is_announced
+        self.kind == MemberImplementation::Ours && is_announced
     }
 
     /// Returns the version of the agent; `None` for other software, or if the cluster's name has
     /// left no space for it.
     pub fn agent_version(&self) -> Option<Version<'a>> {
-        if self.kind != Kind::Ours {
+        if self.kind != MemberImplementation::Ours {
             return None;
         }
         if self.version.is_some() {
@@ -356,14 +355,14 @@ impl<'a> MemberMeta<'a> {
 }
 
 /// Returns which software a member runs; cheaper than a full [`MemberMeta::parse`].
-pub fn software_kind(meta: &[u8]) -> Kind {
+pub fn software_kind(meta: &[u8]) -> MemberImplementation {
     RawMemberMetaFields::parse(meta).0
 }
 
 /// Whether the metadata comes from this agent (any version), rather than from Go Sidecar or other
 /// software.
 pub fn is_agent(meta: &[u8]) -> bool {
-    software_kind(meta) == Kind::Ours
+    software_kind(meta) == MemberImplementation::Ours
 }
 
 /// Returns the fingerprint of a member's host key, without parsing the other fields.
@@ -423,7 +422,7 @@ fn replace_affiliation(meta: &[u8], affiliation: ClusterAffiliation) -> Bytes {
     let mut own = MemberMeta::parse(meta);
     own.affiliation = Some(affiliation);
     match own.encode() {
-        Ok(encoded) if own.kind == Kind::Ours => encoded,
+        Ok(encoded) if own.kind == MemberImplementation::Ours => encoded,
         _ => Bytes::copy_from_slice(meta),
     }
 }

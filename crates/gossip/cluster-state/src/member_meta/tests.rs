@@ -103,14 +103,20 @@ fn metadata_identifies_the_program() {
         r#"{"ClusterName":"lab \"7\"","State":"Running","Generation":1,"Queries":9,"TestsReach":1}"#
     );
     for (meta, expected) in [
-        (&ours[..], Kind::Ours),
-        (br#"{"Generation":1,"Zone":7,"Queries":"x"}"#, Kind::Ours),
-        (br#"{"ClusterName":"lab","State":"Running"}"#, Kind::Go),
-        (br#"{"Generation":2}"#, Kind::Go),
-        (br#"{"Generation":"1"}"#, Kind::Go),
-        (b"", Kind::Go),
+        (&ours[..], MemberImplementation::Ours),
+        (
+            br#"{"Generation":1,"Zone":7,"Queries":"x"}"#,
+            MemberImplementation::Ours,
+        ),
+        (
+            br#"{"ClusterName":"lab","State":"Running"}"#,
+            MemberImplementation::Go,
+        ),
+        (br#"{"Generation":2}"#, MemberImplementation::Go),
+        (br#"{"Generation":"1"}"#, MemberImplementation::Go),
+        (b"", MemberImplementation::Go),
         // Tags of Serf.
-        (b"\xff\x81\xa4role\xa3web", Kind::Foreign),
+        (b"\xff\x81\xa4role\xa3web", MemberImplementation::Foreign),
     ] {
         assert_eq!(software_kind(meta), expected, "{meta:?}");
     }

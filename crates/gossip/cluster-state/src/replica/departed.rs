@@ -91,11 +91,12 @@ mod tests {
     use catalog::json;
 
     use super::*;
-    use crate::{member_meta::Kind, test_cluster::member, writer};
+    use crate::{test_cluster::member, writer};
+    use catalog::MemberImplementation;
 
     /// Returns the entry of a host that has been silent for 5 s. One of its instances was removed a
     /// minute ago, and another has a fresh tombstone.
-    fn death_beside(peer: Kind) -> Arc<DepartedHost> {
+    fn death_beside(peer: MemberImplementation) -> Arc<DepartedHost> {
         let start = writer::now();
         let silence = Duration::from_secs(5);
         let now = Moment {
@@ -103,7 +104,7 @@ mod tests {
             monotonic: start.monotonic + silence,
         };
         let mut replica = CatalogReplica::new("a", "lab", [], start);
-        replica.member_up("b", Kind::Ours, start);
+        replica.member_up("b", MemberImplementation::Ours, start);
         replica.member_up("peer", peer, start);
         let earlier = start.wall.minus(Duration::from_secs(60));
         for (id, status, updated) in [
@@ -130,8 +131,8 @@ mod tests {
     #[test]
     fn tombstones_that_a_go_sidecar_writes_for_a_dead_host_are_no_removals() {
         for (peer, expected) in [
-            (Kind::Ours, &["alive"][..]),
-            (Kind::Go, &["alive", "buried"]),
+            (MemberImplementation::Ours, &["alive"][..]),
+            (MemberImplementation::Go, &["alive", "buried"]),
         ] {
             let host = death_beside(peer);
             let ids = Vec::from_iter(host.instances.iter().map(|instance| instance.id.as_str()));

@@ -108,14 +108,14 @@ mod tests {
 
     use super::*;
     use crate::{
-        member_meta::Kind,
         replica::tests::TestReplica,
         test_cluster::{now, service},
     };
+    use catalog::MemberImplementation;
 
     /// Runs an hour in which the address changes at these seconds. Returns the seconds of the
     /// tombstones.
-    fn reloads(peer: Kind, changes_at: impl Fn(u64) -> bool) -> Vec<u64> {
+    fn reloads(peer: MemberImplementation, changes_at: impl Fn(u64) -> bool) -> Vec<u64> {
         let mut replica = TestReplica::new("me", "c", [], now(0));
         replica.member_up("peer", peer, now(0));
         replica.joined(now(0));
@@ -151,14 +151,17 @@ mod tests {
     #[test]
     fn failover_and_failback_each_cause_two_reloads_if_a_go_sidecar_is_a_member() {
         let changes_at = |second| [100, 700].contains(&second);
-        assert_eq!(reloads(Kind::Go, changes_at), [102, 132, 702, 732]);
-        assert_eq!(reloads(Kind::Ours, changes_at), [0; 0]);
+        assert_eq!(
+            reloads(MemberImplementation::Go, changes_at),
+            [102, 132, 702, 732]
+        );
+        assert_eq!(reloads(MemberImplementation::Ours, changes_at), [0; 0]);
     }
 
     #[test]
     fn rotation_causes_one_reload_in_five_minutes() {
         for period in [5, 60] {
-            let mut reloads = reloads(Kind::Go, |second| second % period == 0);
+            let mut reloads = reloads(MemberImplementation::Go, |second| second % period == 0);
             reloads.retain(|second| *second >= 600);
             assert_eq!(reloads.len(), 10, "{period}: {reloads:?}");
         }

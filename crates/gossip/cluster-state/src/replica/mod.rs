@@ -44,7 +44,8 @@ use std::{
 use bytes::Bytes;
 use catalog::{
     BucketSet, CatalogInstanceChange, CatalogState, FUTURE_CLOCK_SKEW_MAX, InstanceRecord,
-    Locality, MergeOutcome, Moment, Protocol, RecordAuthor, RecordRejection, Timestamp, TunnelHost,
+    Locality, MemberImplementation, MergeOutcome, Moment, Protocol, RecordAuthor, RecordRejection,
+    Timestamp, TunnelHost,
 };
 use routes::LocalPortClaims;
 
@@ -64,7 +65,6 @@ pub use self::{
 use crate::{
     cluster_time::ClockOffset,
     drains::{Drain, DrainOperation, Drains, InstanceKey},
-    member_meta::Kind,
     readiness::PEER_RESTART_WAIT_MAX,
 };
 use discovery::SourceName;
@@ -181,7 +181,7 @@ impl CatalogReplica {
         now: Moment,
     ) -> Self {
         let mut state = CatalogState::new(hostname, cluster_name);
-        state.mark_member_up(hostname, Kind::Ours.expiry_policy(), now);
+        state.mark_member_up(hostname, MemberImplementation::Ours.expiry_policy(), now);
         Self {
             pending_sources: pending_sources.into_iter().collect(),
             joined: false,
@@ -440,8 +440,8 @@ impl CatalogReplica {
     }
 
     /// Handles a member that joined, returned or changed its metadata.
-    pub fn member_up(&mut self, name: &str, kind: Kind, now: Moment) {
-        if kind == Kind::Go {
+    pub fn member_up(&mut self, name: &str, kind: MemberImplementation, now: Moment) {
+        if kind == MemberImplementation::Go {
             let is_first = self.go_members.is_empty();
             self.go_members.insert(name.to_owned());
             if is_first {

@@ -125,16 +125,14 @@ mod tests {
     use health::LocalInstanceUpdate;
 
     use super::*;
-    use crate::{
-        member_meta::Kind,
-        test_cluster::{now, service},
-    };
+    use crate::test_cluster::{now, service};
+    use catalog::MemberImplementation;
 
     /// The view of host `me`, in which `peer` has died at second 200. Its instances are from second
     /// 110.
     fn with_dead_peer() -> CatalogReplica {
         let mut replica = CatalogReplica::new("me", "c", [], now(100));
-        replica.member_up("peer", Kind::Ours, now(100));
+        replica.member_up("peer", MemberImplementation::Ours, now(100));
         for (id, status) in [("1", Alive), ("2", Alive), ("3", Draining)] {
             replica.merge_remote(service("peer", id, 110, status), now(110));
         }
@@ -144,7 +142,7 @@ mod tests {
 
     fn meet(replica: &mut CatalogReplica, started: u64, second: u64) {
         replica.set_member_start_time("peer", now(started).wall, now(second));
-        replica.member_up("peer", Kind::Ours, now(second));
+        replica.member_up("peer", MemberImplementation::Ours, now(second));
     }
 
     fn statuses(replica: &CatalogReplica) -> Vec<Status> {
@@ -173,7 +171,7 @@ mod tests {
     fn doubted_records_are_exchanged_as_they_were_written() {
         let (mut doubting, mut trusting) = (with_dead_peer(), with_dead_peer());
         meet(&mut doubting, 300, 301);
-        trusting.member_up("peer", Kind::Ours, now(301));
+        trusting.member_up("peer", MemberImplementation::Ours, now(301));
         let (ours, theirs) = (doubting.snapshot(), trusting.snapshot());
         assert!(ours.digest.differing_buckets(&theirs.digest).is_empty());
         let empty = CatalogReplica::new("new", "c", [], now(301));
@@ -187,7 +185,7 @@ mod tests {
         for (is_dead, started) in [(true, 100), (false, 300), (true, 9_000)] {
             let mut replica = with_dead_peer();
             if !is_dead {
-                replica.member_up("peer", Kind::Ours, now(250));
+                replica.member_up("peer", MemberImplementation::Ours, now(250));
             }
             meet(&mut replica, started, 301);
             assert_eq!(statuses(&replica), [Alive, Alive, Draining], "{started}");

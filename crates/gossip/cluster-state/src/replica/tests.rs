@@ -334,7 +334,7 @@ fn stale_records_with_stamps_in_the_future_get_tombstones() {
 #[test]
 fn stamps_are_not_ahead_of_the_clock_after_a_takeover() {
     let mut replica = TestReplica::new("me", "c", [SourceName::Docker], now(100));
-    replica.member_up("go", Kind::Go, now(100));
+    replica.member_up("go", MemberImplementation::Go, now(100));
     replica.check("1", Alive, 100);
     for id in ["1", "ghost"] {
         replica.remote(service("me", id, 90, Alive), now(101));
@@ -414,8 +414,8 @@ fn new_record_is_relayed_once() {
 #[test]
 fn records_are_not_refreshed_among_agents() {
     let mut replica = settled();
-    replica.member_up("other", Kind::Ours, now(100));
-    replica.member_up("serf", Kind::Foreign, now(100));
+    replica.member_up("other", MemberImplementation::Ours, now(100));
+    replica.member_up("serf", MemberImplementation::Foreign, now(100));
     replica.check("1", Alive, 101);
     replica.remote(service("other", "9", 101, Alive), now(101));
     assert_eq!(replica.next_deadline(), None);
@@ -432,7 +432,7 @@ fn records_are_not_refreshed_among_agents() {
 #[test]
 fn unchanged_records_are_refreshed_for_a_go_sidecar() {
     let mut replica = serving();
-    replica.member_up("go", Kind::Go, now(10_000));
+    replica.member_up("go", MemberImplementation::Go, now(10_000));
     let deadline = replica.next_deadline().unwrap();
     assert!(deadline <= now(10_005).monotonic, "an old stamp is refused");
     let effects = replica.tick(now(10_005));
@@ -576,8 +576,8 @@ fn one_of_two_instances_that_crash_together_is_shown() {
     let mut hosts = ["me", "you"].map(|name| {
         let mut replica = TestReplica::new(name, "c", [], now(100));
         replica.joined(now(100));
-        replica.member_up("me", Kind::Ours, now(100));
-        replica.member_up("you", Kind::Ours, now(100));
+        replica.member_up("me", MemberImplementation::Ours, now(100));
+        replica.member_up("you", MemberImplementation::Ours, now(100));
         replica
     });
     let mut sent: Vec<RecordBroadcast> = Vec::new();

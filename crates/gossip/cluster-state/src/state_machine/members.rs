@@ -2,13 +2,13 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use catalog::Moment;
+use catalog::{MemberImplementation, Moment};
 use memberlist::Member;
 use problem::{Problem, ProblemReporter};
 use tracing::{debug, info};
 
 use super::{Action, ClusterStateMachine, MemberChange, add_to_counter};
-use crate::member_meta::{Feature, Kind, MemberMeta};
+use crate::member_meta::{Feature, MemberMeta};
 
 /// After this many joins or changes of metadata, this host starts extra state exchanges until one finds both member tables
 /// equal. Gossip alone can miss some joins in a burst, on either side.
@@ -51,7 +51,7 @@ impl ClusterStateMachine {
         debug!(node = member.name, "member changed its metadata");
         self.count_join(now);
         let meta = MemberMeta::parse(&member.meta);
-        if meta.kind != Kind::Ours {
+        if meta.kind != MemberImplementation::Ours {
             self.clock.remove_peer(&member.name);
         }
         self.replica.member_up(&member.name, meta.kind, now);

@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use catalog::{
     BucketSet, Digest, HOST_DIGEST_BYTES, HostDigestComparison, HostDigests, InstanceRecord,
-    Snapshot, Timestamp, bucket_of, json,
+    MemberImplementation, Snapshot, Timestamp, bucket_of, json,
 };
 use memberlist::{Member, STREAM_USER_MESSAGE_BYTES_MAX};
 
@@ -45,7 +45,7 @@ use super::{
     message::{MemberTableComparison, Message, MessageHeader},
     pages,
 };
-use crate::member_meta::{Feature, Kind, MemberMeta};
+use crate::member_meta::{Feature, MemberMeta};
 
 /// If more digest buckets than this differ between two catalogs, one of the hosts has probably
 /// missed records. A few buckets always differ, because records change all the time.
@@ -85,7 +85,9 @@ pub fn opening_message(
     let meta = peer.map(|peer| MemberMeta::parse(&peer.meta));
     match meta.filter(|meta| !(is_starting && meta.supports(Feature::CatalogPages))) {
         None => Some(pages::hello_message(ours)),
-        Some(meta) if meta.kind == Kind::Ours => Some(encode_root_hash_message(ours, clock, None)),
+        Some(meta) if meta.kind == MemberImplementation::Ours => {
+            Some(encode_root_hash_message(ours, clock, None))
+        }
         Some(_) => None,
     }
 }

@@ -22,7 +22,8 @@ use std::{
 use memberlist::Member;
 use rand::{Rng, RngExt};
 
-use crate::member_meta::{self, Kind};
+use crate::member_meta;
+use catalog::MemberImplementation;
 
 /// Minimum delay between a member's join and the state exchange with it. The delay batches joins
 /// that have a common cause. If a state arrives during the delay, no exchange is needed.
@@ -58,7 +59,9 @@ impl NewMemberSyncScheduler {
 
     /// Handles a member that joined or came back after a failure.
     pub fn member_joined(&mut self, member: &Member, now: Instant, rng: &mut impl Rng) {
-        if member.name == self.us || member_meta::software_kind(&member.meta) == Kind::Foreign {
+        if member.name == self.us
+            || member_meta::software_kind(&member.meta) == MemberImplementation::Foreign
+        {
             return;
         }
         if self.new_members.is_empty() {

@@ -382,7 +382,7 @@ impl KeyStore {
         connection
             .send(&trust_message.map(|trust_message| KeyExchangeResponse {
                 trust: trust_message,
-                status: status,
+                status,
             }))
             .await?;
         if is_supplied {

@@ -51,7 +51,7 @@ pub(super) fn cluster() -> CatalogState {
     let dead = DepartedHost {
         name: "web-03".to_owned(),
         address: ([10, 0, 0, 3], 7946).into(),
-        kind: Some(member_meta::Kind::Ours),
+        kind: Some(catalog::MemberImplementation::Ours),
         departure: DepartureKind::Dead,
         since: at(3).wall,
         last_heard: Some(at(2).wall),

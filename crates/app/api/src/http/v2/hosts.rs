@@ -14,13 +14,13 @@ use std::{
     time::SystemTime,
 };
 
-use catalog::{DepartureKind, HostRecords, Snapshot, Timestamp};
+use catalog::{DepartureKind, HostRecords, MemberImplementation, Snapshot, Timestamp};
 use memberlist::{Member, NodeState};
 use sys::version::Version;
 use tokio::sync::watch;
 
 use crate::schema::{self, Host, HostCounts, HostKind, HostState, InstanceCounts};
-use cluster_state::member_meta::{Kind, MemberMeta};
+use cluster_state::member_meta::MemberMeta;
 use routes::RoutingView;
 
 /// Builds and caches the list of all hosts that this agent knows.
@@ -198,14 +198,14 @@ fn build_host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host 
         (None, None) => (
             host_state_from_records(records),
             None,
-            Some(Kind::Foreign),
+            Some(MemberImplementation::Foreign),
             None,
         ),
     };
     let kind = match kind {
-        Some(Kind::Ours) => HostKind::Sidecar,
-        Some(Kind::Go) => HostKind::GoSidecar,
-        Some(Kind::Foreign) => HostKind::Foreign,
+        Some(MemberImplementation::Ours) => HostKind::Sidecar,
+        Some(MemberImplementation::Go) => HostKind::GoSidecar,
+        Some(MemberImplementation::Foreign) => HostKind::Foreign,
         None => HostKind::Unknown,
     };
     let version = meta.as_ref().and_then(MemberMeta::agent_version);

@@ -40,7 +40,7 @@ use catalog::{InstanceRecord, Status};
 pub use self::{
     event_log::{EventLog, RETAINED_CHANGES_MAX},
     hosts::HostListCache,
-    poller::publish_polled_events as poll_status,
+    poller::publish_polled_events,
 };
 use super::{
     embedded::{EmbeddedFile, embed},

@@ -11,7 +11,7 @@ use tokio::{net::TcpStream, time::timeout};
 
 use crate::builtin::{
     balance::SelectedEndpoint,
-    client_wait::InstanceWaitTracker,
+    client_wait::ClientWait,
     link::{BorrowedProxyStream, ProxyStream},
     metrics::call_meter::CallMeter,
     proxy_state::ProxyState,
@@ -86,7 +86,7 @@ async fn read_server_banner(
     port: &ServedPort,
     shared: &ProxyState,
 ) -> Option<(ProxyStream, SelectedEndpoint, Vec<u8>)> {
-    let mut wait = InstanceWaitTracker::for_connection();
+    let mut wait = ClientWait::for_connection();
     let (endpoint, selected) = connection::connect_to_any_endpoint(caller, &mut wait, port, shared)
         .await
         .ok()?;

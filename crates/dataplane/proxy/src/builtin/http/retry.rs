@@ -28,7 +28,7 @@ use crate::{
             CallKind, Outcome, SelectedEndpoint,
             affinity::{Affinity, RequestHeaders, StickySessionConfig},
         },
-        client_wait::{InstanceWaitTracker, RetryDecision, RetryableFailure},
+        client_wait::{ClientWait, RetryDecision, RetryableFailure},
         link::ProxyStream,
         proxy_state::ProxyState,
         served_port::ServedPort,
@@ -185,7 +185,7 @@ pub(super) struct RetryState<'a> {
     /// it, because no other endpoint is left.
     is_last_resort: bool,
     has_lost_host: bool,
-    wait: InstanceWaitTracker,
+    wait: ClientWait,
     sticky: Option<RequestStickySession>,
     /// Endpoint to use for the first attempt, because the client has authenticated a connection to
     /// it.
@@ -212,7 +212,7 @@ impl<'a> RetryState<'a> {
             was_repeated: false,
             is_last_resort: false,
             has_lost_host: false,
-            wait: InstanceWaitTracker::for_request(),
+            wait: ClientWait::for_request(),
             sticky: None,
             authenticated_upstream: None,
         }

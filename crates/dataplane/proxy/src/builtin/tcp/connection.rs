@@ -22,7 +22,7 @@ use super::{copy, relayed_call::RelayedCall};
 use crate::{
     builtin::{
         balance::{Outcome, SelectedEndpoint},
-        client_wait::{InstanceWaitTracker, RetryableFailure},
+        client_wait::{ClientWait, RetryableFailure},
         link::{BorrowedProxyStream, ProxyStream},
         metrics::{call::CallTracker, call_meter::CallMeter},
         proxy_state::{FD_SHORTAGE_BACKOFF, ProxyState},
@@ -109,7 +109,7 @@ pub(in crate::builtin) async fn serve_tcp(
     shared: &ProxyState,
 ) {
     let connecting = async {
-        let mut wait = InstanceWaitTracker::for_connection();
+        let mut wait = ClientWait::for_connection();
         loop {
             let unserved = match connect_to_any_endpoint(caller, &mut wait, port, shared).await {
                 Ok(connected) => return Ok(connected),
@@ -173,7 +173,7 @@ pub(in crate::builtin) async fn relay(
 /// When none accepts before the deadline, or the route no longer admits the client.
 pub(in crate::builtin) async fn connect_to_any_endpoint(
     caller: ConnectedClient,
-    wait: &mut InstanceWaitTracker,
+    wait: &mut ClientWait,
     port: &ServedPort,
     shared: &ProxyState,
 ) -> Result<(ProxyStream, SelectedEndpoint), ConnectFailure> {

@@ -127,7 +127,7 @@ impl TunnelUdpSession {
         let replies_rx = Mutex::new(replies_rx);
         Self {
             number,
-            stream: stream,
+            stream,
             replies_rx,
         }
     }

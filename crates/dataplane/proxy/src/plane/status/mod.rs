@@ -42,7 +42,7 @@ impl PlaneSpecificStatus {
     }
 
     /// Adds the traffic counters in this status to `traffic`. HAProxy and Envoy report theirs
-    /// through [counters](super::Counters) instead.
+    /// through [counters](super::PlaneCounters) instead.
     pub(super) fn add_to_traffic(&self, traffic: &mut Traffic) {
         match self {
             Self::Builtin(status) => status.add_to_traffic(traffic),

@@ -206,7 +206,7 @@ fn each_service_is_down_only_for_its_own_copy_and_is_checked_before_its_old_host
     assert_eq!(
         titles(&two_moves(false).1),
         "Prepare for db queue, Move db, Start db, Check db, Move queue, Start queue, Check queue, \
-         Release web, Remove "
+         Rollout web, Remove "
     );
 }
 
@@ -214,7 +214,7 @@ fn each_service_is_down_only_for_its_own_copy_and_is_checked_before_its_old_host
 fn services_of_plain_compose_are_checked_once_all_their_callees_are_reachable() {
     assert_eq!(
         titles(&two_moves(true).1),
-        "Prepare for db queue, Move db, Move queue, Start db queue, Release web, Check db queue, \
+        "Prepare for db queue, Move db, Move queue, Start db queue, Rollout web, Check db queue, \
          Remove "
     );
 }

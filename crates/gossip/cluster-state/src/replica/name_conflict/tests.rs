@@ -1,12 +1,12 @@
 //! Tests for a name conflict: two live hosts have the same name, and a third one receives the
 //! records of both. All services stay visible, and the two hosts do not refute each other for ever.
 
-use catalog::Status;
+use catalog::{MemberImplementation, Status};
 
 use discovery::SourceName;
 use health::LocalInstanceUpdate;
 
-use super::super::{Kind, ReplicaEffects, tests::TestReplica};
+use super::super::{ReplicaEffects, tests::TestReplica};
 use super::*;
 use crate::test_cluster::{health_checked_update, now, service};
 
@@ -114,7 +114,7 @@ impl NameConflictCluster {
 fn started(name: &str, at: u64) -> TestReplica {
     let mut replica = TestReplica::new(name, "c", [SourceName::Docker], now(at));
     for member in ["twin", "third"] {
-        replica.member_up(member, Kind::Ours, now(at));
+        replica.member_up(member, MemberImplementation::Ours, now(at));
     }
     replica
 }

@@ -1,16 +1,14 @@
 use super::*;
-use crate::{
-    member_meta::Kind,
-    test_cluster::{now, service},
-};
+use crate::test_cluster::{now, service};
+use catalog::MemberImplementation;
 
 /// A replica that learns of 50 hosts at second 1,000. Their records are from second `written`.
 fn after_many_hosts(written: u64) -> CatalogReplica {
     let mut replica = CatalogReplica::new("us", "c", [], now(0));
-    replica.member_up("old", Kind::Ours, now(0));
+    replica.member_up("old", MemberImplementation::Ours, now(0));
     replica.merge_remote(service("old", "a", 0, Status::Alive), now(0));
     for host in (0..50).map(|number| format!("h{number}")) {
-        replica.member_up(&host, Kind::Ours, now(1000));
+        replica.member_up(&host, MemberImplementation::Ours, now(1000));
         replica.merge_remote(service(&host, "a", written, Status::Alive), now(1000));
     }
     replica
@@ -45,7 +43,7 @@ fn joining_a_running_cluster_is_no_burst() {
 #[test]
 fn everything_is_gossiped_beside_a_go_sidecar() {
     let mut replica = after_many_hosts(999);
-    replica.member_up("go", Kind::Go, now(1000));
+    replica.member_up("go", MemberImplementation::Go, now(1000));
     assert!(relays(&mut replica, "h1", Status::Alive, 1001));
 }
 

@@ -233,7 +233,7 @@ impl GoPeer {
 fn undrain_takes_two_steps_with_go_sidecars() {
     let mut replica = settled();
     let mut go = GoPeer(None);
-    replica.member_up("go", Kind::Go, now(100));
+    replica.member_up("go", MemberImplementation::Go, now(100));
     replica.check("1", Alive, 101);
     let (_, effects) = replica.drain("1", None, now(102));
     go.receive(&effects.broadcasts[0]);
@@ -255,7 +255,7 @@ fn undrain_takes_two_steps_with_go_sidecars() {
 fn undrain_steps_are_repeated_if_a_go_sidecar_misses_one() {
     let mut replica = settled();
     let mut go = GoPeer(None);
-    replica.member_up("go", Kind::Go, now(100));
+    replica.member_up("go", MemberImplementation::Go, now(100));
     replica.check("1", Alive, 101);
     let (_, effects) = replica.drain("1", None, now(102));
     go.receive(&effects.broadcasts[0]);
@@ -278,13 +278,13 @@ fn undrain_steps_are_repeated_if_a_go_sidecar_misses_one() {
 #[test]
 fn undrain_takes_one_step_among_agents() {
     let mut replica = settled();
-    replica.member_up("peer", Kind::Ours, now(100));
+    replica.member_up("peer", MemberImplementation::Ours, now(100));
     replica.check("1", Alive, 101);
     let (_, drained) = replica.drain("1", None, now(102));
     let (_, returned) = replica.undrain("1", now(103));
     assert_eq!(returned.broadcasts.len(), 1);
     let mut peer = TestReplica::new("peer", "c", [], now(100));
-    peer.member_up("me", Kind::Ours, now(100));
+    peer.member_up("me", MemberImplementation::Ours, now(100));
     peer.remote(drained.broadcasts[0].record.clone(), now(102));
     assert_eq!(status_of(&peer, "me", "1"), Some(Draining));
     peer.remote(returned.broadcasts[0].record.clone(), now(103));

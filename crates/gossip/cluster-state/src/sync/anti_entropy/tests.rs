@@ -1,5 +1,7 @@
-use catalog::Status;
-use catalog::Status::{Alive, Tombstone, Unhealthy};
+use catalog::{
+    MemberImplementation,
+    Status::{self, Alive, Tombstone, Unhealthy},
+};
 use memberlist::Event;
 use proptest::prelude::*;
 
@@ -8,7 +10,6 @@ use super::{
     *,
 };
 use crate::{
-    member_meta::Kind,
     replica::{CatalogReplica, ReplicaEffects},
     state_machine::{Action, ClusterStateMachine},
     test_cluster::{now, service},
@@ -23,7 +24,7 @@ fn agent(name: &str) -> CatalogReplica {
     let mut replica = CatalogReplica::new(name, "c", [], now(100));
     replica.finish_first_join(now(100));
     for host in 0..4 {
-        replica.member_up(&format!("h{host}"), Kind::Ours, now(100));
+        replica.member_up(&format!("h{host}"), MemberImplementation::Ours, now(100));
     }
     replica
 }
@@ -295,7 +296,7 @@ fn reconnecting_hosts_send_only_changed_hosts() {
     // Now both learn that the other hosts are alive, and exchange the changes.
     for replica in [&mut one, &mut other] {
         for host in 0..4 {
-            replica.member_up(&format!("h{host}"), Kind::Ours, now(180));
+            replica.member_up(&format!("h{host}"), MemberImplementation::Ours, now(180));
         }
     }
     exchange(&mut one, &mut other, || false);
