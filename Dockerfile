@@ -2,7 +2,7 @@
 #
 #   docker build -t sidecar .
 #
-# BASE needs Rust 1.91, gcc, binutils, glibc 2.36 and CA certificates, or later versions.
+# BASE needs Rust 1.100, gcc, binutils, glibc 2.36 and CA certificates, or later versions.
 ARG BASE=rust:1-bookworm
 FROM ${BASE} AS build
 WORKDIR /src

@@ -60,10 +60,10 @@ enum Features {
     Minimal,
 }
 
-/// Cargo puts the running test in `target/<target>/<profile>/deps`.
+/// Cargo puts the running test in `target/<target>/<profile>/build/<package>/<hash>/out`.
 fn build(features: Features) -> PathBuf {
     let test = std::env::current_exe().expect("the running program has a path");
-    let mut above = test.ancestors().skip(2);
+    let mut above = test.ancestors().skip(5);
     let (profile_dir, target_dir) = (above.next(), above.nth(1));
     let (Some(profile_dir), Some(target_dir)) = (profile_dir, target_dir) else {
         panic!("{} is no test that cargo has built", test.display());

@@ -399,7 +399,7 @@ impl Lab {
 }
 
 impl Drop for Lab {
-    #[expect(
+    #[allow(
         clippy::print_stderr,
         reason = "the test's own report, caught by the test harness"
     )]

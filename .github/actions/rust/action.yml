@@ -4,7 +4,7 @@ description: Installs Rust, and caches what the job downloads and builds with it
 inputs:
   version:
     description: Warnings are errors, so a new Rust could fail any change. All jobs that block something use this default.
-    default: 1.95.0
+    default: 1.100.1
   cache:
     description: With "false", the job neither restores nor saves a cache.
     default: "true"

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 #[cfg(target_os = "linux")]
-#[expect(
+#[allow(
     clippy::print_stdout,
     clippy::print_stderr,
     reason = "it prints its report"

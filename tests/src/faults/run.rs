@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{Lab, Process, StatusReport, eventually};
 
-/// Threads that execute events. They live as long as the run, since a [`Process`](crate::Process) ends with its thread.
+/// Threads that execute events. They live as long as the run, since a [`Process`] ends with its thread.
 const WORKERS: usize = 16;
 
 /// An event, and a sender that is dropped at its end.
@@ -315,7 +315,7 @@ impl<'run, 'lab> Run<'run, 'lab> {
         (0..HOSTS.len()).for_each(|host| await_usage(host, &Usage::check_leftovers));
     }
 
-    #[expect(clippy::print_stdout, reason = "a long run shows its progress")]
+    #[allow(clippy::print_stdout, reason = "a long run shows its progress")]
     fn progress(&self, what: &str) {
         let seconds = self.started.elapsed().as_secs();
         let journal = lock(&self.cluster.journal);

@@ -13,7 +13,6 @@ const PLANNED: Round = Round {
     kills: 0,
 };
 
-#[expect(clippy::print_stdout, reason = "the figures are what the test is for")]
 fn deploy_under_load(lab: &Lab, agent: AgentBuilder<'_>, round: Round) {
     let daemon = DockerDaemon::launch(lab, lab.host(0), &[]);
     daemon.wait();

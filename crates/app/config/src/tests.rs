@@ -311,7 +311,7 @@ fn haproxy_defaults_are_go_sidecars_paths_and_runtime_mode() {
     assert_eq!(&haproxy.config_file, "/etc/haproxy.cfg");
     assert_eq!(&haproxy.pid_file, "/var/run/haproxy.pid");
     assert_eq!(haproxy.group, "");
-    assert_eq!(haproxy.ports, [10000..=10999]);
+    assert_eq!(haproxy.ports, [std::ops::RangeInclusive::new(10000, 10999)]);
     assert_eq!((haproxy.pools.http, haproxy.pools.tcp), (512, 512));
     haproxy.mode = HaproxyMode::Classic;
     assert_eq!(&haproxy.admin_socket(), "/var/run/haproxy_stats.sock");

@@ -24,7 +24,7 @@ use rustls::{
     },
     crypto::{
         CryptoProvider,
-        ring::{cipher_suite, default_provider, sign::any_eddsa_type},
+        ring::{cipher_suite, sign::any_eddsa_type},
         verify_tls13_signature_with_raw_key,
     },
     pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime},
@@ -132,7 +132,7 @@ pub fn has_valid_proof(host: Fingerprint, proofs: &[GossipKeyProof], key: &Tunne
 fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256],
-        ..default_provider()
+        ..crate::crypto_provider()
     })
 }
 

@@ -35,6 +35,16 @@ pub mod test_tls;
 pub mod trusted_certs;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use rustls::crypto::CryptoProvider;
+
+/// The cryptography of all TLS connections.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but is the only provider that deny.toml allows"
+)]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
 
 /// All ASCII characters but RFC 3986's unreserved ones.
 const URL_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use crate::{connector::Dialer, resolver::Resolver};
 use rustls::{
     ServerConfig,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer},
 };
 use tokio_rustls::TlsAcceptor;
@@ -24,7 +23,7 @@ pub fn dialer_trusting_test_ca() -> Dialer {
 pub fn acceptor(protocol: &[u8]) -> TlsAcceptor {
     let certificate = include_bytes!("../tests/vectors/tls/localhost.der");
     let key = include_bytes!("../tests/vectors/tls/localhost.key.der");
-    let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(Arc::new(crate::crypto_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

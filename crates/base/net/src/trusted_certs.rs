@@ -25,7 +25,7 @@ use rustls::{
         verify_server_name,
     },
     crypto::{
-        WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
+        WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
         verify_tls13_signature_with_raw_key,
     },
     pki_types::{CertificateDer, ServerName, UnixTime},
@@ -155,7 +155,7 @@ pub fn client_config(
     names: ServerNameCheck,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
     let verifier = Arc::new(TrustedCertVerifier::new(certificates, names)?);
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(crate::crypto_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
     let builder = builder.dangerous();
@@ -193,7 +193,7 @@ impl TrustedCertVerifier {
         if roots.is_empty() && parsed.iter().all(Option::is_none) {
             return Err("no certificate in it".to_owned());
         }
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::crypto_provider());
         let algorithms = provider.signature_verification_algorithms;
         let web = (!roots.is_empty())
             .then(|| WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build());

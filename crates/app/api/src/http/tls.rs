@@ -11,7 +11,7 @@ use std::{
 };
 
 use problem::{Problem, ProblemReporter};
-use rustls::{ServerConfig, crypto::ring};
+use rustls::ServerConfig;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -137,7 +137,7 @@ fn load_server_config(files: &TlsFiles) -> Result<ServerConfig, String> {
     let (certificate, key) = (&files.certificate, &files.key);
     let chain = read_pem_file(certificate, pem::parse_certificates)?;
     let parsed = read_pem_file(key, pem::parse_private_key)?;
-    let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(Arc::new(net::crypto_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
         .with_no_client_auth()

@@ -28,7 +28,7 @@ async fn serve(responses: &[String]) -> (String, mpsc::UnboundedReceiver<String>
     let ((listener, address), responses) = (listen().await, responses.to_vec());
     let (heads_tx, heads_rx) = mpsc::unbounded_channel();
     tokio::spawn(async move {
-        for turn in 0.. {
+        for turn in 0..usize::MAX {
             let (mut stream, _) = listener.accept().await.unwrap();
             let response = &responses[turn.min(responses.len() - 1)];
             let _ = heads_tx.send(read_head(&mut stream).await.to_ascii_lowercase());

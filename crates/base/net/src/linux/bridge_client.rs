@@ -19,8 +19,8 @@ use super::rtnetlink::{
 use crate::{
     half_open,
     linux::netlink::{
-        self, AF_INET, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NetlinkError,
-        attributes::AttributeWriter, protocols::NETLINK_ROUTE, send_request_on_socket,
+        self, AF_INET, NETLINK_ROUTE, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NetlinkError,
+        attributes::AttributeWriter, send_request_on_socket,
     },
 };
 

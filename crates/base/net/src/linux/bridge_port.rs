@@ -9,8 +9,7 @@ use super::rtnetlink::{family_and_prefix_length, read_u32};
 use crate::{
     address_ownership::bridge_port_by_index,
     linux::netlink::{
-        NLM_F_DUMP, attributes::AttributeReader, parse_ip_bytes, protocols::NETLINK_ROUTE,
-        send_request,
+        NETLINK_ROUTE, NLM_F_DUMP, attributes::AttributeReader, parse_ip_bytes, send_request,
     },
 };
 

@@ -7,8 +7,13 @@ pub mod attributes;
 
 use std::{io, net::IpAddr};
 
-pub use netlink_sys::{Socket, protocols};
+pub use netlink_sys::Socket;
+use rustix::{buffer::spare_capacity, net::RecvFlags};
 
+/// Netlink protocols: interfaces and routes, sockets, and nf_tables with conntrack.
+pub const NETLINK_ROUTE: i32 = 0;
+pub const NETLINK_SOCK_DIAG: i32 = 4;
+pub const NETLINK_NETFILTER: i32 = 12;
 /// Length of a message header.
 pub const HEADER_BYTES: usize = 16;
 /// Flags of a netlink message header.
@@ -42,11 +47,11 @@ pub enum NetlinkError {
 ///
 /// # Errors
 /// If the socket cannot be created or connected.
-pub fn connect(protocol: isize) -> io::Result<Socket> {
-    let mut socket = Socket::new(protocol)?;
+pub fn connect(protocol: i32) -> io::Result<Socket> {
+    let socket = Socket::new(protocol)?;
     socket.bind_auto()?;
     socket.connect(&netlink_sys::SocketAddr::new(0, 0))?;
-    socket.set_non_blocking(true)?;
+    socket.set_nonblocking(true)?;
     Ok(socket)
 }
 
@@ -55,7 +60,7 @@ pub fn connect(protocol: isize) -> io::Result<Socket> {
 /// # Errors
 /// If socket I/O fails, or the kernel rejects the request.
 pub fn send_request(
-    protocol: isize,
+    protocol: i32,
     (kind, flags): (u16, u16),
     content: &[u8],
     take: impl FnMut(&[u8]),
@@ -81,8 +86,7 @@ pub fn send_request_on_socket(
     socket.send(&request, 0)?;
     let mut received = Vec::with_capacity(RECEIVE_BUFFER_BYTES);
     loop {
-        received.clear();
-        socket.recv(&mut received, 0)?;
+        receive(socket, &mut received)?;
         for message in Messages(&received) {
             match message.kind {
                 NLMSG_DONE => return Ok(()),
@@ -91,6 +95,16 @@ pub fn send_request_on_socket(
             }
         }
     }
+}
+
+/// Replaces the content of `buffer` with the next datagram, truncated to the buffer's capacity.
+///
+/// # Errors
+/// If no datagram is waiting.
+pub fn receive(socket: &Socket, buffer: &mut Vec<u8>) -> io::Result<()> {
+    buffer.clear();
+    rustix::net::recv(socket, spare_capacity(buffer), RecvFlags::empty())?;
+    Ok(())
 }
 
 /// Appends a netlink message with this type, flags and sequence number to `bytes`. `fill` writes

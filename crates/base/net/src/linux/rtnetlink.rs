@@ -8,11 +8,10 @@ use std::{
 };
 
 use super::netlink::{
-    AF_INET, AF_INET6, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NetlinkError,
+    AF_INET, AF_INET6, NETLINK_ROUTE, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL,
+    NetlinkError,
     attributes::{AttributeReader, AttributeWriter},
-    encode_ip_bytes, parse_ip_bytes,
-    protocols::NETLINK_ROUTE,
-    send_request,
+    encode_ip_bytes, parse_ip_bytes, send_request,
 };
 use crate::interface::{Interface, LOOPBACK_INDEX, NextHop};
 

@@ -18,9 +18,9 @@ use std::{
 
 use crate::{
     linux::netlink::{
-        AF_INET, AF_INET6, Messages, NLM_F_ACK, NLM_F_DUMP, NetlinkError, Socket,
-        attributes::AttributeReader, connect, encode_ip_bytes, parse_ip_bytes,
-        protocols::NETLINK_SOCK_DIAG, send_request, write_message,
+        AF_INET, AF_INET6, Messages, NETLINK_SOCK_DIAG, NLM_F_ACK, NLM_F_DUMP, NetlinkError,
+        Socket, attributes::AttributeReader, connect, encode_ip_bytes, parse_ip_bytes, receive,
+        send_request, write_message,
     },
     port_owner::{process_ids, process_name, socket_inodes},
 };
@@ -146,8 +146,7 @@ pub fn socket_cgroup_id(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
         // failure, a later request could otherwise read the stale response to this one.
         let socket = kept.take().or_else(|| connect(NETLINK_SOCK_DIAG).ok())?;
         socket.send(&message, 0).ok()?;
-        message.clear();
-        socket.recv(&mut message, 0).ok()?;
+        receive(&socket, &mut message).ok()?;
         *kept = Some(socket);
         Some(())
     })?;

@@ -119,7 +119,7 @@ fn period_and_name_of_a_trusted_certificate_are_checked() {
 
 /// A handshake with a server that has the certificate `v1`, and this key.
 async fn handshake(key: &str, version: &'static SupportedProtocolVersion) -> Result<(), String> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crate::crypto_provider());
     let key = PrivateKeyDer::try_from(vector(key).to_vec()).unwrap();
     let key = provider.key_provider.load_private_key(key).unwrap();
     let certified = CertifiedKey::new(vec![vector("v1")], key);

@@ -68,7 +68,7 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
     let discovery = EdsClusterConfig {
         eds_config: Some(ConfigSource {
             resource_api_version: ApiVersion::V3.into(),
-            ads: Some(Empty {}),
+            ads: Some(Empty::default()),
         }),
     };
     let max_requests = service_settings.max_requests_per_connection;
@@ -83,7 +83,7 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
             service_settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT),
         )),
         common_lb_config: Some(CommonLbConfig {
-            healthy_panic_threshold: Some(Percent { value: 0.0 }),
+            healthy_panic_threshold: Some(build(|percent: &mut Percent| percent.value = 0.0)),
         }),
         upstream_connection_options: Some(keepalive_options()),
         upstream_bind_config: Some(tcp_user_timeout_config()),
@@ -106,24 +106,23 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
 fn keepalive_options() -> UpstreamConnectionOptions {
     let (idle, interval, probes) = TCP_KEEPALIVE;
     UpstreamConnectionOptions {
-        tcp_keepalive: Some(TcpKeepalive {
-            keepalive_probes: uint32_value(Some(probes)),
-            keepalive_time: uint32_value(Some(idle)),
-            keepalive_interval: uint32_value(Some(interval)),
-        }),
+        tcp_keepalive: Some(build(|keepalive: &mut TcpKeepalive| {
+            keepalive.keepalive_probes = uint32_value(Some(probes));
+            keepalive.keepalive_time = uint32_value(Some(idle));
+            keepalive.keepalive_interval = uint32_value(Some(interval));
+        })),
     }
 }
 
 fn tcp_user_timeout_config() -> BindConfig {
     let (level, name) = TCP_USER_TIMEOUT_SOCKOPT;
-    let option = SocketOption {
-        level,
-        name,
-        value: Some(OptionValue::IntValue(
+    let option = build(|option: &mut SocketOption| {
+        option.level = level;
+        option.name = name;
+        option.value = Some(OptionValue::IntValue(
             UNACKED_DATA_TIMEOUT.as_millis() as i64
-        )),
-        ..SocketOption::default()
-    };
+        ));
+    });
     BindConfig {
         socket_options: vec![option],
     }
@@ -135,8 +134,8 @@ fn http_options(is_grpc: bool, max_requests: Option<u32>) -> HttpProtocolOptions
             max_requests_per_connection: uint32_value(max_requests),
         }),
         explicit_http_config: Some(ExplicitHttpConfig {
-            http_protocol_options: (!is_grpc).then_some(Empty {}),
-            http2_protocol_options: is_grpc.then_some(Empty {}),
+            http_protocol_options: (!is_grpc).then_some(Empty::default()),
+            http2_protocol_options: is_grpc.then_some(Empty::default()),
         }),
     }
 }
@@ -326,7 +325,7 @@ fn connection_manager(
             domains: vec!["*".to_owned()],
             routes: vec![grpc_route, route(name, Vec::new())],
         }],
-        validate_clusters: Some(protobuf::BoolValue { value: false }),
+        validate_clusters: Some(build(|flag: &mut protobuf::BoolValue| flag.value = false)),
     };
     let upgrade = (mode == ProxyMode::Ws).then(|| UpgradeConfig {
         upgrade_type: "websocket".to_owned(),
@@ -335,7 +334,7 @@ fn connection_manager(
         stat_prefix: "ingress_http".to_owned(),
         http_filters: vec![Filter {
             name: "envoy.filters.http.router".to_owned(),
-            typed_config: Some(pack_as_any::<Router>(Empty {})),
+            typed_config: Some(pack_as_any::<Router>(Empty::default())),
         }],
         route_config: Some(routes),
         // Accept HTTP/1.0, which nginx's `proxy_pass` sends by default.
@@ -358,7 +357,7 @@ fn connect_retry_policy() -> RetryPolicy {
         num_retries: uint32_value(Some(CONNECT_ATTEMPTS_MAX - 1)),
         retry_host_predicate: vec![RetryHostPredicate {
             name: "envoy.retry_host_predicates.previous_hosts".to_owned(),
-            typed_config: Some(pack_as_any::<PreviousHostsPredicate>(Empty {})),
+            typed_config: Some(pack_as_any::<PreviousHostsPredicate>(Empty::default())),
         }],
         host_selection_retry_max_attempts: RESELECTIONS_MAX,
     }
@@ -372,14 +371,16 @@ fn connect_retry_policy() -> RetryPolicy {
 /// do not work: Envoy before 1.24 would reject a listener with a regular expression, and the match
 /// option `grpc` does not accept parameters after the content type.
 fn grpc_header_matchers() -> Vec<HeaderMatcher> {
-    let begins_with = |prefix: &str, invert_match| HeaderMatcher {
-        name: "content-type".to_owned(),
-        invert_match,
-        header_match_specifier: Some(HeaderMatchSpecifier::StringMatch(StringMatcher {
-            match_pattern: Some(MatchPattern::Prefix(prefix.to_owned())),
-            ..StringMatcher::default()
-        })),
-        ..HeaderMatcher::default()
+    let begins_with = |prefix: &str, invert_match| {
+        build(|header: &mut HeaderMatcher| {
+            header.name = "content-type".to_owned();
+            header.invert_match = invert_match;
+            header.header_match_specifier = Some(HeaderMatchSpecifier::StringMatch(build(
+                |text: &mut StringMatcher| {
+                    text.match_pattern = Some(MatchPattern::Prefix(prefix.to_owned()));
+                },
+            )));
+        })
     };
     vec![
         begins_with("application/grpc", false),
@@ -390,29 +391,30 @@ fn grpc_header_matchers() -> Vec<HeaderMatcher> {
 /// Packs one of this crate's trimmed messages as an `Any`, under the type URL of the full Envoy
 /// message `Whole`.
 fn pack_as_any<Whole: Name>(message: impl Message) -> Any {
-    Any {
-        type_url: Whole::type_url(),
-        value: message.encode_to_vec(),
-    }
+    build(|any: &mut Any| {
+        any.type_url = Whole::type_url();
+        any.value = message.encode_to_vec();
+    })
 }
 
 fn to_proto_address(at: SocketAddr) -> Address {
-    Address {
-        address: Some(address::Address::SocketAddress(SocketAddress {
-            address: at.ip().to_string(),
-            port_specifier: Some(PortSpecifier::PortValue(at.port().into())),
-            ..SocketAddress::default()
-        })),
-    }
+    build(|address: &mut Address| {
+        address.address = Some(address::Address::SocketAddress(build(
+            |socket: &mut SocketAddress| {
+                socket.address = at.ip().to_string();
+                socket.port_specifier = Some(PortSpecifier::PortValue(at.port().into()));
+            },
+        )));
+    })
 }
 
 fn to_proto_duration(time: Duration) -> protobuf::Duration {
-    protobuf::Duration {
-        seconds: i64::try_from(time.as_secs()).unwrap_or(i64::MAX),
-        nanos: i32::try_from(time.subsec_nanos()).unwrap_or_default(),
-    }
+    build(|duration: &mut protobuf::Duration| {
+        duration.seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+        duration.nanos = i32::try_from(time.subsec_nanos()).unwrap_or_default();
+    })
 }
 
 fn uint32_value(value: Option<u32>) -> Option<protobuf::UInt32Value> {
-    value.map(|value| protobuf::UInt32Value { value })
+    value.map(|value| build(|wrapper: &mut protobuf::UInt32Value| wrapper.value = value))
 }

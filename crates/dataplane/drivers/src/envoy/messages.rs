@@ -19,6 +19,13 @@ use envoy_types::pb::{
 };
 use prost::Message;
 
+/// Builds a message of `envoy-types`, whose structs are non-exhaustive and so have no literals.
+pub(super) fn build<M: Default>(fill: impl FnOnce(&mut M)) -> M {
+    let mut message = M::default();
+    fill(&mut message);
+    message
+}
+
 // Messages from the protobuf package `envoy.config.cluster.v3`.
 
 #[derive(Message)]

@@ -31,6 +31,7 @@ use tonic::{
 use tracing::debug;
 
 use super::{
+    messages::build,
     resources::{Resource, ResourceType, Resources},
     status::SharedXdsStatus,
     subscription::{Protocol, Request, Response, XdsClientSession, truncate_nack_message},
@@ -277,16 +278,16 @@ trait XdsRequest: Send + 'static {
 }
 
 fn control_plane_identity(node: &str) -> Option<ControlPlane> {
-    Some(ControlPlane {
-        identifier: node.to_owned(),
-    })
+    Some(build(|identity: &mut ControlPlane| {
+        identity.identifier = node.to_owned();
+    }))
 }
 
 fn resource_to_any(kind: ResourceType, resource: &Resource) -> Any {
-    Any {
-        type_url: kind.type_url(),
-        value: resource.encoded.clone(),
-    }
+    build(|any: &mut Any| {
+        any.type_url = kind.type_url();
+        any.value = resource.encoded.clone();
+    })
 }
 
 fn error_message(error: Option<rpc::Status>) -> Option<String> {
@@ -310,16 +311,15 @@ impl XdsRequest for DiscoveryRequest {
 
     fn encode_response(response: Response, node: &str) -> DiscoveryResponse {
         let resources = response.resources.iter();
-        DiscoveryResponse {
-            version_info: response.version,
-            resources: resources
+        build(|encoded: &mut DiscoveryResponse| {
+            encoded.version_info = response.version;
+            encoded.resources = resources
                 .map(|resource| resource_to_any(response.kind, resource))
-                .collect(),
-            type_url: response.kind.type_url(),
-            nonce: response.nonce,
-            control_plane: control_plane_identity(node),
-            ..DiscoveryResponse::default()
-        }
+                .collect();
+            encoded.type_url = response.kind.type_url();
+            encoded.nonce = response.nonce;
+            encoded.control_plane = control_plane_identity(node);
+        })
     }
 }
 
@@ -340,20 +340,20 @@ impl XdsRequest for DeltaDiscoveryRequest {
     }
 
     fn encode_response(response: Response, node: &str) -> DeltaDiscoveryResponse {
-        let resources = response.resources.iter().map(|resource| DeltaResource {
-            name: resource.name.to_string(),
-            version: resource.version.clone(),
-            resource: Some(resource_to_any(response.kind, resource)),
-            ..DeltaResource::default()
+        let resources = response.resources.iter().map(|resource| {
+            build(|delta: &mut DeltaResource| {
+                delta.name = resource.name.to_string();
+                delta.version = resource.version.clone();
+                delta.resource = Some(resource_to_any(response.kind, resource));
+            })
         });
-        DeltaDiscoveryResponse {
-            resources: resources.collect(),
-            removed_resources: response.removed.iter().map(ToString::to_string).collect(),
-            type_url: response.kind.type_url(),
-            nonce: response.nonce,
-            control_plane: control_plane_identity(node),
-            ..DeltaDiscoveryResponse::default()
-        }
+        build(|encoded: &mut DeltaDiscoveryResponse| {
+            encoded.resources = resources.collect();
+            encoded.removed_resources = response.removed.iter().map(ToString::to_string).collect();
+            encoded.type_url = response.kind.type_url();
+            encoded.nonce = response.nonce;
+            encoded.control_plane = control_plane_identity(node);
+        })
     }
 }
 

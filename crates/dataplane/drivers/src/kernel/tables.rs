@@ -90,7 +90,7 @@ where
     }
 
     fn insert(&mut self, key: K, value: V, flags: u64) -> Result<(), MapError> {
-        self.insert(key, value, flags)
+        self.insert(&key, &value, flags)
     }
 
     fn remove(&mut self, key: &K) -> Result<(), MapError> {

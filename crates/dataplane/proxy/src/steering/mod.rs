@@ -75,22 +75,10 @@ impl fmt::Debug for SteeringBpfProgram {
 impl SteeringBpfProgram {
     /// Attaches the BPF program to this network namespace. It steers no port yet.
     pub(crate) fn attach(bind: IpAddr) -> Result<Self, KernelError> {
-        // Load the program on a separate thread, which has its own heap. The loader parses all
-        // kernel types (BTF), which takes 20 MB in small allocations and would otherwise fragment
-        // the heap that serves requests.
-        std::thread::scope(|scope| {
-            let loader = std::thread::Builder::new().spawn_scoped(scope, || Self::load(bind))?;
-            let loaded = loader.join();
-            loaded.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
-    }
-
-    fn load(bind: IpAddr) -> Result<Self, KernelError> {
         raise_memlock_limit();
         let ip = ip_to_ipv6_bytes(bind);
         let mut loader = EbpfLoader::new();
         let mut program = loader
-            .btf(None)
             .override_global("bind_ip", &ip, true)
             .load(BPF_OBJECT_BYTES)?;
         let missing = || io::Error::other("the BPF object is incomplete");
@@ -157,7 +145,7 @@ impl SteeringBpfProgram {
             let in_word = ports.range(first..=first + (PORTS_PER_BITMAP_WORD - 1));
             let bits: u64 = in_word.map(|port| 1_u64 << (port - first)).sum();
             self.refused
-                .set(word.into(), bits, 0)
+                .set(word.into(), &bits, 0)
                 .map_err(io::Error::other)?;
         }
         self.refused_ports = ports;

@@ -1,7 +1,7 @@
 //! Directory traversal, and the file names that never count as service data.
 
 use std::{
-    fs::Metadata,
+    fs::{self, Metadata},
     io,
     path::{Path, PathBuf},
 };
@@ -24,6 +24,8 @@ const NON_DATA_FILE_NAMES: [&str; 9] = [
     "lost+found",
     "node_modules",
 ];
+/// Bounds the descriptors that a deep tree needs.
+const OPEN_DIRECTORIES_MAX: usize = 10;
 
 type WalkEntry = io::Result<(PathBuf, Metadata)>;
 
@@ -62,21 +64,27 @@ fn filtered_entries(
     is_wanted: impl Fn(&Path) -> bool,
 ) -> impl Iterator<Item = WalkEntry> {
     tree.follow_root_links(false)
+        .max_open(OPEN_DIRECTORIES_MAX)
         .into_iter()
         .filter_entry(move |entry| entry.depth() == 0 || is_wanted(entry.path()))
-        .map(|entry| entry.and_then(|entry| Ok((entry.path().to_owned(), entry.metadata()?))))
         .filter_map(|entry| {
-            entry.map_or_else(
-                |error| error_unless_vanished(error).map(Err),
-                |entry| Some(Ok(entry)),
-            )
+            let (depth, path, metadata) = match entry {
+                Ok(entry) => {
+                    // Callers need the standard library's type, which `walkdir` does not return.
+                    let metadata = fs::symlink_metadata(entry.path());
+                    (entry.depth(), entry.into_path(), metadata)
+                }
+                Err(error) => {
+                    let path = error.path().map(Path::to_owned).unwrap_or_default();
+                    (error.depth(), path, Err(error.into_io_error()?))
+                }
+            };
+            match metadata {
+                Ok(metadata) => Some(Ok((path, metadata))),
+                Err(error) if depth > 0 && error.kind() == io::ErrorKind::NotFound => None,
+                Err(error) => Some(Err(prefix_error_with_path(&path)(error))),
+            }
         })
-}
-
-fn error_unless_vanished(error: walkdir::Error) -> Option<io::Error> {
-    let (path, is_root) = (error.path().map(Path::to_owned), error.depth() == 0);
-    let error = prefix_error_with_path(&path.unwrap_or_default())(error.into_io_error()?);
-    (is_root || error.kind() != io::ErrorKind::NotFound).then_some(error)
 }
 
 /// Like [`walk`], without the directories.

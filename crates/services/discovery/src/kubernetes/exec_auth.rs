@@ -63,7 +63,7 @@ impl ExecPluginCredential {
         let Some(end) = text.and_then(|time| time.parse::<jiff::Timestamp>().ok()) else {
             return true;
         };
-        SystemTime::now() + RENEWAL_MARGIN < SystemTime::from(end)
+        SystemTime::try_from(end).is_ok_and(|end| SystemTime::now() + RENEWAL_MARGIN < end)
     }
 }
 

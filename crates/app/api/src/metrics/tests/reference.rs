@@ -1,7 +1,7 @@
 //! Tests that `docs/reference/api.md` lists exactly the metrics that an agent exports, and that
 //! those of every released version are among them.
 
-use std::{collections::BTreeSet, fmt::Write as _, fs};
+use std::{collections::BTreeSet, fs};
 
 use deploy_state::{DesiredStateMismatch, ServiceStatus};
 use drivers::{

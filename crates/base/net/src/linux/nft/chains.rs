@@ -3,8 +3,7 @@
 
 use super::batch::{NFGENMSG_BYTES, NFNL_SUBSYS_NFTABLES, kind};
 use crate::linux::netlink::{
-    NLM_F_DUMP, NetlinkError, attributes::AttributeReader, protocols::NETLINK_NETFILTER,
-    send_request,
+    NETLINK_NETFILTER, NLM_F_DUMP, NetlinkError, attributes::AttributeReader, send_request,
 };
 
 /// `NF_INET_PRE_ROUTING`: the hook for all packets that arrive.

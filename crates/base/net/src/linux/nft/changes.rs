@@ -2,7 +2,7 @@
 
 use std::{io, os::fd::AsFd as _, time::Duration};
 
-use crate::linux::netlink::{self, protocols::NETLINK_NETFILTER};
+use crate::linux::netlink::{self, NETLINK_NETFILTER};
 use tokio::{
     net::UdpSocket,
     time::{Instant, sleep_until},

@@ -7,11 +7,9 @@ use std::{
 
 use super::batch::NFGENMSG_BYTES;
 use crate::linux::netlink::{
-    AF_INET, AF_INET6, NLM_F_ACK, NLM_F_DUMP, NetlinkError,
+    AF_INET, AF_INET6, NETLINK_NETFILTER, NLM_F_ACK, NLM_F_DUMP, NetlinkError,
     attributes::{AttributeReader, AttributeWriter},
-    encode_ip_bytes, parse_ip_bytes,
-    protocols::NETLINK_NETFILTER,
-    send_request,
+    encode_ip_bytes, parse_ip_bytes, send_request,
 };
 
 /// Numbers of the transport protocols.

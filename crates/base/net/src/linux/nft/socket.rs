@@ -5,9 +5,8 @@ use std::io;
 
 use super::batch::{self, Batch, NFGENMSG_BYTES, kind};
 use crate::linux::netlink::{
-    self, HEADER_BYTES, Message, Messages, NLM_F_ACK, NLM_F_DUMP, Socket,
+    self, HEADER_BYTES, Message, Messages, NETLINK_NETFILTER, NLM_F_ACK, NLM_F_DUMP, Socket,
     attributes::{AttributeReader, AttributeWriter},
-    protocols::NETLINK_NETFILTER,
 };
 
 /// Size that this process requests for the socket's send buffer. It fits a batch with set elements
@@ -205,11 +204,7 @@ impl NftConnection {
     }
 
     fn receive_into_buffer(&mut self) -> Result<(), NftError> {
-        self.buffer.clear();
-        self.socket
-            .recv(&mut self.buffer, 0)
-            .map_err(NftError::InvalidResponse)?;
-        Ok(())
+        netlink::receive(&self.socket, &mut self.buffer).map_err(NftError::InvalidResponse)
     }
 }
 

@@ -94,29 +94,25 @@ impl Client {
     }
 
     async fn answer(&self, response: &DeltaDiscoveryResponse, error: Option<&str>) {
-        let acknowledgement = DeltaDiscoveryRequest {
-            type_url: response.type_url.clone(),
-            response_nonce: response.nonce.clone(),
-            error_detail: error.map(|message| rpc::Status {
-                code: 3,
-                message: message.to_owned(),
-                ..rpc::Status::default()
-            }),
-            ..DeltaDiscoveryRequest::default()
-        };
+        let acknowledgement = build(|request: &mut DeltaDiscoveryRequest| {
+            request.type_url = response.type_url.clone();
+            request.response_nonce = response.nonce.clone();
+            request.error_detail = error.map(|message| {
+                build(|status: &mut rpc::Status| {
+                    status.code = 3;
+                    status.message = message.to_owned();
+                })
+            });
+        });
         self.requests_tx.send(acknowledgement).await.unwrap();
     }
 }
 
 fn request(kind: ResourceType, node: &str) -> DeltaDiscoveryRequest {
-    DeltaDiscoveryRequest {
-        type_url: kind.type_url(),
-        node: Some(Node {
-            id: node.to_owned(),
-            ..Node::default()
-        }),
-        ..DeltaDiscoveryRequest::default()
-    }
+    build(|request: &mut DeltaDiscoveryRequest| {
+        request.type_url = kind.type_url();
+        request.node = Some(build(|identity: &mut Node| identity.id = node.to_owned()));
+    })
 }
 
 fn names(response: &DeltaDiscoveryResponse) -> BTreeSet<&str> {
@@ -189,10 +185,11 @@ async fn sotw_response_is_sent_for_changes_of_its_type_only() {
     server.publish(ResourceType::Listener, &["a:1"], "1");
     let (requests_tx, requests_rx) = mpsc::channel(16);
     let mut client = AggregatedDiscoveryServiceClient::new(server.channel().await);
-    let request = |nonce: &str| DiscoveryRequest {
-        type_url: ResourceType::Cluster.type_url(),
-        response_nonce: nonce.to_owned(),
-        ..DiscoveryRequest::default()
+    let request = |nonce: &str| {
+        build(|request: &mut DiscoveryRequest| {
+            request.type_url = ResourceType::Cluster.type_url();
+            request.response_nonce = nonce.to_owned();
+        })
     };
     requests_tx.send(request("")).await.unwrap();
     let call = client.stream_aggregated_resources(ReceiverStream::new(requests_rx));

@@ -245,7 +245,7 @@ mod tests {
 
     fn layout() -> StartupLayout {
         StartupLayout {
-            asked: settings(&[24_100..=24_110]),
+            asked: settings(std::slice::from_ref(&(24_100..=24_110))),
             open: vec![24_100..=24_104, 24_106..=24_106],
             http: 2,
             tcp: 1,

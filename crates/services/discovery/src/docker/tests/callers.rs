@@ -50,7 +50,8 @@ async fn hidden_container_is_named_until_its_address_is_reused() {
     let events = format!("{end}{connect}\n{start}");
     session.send(&[&events]).await;
     until(&session.source, |containers| {
-        let names = [6, 4, 2].map(|seconds| name_at(containers, "172.17.0.2", ago(seconds).into()));
+        let names = [6, 4, 2]
+            .map(|seconds| name_at(containers, "172.17.0.2", ago(seconds).try_into().unwrap()));
         names == [Some("worker"), None, Some("job")]
     })
     .await;

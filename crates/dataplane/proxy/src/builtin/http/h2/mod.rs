@@ -187,7 +187,11 @@ pub(super) async fn serve(
     // response. Their client may disconnect right after sending its last byte, while up to a whole
     // flow-control window of the body has not reached the endpoint yet.
     drop(connection);
-    while client.late_uploads.load(Relaxed) > 0 && streams.join_next().await.is_some() {}
+    while client.late_uploads.load(Relaxed) > 0 {
+        if streams.join_next().await.is_none() {
+            break;
+        }
+    }
 }
 
 /// Sends a PING to the client after an upload that has continued past the end of its response.
