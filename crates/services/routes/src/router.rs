@@ -39,9 +39,8 @@ pub struct Router {
     /// IDs of this host's instances whose containers have changed.
     changed_containers: BTreeSet<String>,
     /// Ports to recompute because this host's state changed.
-    due: BTreeSet<PortKey>,
-    /// The services of multi-host projects whose routes must be recomputed because this host's
-    /// state changed.
+    due_ports: BTreeSet<PortKey>,
+    /// Services of multi-host projects to recompute because this host's state changed.
     due_names: BTreeSet<String>,
     /// Whether the destination of every instance must be recomputed.
     is_all_due: bool,
@@ -55,8 +54,7 @@ pub struct Router {
     services: BTreeMap<String, ServiceInstances>,
     /// Names of the services that claim each service port.
     claimants: BTreeMap<PortKey, BTreeSet<String>>,
-    /// Instances that are left out of the routes because their service port is assigned to another
-    /// service.
+    /// Instances that are excluded because another service owns their service port.
     port_conflicts: BTreeMap<PortKey, Vec<RouteExclusion>>,
     preferences: RouteLocalityPreferences,
     /// Names of the services whose instances are all backups.
@@ -98,20 +96,21 @@ impl Router {
         let relocated = ids.filter(|id| before.containers.get(*id) != host.containers.get(*id));
         self.changed_containers.extend(relocated.cloned());
         if before.homes != host.homes {
-            self.mark_rehomed_stale(&before.homes);
+            self.update_homes(&before.homes);
         }
         if affects_all_routes(&before, host) {
-            self.due.extend(self.claimants.keys());
+            self.due_ports.extend(self.claimants.keys());
             self.due_names.extend(self.routes.named.keys().cloned());
         } else {
             let published = before
                 .published_ports
                 .symmetric_difference(&host.published_ports);
-            self.due.extend(published);
+            self.due_ports.extend(published);
         }
     }
 
-    fn mark_rehomed_stale(&mut self, before: &Homes) {
+    /// Rebuilds [`Routes::homes`], and marks the services whose home has moved as due.
+    fn update_homes(&mut self, before: &Homes) {
         let current = &self.host.homes;
         let services = before
             .service_host_pairs()
@@ -119,10 +118,10 @@ impl Router {
             .map(|(name, _)| name);
         let moved = services.filter(|name| before.host_of(name) != current.host_of(name));
         self.due_names.extend(moved.map(str::to_owned));
-        let tokens = current
+        let hashes = current
             .service_host_pairs()
             .map(|(name, host)| data_homes::service_home_hash(name, host));
-        self.routes.homes = Arc::new(tokens.collect());
+        self.routes.homes = Arc::new(hashes.collect());
     }
 
     /// Updates the routes to match `snapshot`, and returns them. The result equals that of
@@ -135,8 +134,7 @@ impl Router {
     /// Like [`Self::apply_snapshot`], at the time `now`, which determines how far traffic has
     /// shifted back to nearby instances that have returned.
     pub(super) fn apply_snapshot_at(&mut self, snapshot: &Snapshot, now: Instant) -> &Routes {
-        let nothing = Snapshot::empty("", "");
-        let older = self.seen.take().unwrap_or(nothing);
+        let older = self.seen.take().unwrap_or_else(|| Snapshot::empty("", ""));
         // Names of the services whose offered ports have changed.
         let mut names = std::mem::take(&mut self.due_names);
         // Remove instances before adding any. An instance keeps the same record when its host
@@ -174,8 +172,8 @@ impl Router {
         self.are_tunnels_due = false;
         self.seen = Some(snapshot.clone());
 
-        let mut ports = std::mem::take(&mut self.due);
-        let mut exclusions_change = false;
+        let mut ports = std::mem::take(&mut self.due_ports);
+        let mut are_exclusions_due = false;
         for key in self.preferences.stale_routes(snapshot, now) {
             match key {
                 RouteKey::ServicePort(port) => ports.insert(port),
@@ -185,7 +183,7 @@ impl Router {
         // Update all services before any port: which service gets a port depends on all services
         // that ask for it.
         for name in &names {
-            exclusions_change |= self.update_service(name, &mut ports);
+            are_exclusions_due |= self.update_service(name, &mut ports);
             self.update_project_routes(name, snapshot, now);
             self.update_scrape_targets(name, snapshot);
         }
@@ -199,7 +197,7 @@ impl Router {
             }
         }
         for &port in &ports {
-            exclusions_change |= self.update_port(port, snapshot, now);
+            are_exclusions_due |= self.update_port(port, snapshot, now);
         }
         if self.is_retained_due {
             let services = self.services.values();
@@ -211,7 +209,7 @@ impl Router {
             self.routes.former_addresses = Arc::new(former.copied().collect());
             self.is_retained_due = false;
         }
-        if exclusions_change {
+        if are_exclusions_due {
             self.rebuild_exclusions();
         }
         &self.routes
@@ -234,7 +232,7 @@ impl Router {
                 .chain(snapshot.instances_of_silent_hosts())
             {
                 if is_all_due || has_address_in(record, &moved) {
-                    self.recompute_instance_ports(record, snapshot, names);
+                    self.refresh_instance(record, snapshot, names);
                 }
             }
         }
@@ -243,18 +241,18 @@ impl Router {
                 continue;
             };
             for record in host.instances() {
-                self.recompute_instance_ports(record, snapshot, names);
+                self.refresh_instance(record, snapshot, names);
             }
         }
         let relocated = std::mem::take(&mut self.changed_containers);
         for id in &relocated {
             if let Some(record) = snapshot.instance_by_host_and_id(&snapshot.hostname, id) {
-                self.recompute_instance_ports(record, snapshot, names);
+                self.refresh_instance(record, snapshot, names);
             }
         }
     }
 
-    fn recompute_instance_ports(
+    fn refresh_instance(
         &mut self,
         record: &Arc<InstanceRecord>,
         snapshot: &Snapshot,
@@ -324,9 +322,8 @@ impl Router {
         record: &InstanceRecord,
         port: &Port,
     ) -> TunnelTarget {
-        let address_ownership = self.host.address_ownership(record, port);
         TunnelTarget {
-            address_ownership,
+            address_ownership: self.host.address_ownership(record, port),
             address: self.host.local_address_for(target.protocol, target.address),
             ..target
         }
@@ -468,19 +465,19 @@ impl Router {
     /// Recomputes which service gets a service port, and the port's route. Returns whether the port
     /// had excluded instances before, or has any now.
     fn update_port(&mut self, port: PortKey, snapshot: &Snapshot, now: Instant) -> bool {
-        let old_conflicts = self.port_conflicts.remove(&port);
-        let had_exclusions = old_conflicts.is_some();
-        if port.0 == Protocol::Tcp {
-            self.routes.after_ramp_up.remove(&port.1);
+        let (protocol, number) = port;
+        let had_exclusions = self.port_conflicts.remove(&port).is_some();
+        if protocol == Protocol::Tcp {
+            self.routes.after_ramp_up.remove(&number);
         }
         let claimants = self.claimants.get(&port).into_iter().flatten();
         let claims: Vec<(&str, &Vec<InstanceServicePortOffer>)> = claimants
             .filter_map(|name| Some((name.as_str(), self.services.get(name)?.claims.get(&port)?)))
             .collect();
         let owner = port_ownership::owning_service(
-            flatten_port_claims(&claims).map(|claim| (claim.offered.claim_state, &*claim.record)),
+            all_claims(&claims).map(|claim| (claim.offered.claim_state, &*claim.record)),
         );
-        let port_conflicts: Vec<RouteExclusion> = flatten_port_claims(&claims)
+        let port_conflicts: Vec<RouteExclusion> = all_claims(&claims)
             .filter_map(|claim| {
                 let reason = port_ownership::exclusion_reason(&claim.record, owner)?;
                 Some(new_exclusion(&claim.record, port, reason))
@@ -491,7 +488,7 @@ impl Router {
             self.port_conflicts.insert(port, port_conflicts);
         }
         let instances = port_claimants(&claims, owner, snapshot);
-        let previous = self.routes.for_protocol(port.0).get(&port.1);
+        let previous = self.routes.for_protocol(protocol).get(&number);
         let previous = previous.map(|route| route.placement);
         let placement = decide_placement(port, &instances, &self.host, previous);
         let Some(&(owner, owned)) = claims.iter().find(|(name, _)| Some(*name) == owner) else {
@@ -505,16 +502,15 @@ impl Router {
             }
             self.preferences
                 .forget_route_locality(&RouteKey::ServicePort(port));
-            self.routes.for_protocol_mut(port.0).remove(&port.1);
+            self.routes.for_protocol_mut(protocol).remove(&number);
             return had_exclusions || has_exclusions;
         };
-        let (protocol, number) = port;
         let mut route = self.services[owner].build_route(owner, protocol, owned);
         route.placement = placement;
         route.is_private = is_route_private(&instances, &self.host);
         loopback_instances::prefer_own_loopback(&mut route, owned, &snapshot.hostname);
         let key = RouteKey::ServicePort(port);
-        let after_return = self.preferences.weight_endpoints(
+        let after_ramp_up = self.preferences.weight_endpoints(
             key,
             route_locality_policy(owned),
             &mut route,
@@ -522,10 +518,10 @@ impl Router {
             snapshot,
             now,
         );
-        if let Some(after_return) = after_return.filter(|_| protocol == Protocol::Tcp) {
+        if let Some(after_ramp_up) = after_ramp_up.filter(|_| protocol == Protocol::Tcp) {
             self.routes
                 .after_ramp_up
-                .insert(number, Arc::new(after_return));
+                .insert(number, Arc::new(after_ramp_up));
         }
         // Without a healthy instance, a port in mode `tcp` has no route and refuses its clients. In
         // other modes the route stays, so that the proxy responds with an error.
@@ -595,15 +591,13 @@ fn port_claimants<'a>(
     claimants
 }
 
-/// Returns the claims of all services.
-fn flatten_port_claims<'a>(
+fn all_claims<'a>(
     claims: &'a [(&str, &Vec<InstanceServicePortOffer>)],
 ) -> impl Iterator<Item = &'a InstanceServicePortOffer> {
     claims.iter().flat_map(|(_, claims)| claims.iter())
 }
 
-/// Returns the instances of each host that is silent (just declared dead) in snapshot `one`. Hosts
-/// whose silent entry is unchanged in snapshot `other` are skipped.
+/// Returns the instances of the silent hosts in `one` whose entry differs or is missing in `other`.
 fn changed_silent_instances<'a>(
     one: &'a Snapshot,
     other: &'a Snapshot,

@@ -11,11 +11,11 @@ use std::{
 use catalog::{
     AddressChange, InstanceRecord, Moment, RecordAuthor, ServicePortOwnership, Status, Timestamp,
 };
+use health::LocalInstanceUpdate;
 use routes::{RESERVATION_TTL, RenameStableWorkload};
 
 use super::{CatalogReplica, InstanceKey, RecordBroadcast, key_of};
 use crate::drains::DrainOperation;
-use health::LocalInstanceUpdate;
 
 /// How long after its crash an instance can still be chosen as the last listed instance of its
 /// service. The window is needed because instances on several hosts may crash together, and each
@@ -28,8 +28,8 @@ const NAMES_PER_CONTAINER_MAX: usize = 8;
 /// Interval at which unchanged records are re-announced with a new timestamp, if a peer needs that.
 /// Go Sidecar forgets a record after 80 s without a new timestamp, and refreshes its own records
 /// every 60 s.
-const RECORD_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Jitter: refresh intervals are up to this much shorter than [`RECORD_REFRESH_INTERVAL`], so that
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// Jitter: refresh intervals are up to this much shorter than [`REFRESH_INTERVAL`], so that
 /// records discovered together are not all refreshed at once.
 const REFRESH_JITTER_MAX: Duration = Duration::from_secs(10);
 
@@ -73,8 +73,7 @@ pub(super) struct LocalInstance {
     pub(super) first_created: Timestamp,
     /// Whether the instance was in its discovery source's first listing.
     pub(super) is_found_at_start: bool,
-    /// Whether the agent has decided, since the instance last changed, which of its service ports
-    /// the instance gets and which it must wait for.
+    /// Whether the instance's claims to service ports were decided since it last changed.
     pub(super) are_claims_decided: bool,
     /// Time of the next refresh, if a peer needs refreshes.
     refresh_at: Instant,
@@ -101,7 +100,7 @@ struct ReportedHealth {
 }
 
 /// What to do with a record that has not changed.
-enum UnchangedRecordPolicy {
+enum IfUnchanged {
     Skip,
     /// Publish it with a new timestamp.
     Refresh,
@@ -262,7 +261,7 @@ impl CatalogReplica {
     pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, now: Moment) {
         match update {
             LocalInstanceUpdate::Present {
-                record: service,
+                record,
                 checked,
                 can_serve,
                 container_names,
@@ -272,18 +271,15 @@ impl CatalogReplica {
                     can_serve,
                     crashed_at: None,
                 };
-                self.update_instance(service, container_names, health, now);
+                self.update_instance(record, container_names, health, now);
             }
-            LocalInstanceUpdate::Crashed {
-                record: service,
-                ended,
-            } => {
+            LocalInstanceUpdate::Crashed { record, ended } => {
                 let health = ReportedHealth {
                     checked: true,
                     can_serve: false,
                     crashed_at: Some(ended),
                 };
-                self.update_instance(service, Vec::new(), health, now);
+                self.update_instance(record, Vec::new(), health, now);
             }
             LocalInstanceUpdate::Gone { id } => {
                 for key in self.local_keys_with_id(&id) {
@@ -351,8 +347,7 @@ impl CatalogReplica {
             refresh_at,
             recent_refutations: None,
         };
-        let replaced = self.instances.insert(&key, own);
-        if let Some(before) = replaced {
+        if let Some(before) = self.instances.insert(&key, own) {
             self.refreshes.remove(&(before.refresh_at, key.clone()));
         }
         self.schedule_refresh(&key, refresh_at);
@@ -507,8 +502,8 @@ impl CatalogReplica {
     /// crashed, it only stays listed.
     fn decide_keep_as_last(&mut self, key: &InstanceKey, now: Moment) {
         let stored = self.state.stored_record(&key.0, &key.1);
-        let buried_at = stored.filter(|stored| stored.is_tombstone());
-        let buried_at = buried_at.map(|stored| stored.updated);
+        let tombstone = stored.filter(|stored| stored.is_tombstone());
+        let tombstoned_at = tombstone.map(|tombstone| tombstone.updated);
         let Some(own) = self.instances.get_mut(key) else {
             return;
         };
@@ -517,7 +512,7 @@ impl CatalogReplica {
         {
             // A tombstone from the time of the crash or later means that a previous agent has
             // already seen the container being stopped or replaced.
-            let is_over = buried_at.is_some_and(|at| at >= crash.crashed_at);
+            let is_over = tombstoned_at.is_some_and(|at| at >= crash.crashed_at);
             let left = if is_over {
                 Duration::ZERO
             } else {
@@ -529,30 +524,24 @@ impl CatalogReplica {
             return;
         }
         let own_age = (own.first_created, key.clone());
-        let mut services = self.state.snapshot().instances();
-        own.is_last = !services.any(|other| {
+        let mut instances = self.state.snapshot().instances();
+        own.is_last = !instances.any(|other| {
             own.could_be_replaced_by(other)
                 && key_of(other) != *key
                 && own.is_replaced_by(other, &own_age)
         });
     }
 
-    /// Announces a local instance if its record has changed.
     pub(super) fn announce_if_changed(&mut self, key: &InstanceKey, now: Moment) {
-        self.build_and_publish_record(key, UnchangedRecordPolicy::Skip, now);
+        self.announce_instance(key, IfUnchanged::Skip, now);
     }
 
     /// Announces a local instance with a new timestamp, even if nothing else has changed.
     pub(super) fn reannounce(&mut self, key: &InstanceKey, now: Moment) {
-        self.build_and_publish_record(key, UnchangedRecordPolicy::Refresh, now);
+        self.announce_instance(key, IfUnchanged::Refresh, now);
     }
 
-    fn build_and_publish_record(
-        &mut self,
-        key: &InstanceKey,
-        if_unchanged: UnchangedRecordPolicy,
-        now: Moment,
-    ) {
+    fn announce_instance(&mut self, key: &InstanceKey, if_unchanged: IfUnchanged, now: Moment) {
         if !self.joined {
             // Announce nothing before the first join. Peers may have better information about the
             // instance's status, creation time and drain.
@@ -593,8 +582,7 @@ impl CatalogReplica {
         let status = match status {
             Status::Alive if self.drains.is_undraining_as_unknown(key) => Status::Unknown,
             Status::Alive if was_draining && self.needs_periodic_refresh(key) => {
-                let has_begun_step = self.drains.start_undrain_attempt(key, now);
-                if has_begun_step {
+                if self.drains.start_undrain_attempt(key, now) {
                     Status::Unknown
                 } else {
                     Status::Alive
@@ -634,14 +622,13 @@ impl CatalogReplica {
         let has_changed = stored.is_none_or(|stored| {
             stored.differs_ignoring_timestamp(&record) || self.predates_agent_start(&stored, now)
         });
-        if has_changed || matches!(if_unchanged, UnchangedRecordPolicy::Refresh) {
+        if has_changed || matches!(if_unchanged, IfUnchanged::Refresh) {
             self.publish_record(record, now, Timestamp::EPOCH);
         }
     }
 
-    /// Writes the tombstone of a crashed instance. Normally the tombstone keeps other services from
-    /// taking the instance's service ports. It does not if the crash is older than
-    /// [`RESERVATION_TTL`].
+    /// Writes the tombstone of a crashed instance. It reserves the instance's service ports, unless
+    /// the crash settled at least [`RESERVATION_TTL`] ago.
     fn write_crash_tombstone(&mut self, key: &InstanceKey, crash: InstanceCrash, now: Moment) {
         let reserved_until = crash.settled_at.map(|at| at + RESERVATION_TTL);
         if reserved_until.is_none_or(|until| now.monotonic < until) {
@@ -678,12 +665,11 @@ impl CatalogReplica {
         self.last_timestamp = self.last_timestamp.max(updated);
         let record = Arc::new(InstanceRecord { updated, ..record });
         // Compare with the stored record before `apply_record` replaces it.
-        let brief = self.is_status_only_change(&record);
-        let is_new = self.apply_record(record.clone(), RecordAuthor::Own, now);
-        if is_new {
+        let is_status_only = self.is_status_only_change(&record);
+        if self.apply_record(record.clone(), RecordAuthor::Own, now) {
             self.effects.broadcasts.push(RecordBroadcast {
                 record,
-                is_status_only: brief,
+                is_status_only,
                 received: None,
             });
         }
@@ -721,10 +707,10 @@ fn tombstone_of(record: &InstanceRecord) -> InstanceRecord {
     }
 }
 
-/// Returns [`RECORD_REFRESH_INTERVAL`] minus a share of [`REFRESH_JITTER_MAX`] that depends
+/// Returns [`REFRESH_INTERVAL`] minus a share of [`REFRESH_JITTER_MAX`] that depends
 /// only on the ID.
 pub(super) fn refresh_interval(id: &str) -> Duration {
-    RECORD_REFRESH_INTERVAL - REFRESH_JITTER_MAX.mul_f64(jitter_fraction(id))
+    REFRESH_INTERVAL - REFRESH_JITTER_MAX.mul_f64(jitter_fraction(id))
 }
 
 /// A number from 0 to 1 that depends only on the ID.

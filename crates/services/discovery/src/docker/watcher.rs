@@ -62,27 +62,15 @@ const STALE_RESYNC_DELAY: Duration = Duration::from_secs(2);
 const PING_AFTER_IDLE: Duration = Duration::from_secs(5);
 /// Ping timeout, after which the daemon counts as unresponsive.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// For this long after the watcher resubscribes, an event may be a replay that is older than the
-/// latest container listing.
+/// Time after resubscribing in which an event may be a replay, older than the latest listing.
 const EVENT_REPLAY_WINDOW: Duration = Duration::from_secs(10);
-/// Maximum time that one container listing may spend on inspecting containers in order to suggest
-/// fix commands.
+/// Time limit, per listing, for inspecting containers to suggest fixes.
 const INSPECTION_TIME_LIMIT: Duration = Duration::from_secs(2);
 /// Minimum and maximum delay between attempts to reach the Docker daemon.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The reconnect backoff starts again from its minimum if the connection to the daemon had lasted
-/// at least this long.
+/// Minimum length of a session that resets the reconnect backoff.
 const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(5);
-
-/// Why a session with the Docker daemon ended.
-#[derive(Debug, thiserror::Error)]
-enum DockerSessionEndReason {
-    #[error(transparent)]
-    Client(#[from] DaemonError),
-    #[error("the receiver is closed")]
-    ReceiverClosed,
-}
 
 pub(super) struct DockerWatcher {
     config: DockerConfig,
@@ -98,8 +86,7 @@ pub(super) struct DockerWatcher {
     /// each project run on this host.
     compose_projects: ComposeProjects,
     placements_state: PlacementsReadState,
-    /// The time after which the watcher stops inspecting containers in order to suggest fixes for
-    /// them.
+    /// End of the current [`INSPECTION_TIME_LIMIT`].
     inspect_deadline: Instant,
     /// Instances that were announced and not withdrawn, by short ID.
     announced: BTreeMap<String, Instance>,
@@ -114,12 +101,10 @@ pub(super) struct DockerWatcher {
     networks: HashMap<String, Network>,
     /// Timestamp of the latest event in any session, in Unix nanoseconds by the daemon's clock.
     latest_event: Option<i64>,
-    /// Until this time, an event may be a replay that is older than the container listing made
-    /// after reconnecting.
+    /// End of the current [`EVENT_REPLAY_WINDOW`].
     replay_until: Option<Instant>,
-    /// When the containers were first listed after the watcher last connected to the daemon.
+    /// Time of the current session's first listing.
     listed_at: Option<Instant>,
-    /// Time of the latest listing, and the deadline of the next one.
     latest_listing: Instant,
     resync_at: Instant,
     /// Whether the summary of the first listing was logged.
@@ -130,6 +115,15 @@ pub(super) struct DockerWatcher {
     /// than [`DockerConfig::hold`].
     is_expired: bool,
     restart: DaemonRestartState,
+}
+
+/// Why a session with the Docker daemon ended.
+#[derive(Debug, thiserror::Error)]
+enum SessionEnd {
+    #[error(transparent)]
+    Client(#[from] DaemonError),
+    #[error("the receiver is closed")]
+    ReceiverClosed,
 }
 
 impl DockerWatcher {
@@ -169,8 +163,8 @@ impl DockerWatcher {
     pub(super) async fn run(&mut self) {
         let mut backoff = Backoff::new(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX);
         loop {
-            let Err(end) = self.run_docker_event_session().await;
-            let DockerSessionEndReason::Client(error) = end else {
+            let Err(end) = self.run_session().await;
+            let SessionEnd::Client(error) = end else {
                 return;
             };
             let Ok(delay) = self.handle_session_end(&error, &mut backoff).await else {
@@ -186,7 +180,7 @@ impl DockerWatcher {
         &mut self,
         error: &DaemonError,
         backoff: &mut Backoff,
-    ) -> Result<Duration, DockerSessionEndReason> {
+    ) -> Result<Duration, SessionEnd> {
         self.detect_daemon_exit(error).await?;
         self.withdraw_exited().await?;
         let now = Instant::now();
@@ -197,8 +191,8 @@ impl DockerWatcher {
         let lost_at = *self.lost_at.get_or_insert(now);
         // A stale bind mount of the Docker socket does not mean that the daemon or its containers
         // have stopped. In that case, keep the containers announced without a time limit.
-        let is_old_mount = matches!(error, DaemonError::StaleMount);
-        let hold = self.config.hold.filter(|_| !is_old_mount);
+        let is_stale_mount = matches!(error, DaemonError::StaleMount);
+        let hold = self.config.hold.filter(|_| !is_stale_mount);
         let is_hanging = matches!(error, DaemonError::Timeout(_));
         // When an established stream closes, try to reconnect before warning: daemons restart, and
         // socket proxies cut idle streams.
@@ -218,8 +212,7 @@ impl DockerWatcher {
         if self.should_skip_backoff(error) {
             backoff.reset();
         }
-        // The instances only stay announced for a limited time while the daemon is unreachable.
-        // Retry no later than the end of that time.
+        // Retry no later than the end of the hold, so that the instances are withdrawn on time.
         let longest = left
             .unwrap_or(RECONNECT_BACKOFF_MAX)
             .max(RECONNECT_BACKOFF_MIN);
@@ -227,7 +220,7 @@ impl DockerWatcher {
     }
 
     /// Removes the instances of a Docker daemon that was unreachable for too long.
-    async fn withdraw_after_outage(&mut self) -> Result<(), DockerSessionEndReason> {
+    async fn withdraw_after_outage(&mut self) -> Result<(), SessionEnd> {
         if self.is_expired {
             return Ok(());
         }
@@ -245,7 +238,7 @@ impl DockerWatcher {
 
     /// Runs one session with the Docker daemon: subscribes to its events, lists the containers, and
     /// handles events until an error occurs.
-    async fn run_docker_event_session(&mut self) -> Result<Infallible, DockerSessionEndReason> {
+    async fn run_session(&mut self) -> Result<Infallible, SessionEnd> {
         self.withdraw_if_daemon_starting().await?;
         self.client.negotiate_api_version().await?;
 
@@ -266,8 +259,12 @@ impl DockerWatcher {
             tokio::select! {
                 event = stream.next() => self.handle_event(event?).await?,
                 () = sleep_until(self.next_resync_at()) => self.resync().await?,
-                () = sleep_until_or_forever(self.refreshes.next_refresh_at()) => self.run_due_refreshes().await?,
-                () = sleep_until(seen_at + PING_AFTER_IDLE) => self.client.ping(PING_TIMEOUT).await?,
+                () = sleep_until_or_forever(self.refreshes.next_refresh_at()) => {
+                    self.run_due_refreshes().await?;
+                }
+                () = sleep_until(seen_at + PING_AFTER_IDLE) => {
+                    self.client.ping(PING_TIMEOUT).await?;
+                }
                 // Socket polls and connection tests do not show that the daemon is alive, so they
                 // do not postpone the ping.
                 () = sleep_until_or_forever(self.poll_at) => {
@@ -295,7 +292,7 @@ impl DockerWatcher {
         self.resync_at = self.resync_at.min(Instant::now() + RESYNC_DEBOUNCE_DELAY);
     }
 
-    async fn handle_event(&mut self, event: DaemonEvent) -> Result<(), DockerSessionEndReason> {
+    async fn handle_event(&mut self, event: DaemonEvent) -> Result<(), SessionEnd> {
         self.latest_event = self.latest_event.max(event.at);
         self.record_ip_lease_times(&event);
         let now = Instant::now();
@@ -337,7 +334,7 @@ impl DockerWatcher {
             }
             EventAction::Paused(id) => {
                 self.tracked.entry(&id).set_paused(true, now);
-                self.announce_stopping_or_paused(short_id(&id)).await?;
+                self.announce_leaving(short_id(&id)).await?;
             }
             EventAction::Resumed(id) => {
                 self.tracked.entry(&id).set_paused(false, now);
@@ -387,7 +384,7 @@ impl DockerWatcher {
         id: &str,
         crash: Option<Crash>,
         at: Option<i64>,
-    ) -> Result<(), DockerSessionEndReason> {
+    ) -> Result<(), SessionEnd> {
         if self.has_restarted_since(id, at).await {
             return Ok(());
         }
@@ -416,8 +413,7 @@ impl DockerWatcher {
     }
 
     fn may_be_replaying_events(&self) -> bool {
-        let until = self.replay_until;
-        until.is_some_and(|until| Instant::now() < until)
+        self.replay_until.is_some_and(|end| Instant::now() < end)
     }
 
     /// Whether the container was started again after the event at time `at`. Only checked while
@@ -436,7 +432,7 @@ impl DockerWatcher {
         id: &str,
         signal: Option<u8>,
         at: Option<i64>,
-    ) -> Result<(), DockerSessionEndReason> {
+    ) -> Result<(), SessionEnd> {
         let short = short_id(id);
         let Some(signal) = signal.filter(|_| self.is_announced_or_network_shared(id)) else {
             return Ok(());
@@ -449,7 +445,7 @@ impl DockerWatcher {
             self.tracked
                 .entry(id)
                 .set_stopping(now + stop::default_grace_period());
-            self.announce_stopping_or_paused(short).await?;
+            self.announce_leaving(short).await?;
         }
         // Withdraw a killed container immediately. It cannot serve even if it is its service's last
         // instance, and Docker takes tens of milliseconds to report its exit.
@@ -471,18 +467,17 @@ impl DockerWatcher {
         self.tracked
             .entry(id)
             .set_stopping(now + stop::grace_period(&container));
-        self.announce_stopping_or_paused(short).await?;
+        self.announce_leaving(short).await?;
         // Refresh the container, so that its diagnostics show that it is stopping.
         self.refresh_container(id).await?;
         self.refresh_network_sharers(id).await
     }
 
-    /// Whether a container is announced, or other containers share its network.
     fn is_announced_or_network_shared(&self, id: &str) -> bool {
         self.announced.contains_key(short_id(id)) || self.is_network_shared(id)
     }
 
-    async fn run_due_refreshes(&mut self) -> Result<(), DockerSessionEndReason> {
+    async fn run_due_refreshes(&mut self) -> Result<(), SessionEnd> {
         for id in self.refreshes.take_due(Instant::now()) {
             self.tracked.entry(&id).health = LastKnownDockerHealth::Unknown;
             self.refresh_container(&id).await?;
@@ -493,19 +488,19 @@ impl DockerWatcher {
 
     /// Lists all containers, and announces their instances as one complete listing. Sends nothing
     /// until Docker's whole response has arrived.
-    async fn resync(&mut self) -> Result<(), DockerSessionEndReason> {
+    async fn resync(&mut self) -> Result<(), SessionEnd> {
         // Reset the deadline first, so that a resync requested during this listing is not lost.
         self.resync_at = Instant::now() + RESYNC_INTERVAL;
         let ContainerListing {
             containers,
-            undecodable: unreadable,
+            undecodable,
         } = self.client.list_containers().await?;
         self.latest_listing = Instant::now();
         let (stopped, containers): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(Container::is_stopped);
         self.record_callers(&containers, ContainerListingScope::AllContainers)
             .await;
-        self.update_tracked(&containers, &stopped, &unreadable);
+        self.update_tracked(&containers, &stopped, &undecodable);
         self.compose_projects
             .apply_listing(containers.iter().chain(&stopped));
         self.placements_state = PlacementsReadState::Due;
@@ -519,7 +514,7 @@ impl DockerWatcher {
         for container in &stopped {
             instances.extend(self.find_crashed_instance(container).await);
         }
-        for skipped in &unreadable {
+        for skipped in &undecodable {
             // A container that cannot be decoded still exists, so keep announcing its last known
             // instance.
             instances.extend(self.handle_undecodable(skipped));
@@ -550,7 +545,7 @@ impl DockerWatcher {
         &mut self,
         running: &[Container],
         stopped: &[Container],
-        unreadable: &[UndecodableContainer],
+        undecodable: &[UndecodableContainer],
     ) {
         let mut listing = BTreeMap::new();
         for container in running {
@@ -560,7 +555,7 @@ impl DockerWatcher {
                 ListedContainerState::Running { has_health },
             );
         }
-        for id in unreadable
+        for id in undecodable
             .iter()
             .filter_map(|skipped| skipped.id.as_deref())
         {
@@ -575,8 +570,8 @@ impl DockerWatcher {
         for container in stopped {
             listing.insert(short_id(&container.id), ListedContainerState::Stopped);
         }
-        for (id, contradiction) in self.tracked.reconcile(&listing, self.latest_listing) {
-            match contradiction {
+        for (id, mismatch) in self.tracked.reconcile(&listing, self.latest_listing) {
+            match mismatch {
                 // On a busy host, Docker still lists a container for seconds after it exited.
                 ListingEventMismatch::StillListed => {
                     self.resync_at = self.latest_listing + STALE_RESYNC_DELAY;
@@ -592,16 +587,13 @@ impl DockerWatcher {
     /// Calls [`Self::announce_container`] through a boxed future, to save stack space. In
     /// unoptimised builds, each call site reserves the full size of an unboxed future, and many
     /// event handlers call this function.
-    fn refresh_container(
-        &mut self,
-        id: &str,
-    ) -> impl Future<Output = Result<(), DockerSessionEndReason>> {
+    fn refresh_container(&mut self, id: &str) -> impl Future<Output = Result<(), SessionEnd>> {
         Box::pin(self.announce_container(id))
     }
 
     /// Fetches one container and announces its current state, or schedules a full listing if that
     /// fails.
-    async fn announce_container(&mut self, id: &str) -> Result<(), DockerSessionEndReason> {
+    async fn announce_container(&mut self, id: &str) -> Result<(), SessionEnd> {
         let listing = match self.client.list_running_by_id(id).await {
             Ok(listing) => listing,
             Err(error) => {
@@ -639,7 +631,7 @@ impl DockerWatcher {
                 // The container has exited in the meantime. Only its exit event or a full listing
                 // can tell a crash from a stop.
                 self.schedule_resync();
-                return self.announce_stopping_or_paused(short).await;
+                return self.announce_leaving(short).await;
             }
             return self.delete_instance(short).await;
         };
@@ -656,10 +648,7 @@ impl DockerWatcher {
     }
 
     /// Announces that an instance is stopping or paused.
-    async fn announce_stopping_or_paused(
-        &mut self,
-        id: &str,
-    ) -> Result<(), DockerSessionEndReason> {
+    async fn announce_leaving(&mut self, id: &str) -> Result<(), SessionEnd> {
         let Some(instance) = self.announced.get_mut(id) else {
             return Ok(());
         };
@@ -671,7 +660,7 @@ impl DockerWatcher {
         self.send(SourceEvent::Apply(instance)).await
     }
 
-    async fn delete_instance(&mut self, id: &str) -> Result<(), DockerSessionEndReason> {
+    async fn delete_instance(&mut self, id: &str) -> Result<(), SessionEnd> {
         if self.announced.remove(id).is_none() {
             return Ok(());
         }
@@ -690,10 +679,10 @@ impl DockerWatcher {
         self.publish_ip_ownership();
     }
 
-    async fn send(&self, event: SourceEvent) -> Result<(), DockerSessionEndReason> {
+    async fn send(&self, event: SourceEvent) -> Result<(), SessionEnd> {
         self.events_tx
             .send((SourceName::Docker, event))
             .await
-            .map_err(|_| DockerSessionEndReason::ReceiverClosed)
+            .map_err(|_| SessionEnd::ReceiverClosed)
     }
 }

@@ -10,7 +10,7 @@ use docker::{ContainerDetails, DaemonError};
 use hyper::StatusCode;
 
 use super::{
-    DockerSessionEndReason, DockerWatcher,
+    DockerWatcher, SessionEnd,
     isolation::{ContainerReachability, is_process_in_container},
 };
 use net::{address_ownership::has_lost_address, interfaces::bridge_port};
@@ -83,7 +83,7 @@ impl DockerWatcher {
 
     /// Withdraws the containers that the kernel shows to have exited. Used while the Docker daemon
     /// is unreachable and so cannot report exits.
-    pub(super) async fn withdraw_exited(&mut self) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn withdraw_exited(&mut self) -> Result<(), SessionEnd> {
         let ended = self
             .announced_private_access()
             .filter(|(_, private)| has_lost_address(private.address_ownership));

@@ -20,7 +20,7 @@ use super::{
         labels, project,
         stop::{SIGKILL_EXIT_CODE, SIGNAL_EXIT_CODES},
     },
-    DockerSessionEndReason, DockerWatcher,
+    DockerWatcher, SessionEnd,
 };
 use crate::{Crash, Instance, SourceEvent};
 
@@ -80,10 +80,7 @@ impl DockerWatcher {
 
     /// Records that a process of the container was OOM-killed. This event may arrive after the exit
     /// event.
-    pub(super) async fn handle_oom_event(
-        &mut self,
-        id: &str,
-    ) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn handle_oom_event(&mut self, id: &str) -> Result<(), SessionEnd> {
         self.tracked.entry(id).is_out_of_memory = true;
         let announced = self.announced.get_mut(short_id(id));
         tracing::warn!(
@@ -112,10 +109,7 @@ impl DockerWatcher {
 
     /// Keeps the crash of a `--rm` container announced after Docker removes it. Containers that
     /// offer no port are skipped, as they are most likely failed one-off commands.
-    pub(super) async fn keep_crash_if_auto_removed(
-        &mut self,
-        id: &str,
-    ) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn keep_crash_if_auto_removed(&mut self, id: &str) -> Result<(), SessionEnd> {
         let crashed = self.announced_crash(short_id(id));
         if !crashed.is_some_and(|crashed| crashed.record.port_list().iter().any(Port::is_routable))
         {
@@ -161,7 +155,7 @@ impl DockerWatcher {
 
     /// Withdraws each crashed `--rm` container that has been announced for long enough, or whose
     /// service has a running instance again.
-    pub(super) async fn withdraw_stale_crashes(&mut self) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn withdraw_stale_crashes(&mut self) -> Result<(), SessionEnd> {
         let mut outdated = Vec::new();
         for (id, instance) in &self.announced {
             if is_crash_stale(instance, self.announced.values()) == Some(true) {

@@ -12,7 +12,7 @@ use super::{
         labels,
         shared_network::{self, ContainerNetwork},
     },
-    DockerSessionEndReason, DockerWatcher,
+    DockerWatcher, SessionEnd,
     problems::container_warning,
     tracked::{ContainerId, ReportedState},
 };
@@ -167,10 +167,7 @@ impl DockerWatcher {
     }
 
     /// Refreshes the containers that share the network of container `id`.
-    pub(super) async fn refresh_network_sharers(
-        &mut self,
-        id: &str,
-    ) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn refresh_network_sharers(&mut self, id: &str) -> Result<(), SessionEnd> {
         if self.is_network_shared(id) {
             self.resync().await?;
         }

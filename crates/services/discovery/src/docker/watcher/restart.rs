@@ -14,7 +14,7 @@ use hyper::StatusCode;
 use sys::text::pluralize;
 use tokio::time::Instant;
 
-use super::{DockerSessionEndReason, DockerWatcher};
+use super::{DockerWatcher, SessionEnd};
 use crate::{Instance, SourceEvent};
 
 /// A new daemon that does not respond within this time counts as starting. A running daemon
@@ -41,7 +41,7 @@ impl DockerWatcher {
     pub(super) async fn detect_daemon_exit(
         &mut self,
         error: &DaemonError,
-    ) -> Result<(), DockerSessionEndReason> {
+    ) -> Result<(), SessionEnd> {
         // A daemon that hangs or returns an error has not exited.
         let has_ended = matches!(
             error,
@@ -91,10 +91,7 @@ impl DockerWatcher {
     }
 
     /// Withdraws a container for which no exit event arrived.
-    pub(super) async fn withdraw_without_exit_event(
-        &mut self,
-        id: &str,
-    ) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn withdraw_without_exit_event(&mut self, id: &str) -> Result<(), SessionEnd> {
         self.tracked.entry(id).on_exit(Instant::now());
         self.delete_instance(id).await
     }
@@ -102,9 +99,7 @@ impl DockerWatcher {
     /// Withdraws all instances if a new Docker daemon is starting, because it may give the
     /// containers new ports. A daemon counts as starting if the previous one has exited and a ping
     /// times out.
-    pub(super) async fn withdraw_if_daemon_starting(
-        &mut self,
-    ) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn withdraw_if_daemon_starting(&mut self) -> Result<(), SessionEnd> {
         if !matches!(self.restart, DaemonRestartState::Exited) {
             return Ok(());
         }

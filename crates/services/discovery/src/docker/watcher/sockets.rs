@@ -14,7 +14,7 @@ use super::{
         observation::{ProcessVisibility, SocketObserver},
         project,
     },
-    DockerSessionEndReason, DockerWatcher,
+    DockerWatcher, SessionEnd,
 };
 use crate::Instance;
 
@@ -101,7 +101,7 @@ impl DockerWatcher {
     }
 
     /// Polls the containers that are due, and announces their changes.
-    pub(super) async fn poll_due_sockets(&mut self) -> Result<(), DockerSessionEndReason> {
+    pub(super) async fn poll_due_sockets(&mut self) -> Result<(), SessionEnd> {
         let now = Instant::now();
         let all = self.socket_observers().map(|(_, observation)| observation);
         let mut due = Vec::from_iter(all.filter(|observation| observation.due_at <= now).cloned());
