@@ -49,17 +49,14 @@ pub(super) struct EndpointPool {
 #[derive(Debug, Default)]
 struct PoolState {
     balancer: Balancer<PooledEndpoint>,
-    /// Endpoints that serve only the clients that already have a sticky session with them. These
-    /// are draining endpoints, and endpoints on unresponsive hosts.
+    /// Draining endpoints and those on unresponsive hosts. They serve only existing sessions.
     sticky_only: Vec<Entry<PooledEndpoint>>,
 }
 
 #[derive(Debug)]
 struct PooledEndpoint {
     upstream: Arc<Upstream>,
-    /// The hash that identifies the instance in sticky sessions. It is a copy of
-    /// [`Upstream::instance_hash`], so that the search for a session's instance need not
-    /// dereference `upstream`.
+    /// Copy of [`Upstream::instance_hash`], which saves a dereference in the search for a session.
     token: u64,
 }
 
@@ -69,8 +66,7 @@ pub(super) struct InstanceSettings {
     /// The hash that identifies the instance; 0 unless the route has
     /// [`routes::LoadBalancingSettings`].
     pub(super) token: u64,
-    /// Key of the signal that closes connections to this instance: see
-    /// [`Upstream::close_key`].
+    /// Key of the signal that closes connections to this instance: see [`Upstream::close_key`].
     pub(super) close_key: Option<u64>,
     pub(super) is_sticky_only: bool,
     /// Whether the instance keeps its share in spite of errors.
@@ -91,8 +87,8 @@ pub(super) struct EndpointSnapshot {
 pub(super) struct SelectedEndpoint {
     endpoint: Arc<Upstream>,
     ticket: Ticket,
-    /// Whether this endpoint gets the longer connect timeout. It does if no other endpoint is left
-    /// to try. It also does if it holds the client's sticky session and has not failed recently.
+    /// Whether the longer connect timeout applies: no other endpoint is left, or this one holds the
+    /// client's sticky session and is not unreachable.
     uses_long_timeout: bool,
     /// Whether the endpoint was selected because it holds the client's sticky session.
     is_sticky: bool,
@@ -160,9 +156,8 @@ impl EndpointPool {
     ) -> Option<SelectedEndpoint> {
         let affinity = affinity?;
         let inner = lock(&self.inner);
-        let is_untried = |entry: &&Entry<PooledEndpoint>| {
-            tried.is_empty() || !tried.contains(&entry.endpoint.upstream.destination)
-        };
+        let is_untried =
+            |entry: &&Entry<PooledEndpoint>| !tried.contains(&entry.endpoint.upstream.destination);
         let entry = match affinity {
             Affinity::Instance(token) => {
                 let holder = inner.entries().find(|entry| entry.endpoint.token == token);
@@ -174,24 +169,18 @@ impl EndpointPool {
                     let score = RendezvousScore::new(key, entry.endpoint.token, entry.weight());
                     (entry, score)
                 });
-                scored
-                    .reduce(|best, next| {
-                        if next.1.ranks_higher_than(best.1) {
-                            next
-                        } else {
-                            best
-                        }
-                    })?
-                    .0
+                let (winner, _) = scored.reduce(|best, next| {
+                    let wins = next.1.ranks_higher_than(best.1);
+                    if wins { next } else { best }
+                })?;
+                winner
             }
         };
         let endpoint = entry.endpoint.upstream.clone();
         Some(SelectedEndpoint {
             ticket: Ticket::bound(&endpoint.load, now),
             endpoint,
-            // Use the longer connect timeout, so that one lost packet does not move the client's
-            // session to another instance. An endpoint that has failed before gets the short
-            // timeout instead, provided that the pool has other endpoints.
+            // One lost packet must not move the session to another instance.
             uses_long_timeout: !entry.standing.is_unreachable()
                 || inner.balancer.entries.len() == 1,
             is_sticky: true,
@@ -221,12 +210,12 @@ impl EndpointPool {
         })
     }
 
-    /// Records what has happened to a call.
+    /// Records the outcome of a call in the endpoint's standing.
     pub(super) fn record(&self, selected: &SelectedEndpoint, outcome: Outcome, now: Instant) {
         match outcome {
             Outcome::Unreachable => drop(selected.endpoint.failures.fetch_add(1, Relaxed)),
-            // The call may stay open for long. As a backlog, it would keep away the further calls
-            // that show the endpoint to be failing.
+            // The call may stay open for a long time. Counted as backlog, it would divert the calls
+            // that reveal a failing endpoint.
             Outcome::Abandoned => selected.set_idle(true),
             _ => {}
         }
@@ -259,8 +248,7 @@ impl EndpointPool {
         Vec::from_iter(inner.entries().map(|entry| entry.endpoint.upstream.clone()))
     }
 
-    /// Returns the reserve endpoints if they are not needed, because a regular endpoint is
-    /// available. Otherwise returns an empty list.
+    /// Returns the reserve endpoints if a regular endpoint is available, and otherwise none.
     pub(super) fn unneeded_reserves(&self, now: Instant) -> Vec<Destination> {
         let balancer = &lock(&self.inner).balancer;
         if !balancer.has_regular_endpoint(now) {
@@ -370,7 +358,7 @@ impl SelectedEndpoint {
         &self.endpoint
     }
 
-    /// Says whether the call is open without waiting for the endpoint, as a stream or a pooled
+    /// Sets whether the call is open without waiting for the endpoint, as a stream or a pooled
     /// connection is. Otherwise an endpoint that ends such calls at once would seem the least busy.
     pub(super) fn set_idle(&self, is_idle: bool) {
         if self.is_idle.load(Relaxed) != is_idle {
@@ -397,7 +385,6 @@ impl SelectedEndpoint {
         !self.uses_long_timeout && !self.is_sticky
     }
 
-    /// Returns the connect timeout for this endpoint, which is longer if no other endpoint is left.
     pub(super) fn connect_timeout(&self, limits: &ProxyLimits) -> Duration {
         match self.uses_long_timeout {
             true => limits.connect_timeout_last,

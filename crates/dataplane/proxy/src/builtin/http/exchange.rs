@@ -1,5 +1,4 @@
-//! Handles one HTTP request of any version: its attempts, the wait for the response, and its access
-//! log entry.
+//! Exchange of one HTTP request of any version: its attempts, response and access log entry.
 //!
 //! [`HttpExchange::run`] selects an endpoint for each attempt. An attempt has three steps:
 //! - The [`ClientSide`] opens a connection and starts to send the body ([`RequestBodyUpload`]).
@@ -37,15 +36,14 @@ use crate::builtin::{
     tcp::connection::ConnectedClient,
 };
 
-/// Maximum number of connections to one endpoint that a request tries. A request tries another
-/// connection when one turns out to be stale (it accepts no more requests). After this many, it
-/// goes to another endpoint.
-const STALE_ATTEMPTS_MAX: usize = 4;
+/// Maximum number of connections to one endpoint that a request tries, if each turns out to be
+/// stale (it accepts no more requests). The request then goes to another endpoint.
+const CONNECTIONS_TRIED_MAX: usize = 4;
 
 /// The client's side of an exchange: the receiver of the response.
 pub(super) trait ClientSide: Send {
-    /// The client's request. It is a value separate from the `ClientSide`, because its body is
-    /// uploaded while the `ClientSide` receives the response.
+    /// The client's request. It is separate from `Self`, because its body is uploaded while `Self`
+    /// receives the response.
     type Request: Send;
     /// Head of a response from an HTTP/1.1 endpoint, prepared for this client.
     type Head;
@@ -132,32 +130,28 @@ impl HttpExchange<'_> {
                 .caller
                 .may_use_selected_endpoint(attempt.port, attempt.shared)
             {
-                // A route update has restricted who may use the route, and this client is no longer
-                // allowed. Send no response. The client gets a TCP reset, as it would if it opened
-                // a new connection.
+                // A route update has revoked this client's access. It gets a TCP reset and no
+                // response, as it would on a new connection.
                 return self.call.finish();
             }
             let instance = attempt.shared.meters.instance_meter(attempt.upstream());
             self.call.set_target_instance(instance);
             let mut connections_tried = 1;
             let failure = loop {
-                let outcome = tokio::select! {
+                let signals = &attempt.shared.close_signals;
+                let result = tokio::select! {
                     biased;
-                    () = attempt.shared.close_signals.abort_signal_for_request(attempt.upstream()) => None,
-                    outcome = client.forward_once(request, self, &attempt) => Some(outcome),
+                    // Connections to the instance must close. Part of the response may have been
+                    // sent, so the client gets a reset instead of an error response.
+                    () = signals.abort_signal_for_request(attempt.upstream()) => {
+                        return self.call.fail();
+                    }
+                    result = client.forward_once(request, self, &attempt) => result,
                 };
-                // `None` means that the request was aborted because connections to its instance had
-                // to close. Part of the response may already have been sent, so the client gets a
-                // reset instead of an error response.
-                let Some(outcome) = outcome else {
-                    return self.call.fail();
-                };
-                match outcome {
+                match result {
                     Ok(()) => return,
-                    // The connection was stale (it accepts no more requests). That says nothing
-                    // about the endpoint's health, so retry the same endpoint on another
-                    // connection.
-                    Err(AttemptError::Stale) if connections_tried < STALE_ATTEMPTS_MAX => {
+                    // A stale connection says nothing about the endpoint's health.
+                    Err(AttemptError::Stale) if connections_tried < CONNECTIONS_TRIED_MAX => {
                         connections_tried += 1;
                     }
                     Err(failure) => break failure,
@@ -177,10 +171,8 @@ impl HttpExchange<'_> {
             }
         };
         match error {
-            // The client has disconnected, so no response can be sent.
             ProxyError::ClientGone => return self.call.fail(),
-            // This stream reset represents a gRPC status that is not counted as an error of the
-            // instance.
+            // The reset stands for a gRPC status, which is not an error of the instance.
             ProxyError::StreamReset(_) => return self.call.record_response_time(Instant::now()),
             _ => self
                 .call
@@ -188,8 +180,8 @@ impl HttpExchange<'_> {
         }
         let port = self.retry.port;
         port.counts.count_generated_response(error.status());
-        if let Some(record) = &mut self.log_entry {
-            record.record_response(error.status().as_u16(), None, self.retry.count);
+        if let Some(entry) = &mut self.log_entry {
+            entry.record_response(error.status().as_u16(), None, self.retry.count);
         }
         let message = error.body_text(&port.service_name());
         if let Some(bytes) =
@@ -239,8 +231,7 @@ impl HttpExchange<'_> {
                     return head;
                 }
                 if !upload.progress.has_stopped() {
-                    // The upload is still running. A client may pause it for any length of
-                    // time, so the response timeout does not run.
+                    // A client may pause its upload for any length of time.
                     waiting_since = None;
                 } else if waiting_since.is_none() {
                     waiting_since = Some(Instant::now());
@@ -278,19 +269,16 @@ impl HttpExchange<'_> {
     ) -> Instant {
         attempt.port.protocol.record_http();
         let now = Instant::now();
-        let after = now.saturating_duration_since(attempt.begun);
-        attempt.upstream().record_response(status, after, now);
+        let latency = now.saturating_duration_since(attempt.begun);
+        attempt.upstream().record_response(status, latency, now);
         self.record_outcome(attempt, outcome, now);
         self.call.record_response(status, now);
         if outcome == Outcome::Failed {
             self.call.fail();
         }
-        if let Some(record) = &mut self.log_entry {
-            record.record_response(
-                status,
-                Some(attempt.selected.destination()),
-                self.retry.count,
-            );
+        if let Some(entry) = &mut self.log_entry {
+            let destination = attempt.selected.destination();
+            entry.record_response(status, Some(destination), self.retry.count);
         }
         now
     }
@@ -301,7 +289,7 @@ impl HttpExchange<'_> {
         self.call.fail();
     }
 
-    /// Tells the endpoint's standing of an outcome, unless the call has already failed.
+    /// Records an outcome in the endpoint's standing, unless the call has already finished.
     pub(super) fn record_outcome(&self, attempt: &Attempt<'_>, outcome: Outcome, now: Instant) {
         // A subscription ends when its client leaves, whether or not it has had a response.
         let is_unsubscribed =
@@ -311,14 +299,14 @@ impl HttpExchange<'_> {
         }
     }
 
-    /// Records the end of a response whose body had `bytes` bytes.
-    pub(super) fn record_body_end(&mut self, bytes: u64, is_whole: bool) {
-        if is_whole {
+    /// Records the end of a response body. Only a complete body finishes the call.
+    pub(super) fn record_body_end(&mut self, bytes: u64, is_complete: bool) {
+        if is_complete {
             self.call.finish();
         }
-        if let Some(record) = &mut self.log_entry {
-            record.bytes = bytes;
-            record.is_complete = is_whole;
+        if let Some(entry) = &mut self.log_entry {
+            entry.bytes = bytes;
+            entry.is_complete = is_complete;
         }
     }
 }

@@ -47,7 +47,6 @@ pub(in crate::builtin) enum OpenSocket {
 }
 
 impl OpenSocket {
-    /// Returns the port number to which the socket is bound.
     pub(in crate::builtin) fn local_port(&self) -> u16 {
         let address = match self {
             Self::Tcp(socket) => socket.local_addr(),
@@ -66,7 +65,7 @@ pub(in crate::builtin) struct Listener {
     /// Port number to which the socket is bound. It differs from the service port if clients are
     /// steered or redirected.
     pub(in crate::builtin) local_port: u16,
-    clients: ClientAcceptor,
+    acceptor: Acceptor,
     stop: CancellationToken,
     /// The task that serves clients; `None` while the listener is paused.
     task: Option<JoinHandle<()>>,
@@ -90,10 +89,10 @@ impl Listener {
         socket: OpenSocket,
         port: &Arc<ServedPort>,
         shared: &Arc<ProxyState>,
-        group: &CloseableConnectionGroup,
+        group: &ConnectionGroup,
     ) -> Self {
         let mut listener = Self::new_paused(socket, InterceptionMode::Direct, port, shared);
-        listener.clients.connection_group = Some(group.clone());
+        listener.acceptor.group = Some(group.clone());
         listener
     }
 
@@ -107,11 +106,11 @@ impl Listener {
             local_port: socket.local_port(),
             socket,
             interception,
-            clients: ClientAcceptor {
+            acceptor: Acceptor {
                 port: port.clone(),
                 shared: shared.clone(),
                 interception,
-                connection_group: None,
+                group: None,
             },
             stop: CancellationToken::new(),
             task: None,
@@ -124,11 +123,11 @@ impl Listener {
             return;
         }
         self.stop = CancellationToken::new();
-        let (clients, stop) = (self.clients.clone(), self.stop.clone());
+        let (acceptor, stop) = (self.acceptor.clone(), self.stop.clone());
         self.task = Some(match self.socket.clone() {
-            OpenSocket::Tcp(socket) => tokio::spawn(clients.run_accept_loop(socket, stop)),
+            OpenSocket::Tcp(socket) => tokio::spawn(acceptor.run_accept_loop(socket, stop)),
             OpenSocket::Udp(socket) => {
-                tokio::spawn(socket.serve(clients.port, clients.shared, stop))
+                tokio::spawn(socket.serve(acceptor.port, acceptor.shared, stop))
             }
         });
     }
@@ -160,7 +159,7 @@ pub(in crate::builtin) async fn close_listeners(listeners: impl IntoIterator<Ite
     for mut listener in listeners {
         listener.pause().await;
         match &listener.socket {
-            OpenSocket::Tcp(socket) => listener.clients.accept_queued_clients(socket),
+            OpenSocket::Tcp(socket) => listener.acceptor.accept_queued(socket),
             OpenSocket::Udp(socket) if listener.interception == InterceptionMode::Direct => {
                 socket.set_reuse_address();
             }
@@ -188,20 +187,6 @@ pub(in crate::builtin) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG.cast_unsigned())
 }
 
-/// Whether a TCP socket is bound to this port on `0.0.0.0` or `::`. On macOS, `SO_REUSEADDR` would
-/// let the proxy bind 127.0.0.1 anyway, and take over that socket's local clients.
-fn has_wildcard_socket(port: u16) -> bool {
-    let probe = |address: SocketAddr| -> io::Result<()> {
-        let (socket, _) = net::namespace::tcp_socket(address, None)?;
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)
-    };
-    let is_in_use =
-        |address| probe(address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
-    is_in_use(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)))
-        || is_in_use(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
-}
-
 pub(in crate::builtin) fn register_with_tokio(
     listener: std::net::TcpListener,
 ) -> Option<TcpListener> {
@@ -217,7 +202,7 @@ pub(in crate::builtin) fn into_std(listener: Arc<TcpListener>) -> Option<std::ne
 
 /// Group of connections that can be closed together.
 #[derive(Debug, Clone)]
-pub(in crate::builtin) struct CloseableConnectionGroup {
+pub(in crate::builtin) struct ConnectionGroup {
     close_token: CancellationToken,
     /// When notified, closes the connections that are open at that moment. Several groups may share
     /// this `Notify`.
@@ -225,7 +210,7 @@ pub(in crate::builtin) struct CloseableConnectionGroup {
     watchers: TaskTracker,
 }
 
-impl CloseableConnectionGroup {
+impl ConnectionGroup {
     #[cfg(target_os = "linux")]
     pub(in crate::builtin) fn new(interruption: Arc<Notify>) -> Self {
         Self {
@@ -239,18 +224,18 @@ impl CloseableConnectionGroup {
     /// connection's own task need not poll them on every request.
     fn track(&self, connection: JoinHandle<()>) {
         let connection = AbortOnDropHandle::new(connection);
-        let cut = self.close_token.clone().cancelled_owned();
+        let closed = self.close_token.clone().cancelled_owned();
         let interrupted = self.interruption.clone().notified_owned();
         self.watchers.spawn(async move {
             tokio::select! {
                 _ = connection => {}
-                () = cut => {}
+                () = closed => {}
                 () = interrupted => {}
             }
         });
     }
 
-    /// Waits up to `time` for the connections to finish, and then closes the rest.
+    /// Waits up to `grace_period` for the connections to finish, and then closes the rest.
     #[cfg(target_os = "linux")]
     pub(in crate::builtin) async fn close_after(&self, grace_period: std::time::Duration) {
         self.watchers.close();
@@ -262,14 +247,14 @@ impl CloseableConnectionGroup {
 
 /// Accepts the connections of one TCP socket and spawns a task for each.
 #[derive(Debug, Clone)]
-struct ClientAcceptor {
+struct Acceptor {
     port: Arc<ServedPort>,
     shared: Arc<ProxyState>,
     interception: InterceptionMode,
-    connection_group: Option<CloseableConnectionGroup>,
+    group: Option<ConnectionGroup>,
 }
 
-impl ClientAcceptor {
+impl Acceptor {
     async fn run_accept_loop(self, socket: Arc<TcpListener>, stop: CancellationToken) {
         let mut stopped = std::pin::pin!(stop.cancelled());
         loop {
@@ -279,22 +264,24 @@ impl ClientAcceptor {
                 accepted = socket.accept() => accepted,
             };
             match accepted {
-                // This error means that the socket no longer listens, for example after `ss
-                // --kill`.
+                // The socket no longer listens, for example after `ss --kill`.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                    tracing::warn!(address = %self.port.address, "another program has closed a port; opening it again");
+                    tracing::warn!(
+                        address = %self.port.address,
+                        "another program has closed a port; opening it again"
+                    );
                     return;
                 }
                 Err(error) => handle_accept_error(&error, &self.port, &self.shared).await,
-                // If the proxy is at its client limit, this accepted connection waits here for a
-                // permit. Meanwhile, further clients wait in the listen queue.
+                // At the client limit, this client waits for a permit. Later clients wait in the
+                // listen queue.
                 Ok(client) => tokio::select! {
                     biased;
-                    permit = acquire_client_permit(self.port.address, &self.shared) => self.spawn_client_task(client, permit),
-                    // The listener is stopping. Serve this client even though that exceeds the
-                    // client limit: its connection is already accepted, so the next proxy cannot
-                    // take it over.
-                    () = &mut stopped => return self.spawn_client_task(client, None),
+                    permit = acquire_client_permit(self.port.address, &self.shared) => {
+                        self.admit(client, permit);
+                    }
+                    // Exceed the limit, since the next proxy cannot take over an accepted client.
+                    () = &mut stopped => return self.admit(client, None),
                 },
             }
         }
@@ -302,20 +289,17 @@ impl ClientAcceptor {
 
     /// Accepts the connections in the listen queue, since closing the socket would reset them.
     /// Calls `accept` directly, because tokio may not have noticed the latest ones yet.
-    fn accept_queued_clients(&self, socket: &TcpListener) {
+    fn accept_queued(&self, socket: &TcpListener) {
         for _ in 0..LISTEN_BACKLOG {
-            let Some(client) = try_accept_nonblocking(socket) else {
+            let Some(client) = try_accept(socket) else {
                 break;
             };
-            self.spawn_client_task(client, None);
+            self.admit(client, None);
         }
     }
 
-    fn spawn_client_task(
-        &self,
-        client: (TcpStream, SocketAddr),
-        permit: Option<OwnedSemaphorePermit>,
-    ) {
+    /// `permit` is `None` for a client that was accepted while its port was closing.
+    fn admit(&self, client: (TcpStream, SocketAddr), permit: Option<OwnedSemaphorePermit>) {
         // All sockets that get their clients by BPF steering share one port number. Reset a client
         // that connected to that number directly, or that was meant for another socket which has
         // since closed.
@@ -324,15 +308,29 @@ impl ClientAcceptor {
         {
             return close_with_reset(client.0);
         }
-        let connection = spawn_connection_task(client, &self.port, &self.shared, permit);
-        if let (Some(group), Some(connection)) = (&self.connection_group, connection) {
+        let connection = spawn_connection(client, &self.port, &self.shared, permit);
+        if let (Some(group), Some(connection)) = (&self.group, connection) {
             group.track(connection);
         }
     }
 }
 
+/// Whether a TCP socket is bound to this port on `0.0.0.0` or `::`. On macOS, `SO_REUSEADDR` would
+/// let the proxy bind 127.0.0.1 anyway, and take over that socket's local clients.
+fn has_wildcard_socket(port: u16) -> bool {
+    let probe = |address: SocketAddr| -> io::Result<()> {
+        let (socket, _) = net::namespace::tcp_socket(address, None)?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)
+    };
+    let is_in_use =
+        |address| probe(address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+    is_in_use(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)))
+        || is_in_use(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
+}
+
 /// Accepts a connection without waiting. Returns `None` if there is none, and after any error.
-fn try_accept_nonblocking(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
+fn try_accept(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
     let (client, address) = SockRef::from(socket).accept().ok()?;
     client.set_nonblocking(true).ok()?;
     let client = TcpStream::from_std(client.into()).ok()?;
@@ -340,8 +338,8 @@ fn try_accept_nonblocking(socket: &TcpListener) -> Option<(TcpStream, SocketAddr
 }
 
 /// Spawns a task that serves `client` until the connection ends or the proxy force-closes it.
-/// `permit` is `None` for a client that was accepted while its port was closing.
-fn spawn_connection_task(
+/// Returns `None` if a private route rejects the client.
+fn spawn_connection(
     (client, address): (TcpStream, SocketAddr),
     port: &Arc<ServedPort>,
     shared: &Arc<ProxyState>,
@@ -382,25 +380,22 @@ fn spawn_connection_task(
 }
 
 async fn handle_accept_error(error: &io::Error, port: &ServedPort, shared: &ProxyState) {
-    if is_client_abort(error) {
+    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
+    // The client gave up before it was accepted, which is no failure of the proxy.
+    if let ConnectionAborted | ConnectionRefused | ConnectionReset = error.kind() {
         return;
     }
     shared.accept_failures.fetch_add(1, Relaxed);
     if lock(&shared.accept_failure_log).record_failure(Instant::now()) {
-        tracing::warn!(address = %port.address, %error, remedy = "raise the limit of open files", "cannot accept connections; trying again");
+        tracing::warn!(
+            address = %port.address,
+            %error,
+            remedy = "raise the limit of open files",
+            "cannot accept connections; trying again"
+        );
     }
     // The listener stays readable, so without a delay the accept loop would spin.
     shared.back_off_for_fd_shortage().await;
-}
-
-/// Returns whether the client gave up before its connection was accepted, which is no failure of
-/// the proxy.
-fn is_client_abort(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
-    matches!(
-        error.kind(),
-        ConnectionAborted | ConnectionRefused | ConnectionReset
-    )
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ use super::{
 };
 use crate::builtin::{
     client_wait::{ExpectedAvailability, STAND_IN_WAIT_MAX},
-    listen::listener::{self, CloseableConnectionGroup, Listener, OpenSocket},
+    listen::listener::{self, ConnectionGroup, Listener, OpenSocket},
     metrics::refusals::StandInRefusalCounter,
     proxy_state::ProxyState,
     served_port::ServedPort,
@@ -59,7 +59,7 @@ struct StandInSession {
     scrape_server: Option<AbortOnDropHandle<()>>,
     /// Announced ports that the stand-in could not open.
     failed: Vec<PortKey>,
-    connection_group: CloseableConnectionGroup,
+    connection_group: ConnectionGroup,
 }
 
 /// An open port of a stand-in.
@@ -96,7 +96,7 @@ pub(super) async fn serve(
     let service = services.register_stand_in(hello_message.service, hello_message.partners);
     let mut session = StandInSession {
         channel,
-        connection_group: CloseableConnectionGroup::new(service.interruption.clone()),
+        connection_group: ConnectionGroup::new(service.interruption.clone()),
         registration: service,
         shared,
         can_close: hello_message.can_close,
