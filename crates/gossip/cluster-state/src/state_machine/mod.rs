@@ -29,11 +29,13 @@ use catalog::{
     CatalogInstanceChange, InstanceRecord, LocalHost, Moment, RecordExpiryPolicy, RecordRejection,
     ServicePortClaim, Snapshot, Timestamp, json,
 };
+use health::LocalInstanceUpdate;
 use memberlist::{BroadcastPriority, Event, NodeState};
 use problem::{Problem, ProblemReporter};
 use rand::SeedableRng;
 use rand_pcg::Pcg64Mcg;
 use routes::LocalPortClaimState;
+use sys::{log::log_limiter::LogLimiter, text::format_timestamp_millis};
 use tracing::{debug, info, warn};
 
 pub use self::cluster_time::RESYNC_PAUSE_MIN;
@@ -54,8 +56,6 @@ use crate::{
         sync_scheduler::SyncScheduler,
     },
 };
-use health::LocalInstanceUpdate;
-use sys::{log::log_limiter::LogLimiter, text::format_timestamp_millis};
 
 /// Minimum time between two log lines about the same error with the same peer.
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(600);
@@ -127,12 +127,11 @@ pub struct ClusterCounters {
     pub records_received: AtomicU64,
     /// Records and state payloads that could not be decoded.
     pub records_undecodable: AtomicU64,
-    /// Number of records rejected because of their timestamp, or because their host has reached its
-    /// limit.
+    /// Records rejected because of their timestamp or their host's limit.
     pub records_rejected: AtomicU64,
-    /// Number of records broadcast, both this host's own and relayed ones.
+    /// Records broadcast, both this host's own and relayed ones.
     pub records_broadcast: AtomicU64,
-    /// Number of catalog changes that were visible to readers.
+    /// Catalog changes that were visible to readers.
     pub changes: AtomicU64,
     /// Status updates for records that this host does not have.
     pub updates_unusable: AtomicU64,
@@ -147,10 +146,6 @@ pub struct ClusterCounters {
     pub clock_correction_seconds: AtomicI64,
     /// Duration of the writer's steps.
     pub timings: WriterTimings,
-}
-
-fn add_to_counter(counter: &AtomicU64, number: usize) {
-    counter.fetch_add(u64::try_from(number).unwrap_or(u64::MAX), Ordering::Relaxed);
 }
 
 /// The agent's cluster state machine: combines the replica with state exchanges, the cluster's time
@@ -286,14 +281,6 @@ impl ClusterStateMachine {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Whether `name` is another member that runs this agent, rather than Go Sidecar or other
-    /// software.
-    fn is_peer_agent(&self, name: &str) -> bool {
-        let snapshot = self.snapshot();
-        *snapshot.hostname != *name
-            && snapshot.members.get(name) == Some(&RecordExpiryPolicy::Membership)
-    }
-
     /// Runs the work that is due: state exchanges, record refreshes, expiries and confirmation
     /// requests.
     pub fn tick(&mut self, own: Moment) {
@@ -312,21 +299,6 @@ impl ClusterStateMachine {
         self.apply_replica_effects(now);
         self.advance_startup_waits(now);
         self.send_due_route_acks(now);
-    }
-
-    fn start_due_exchanges(&mut self, now: Moment) {
-        let members = self.snapshot().members.size();
-        let with =
-            self.new_member_sync
-                .take_due_sync_address(now.monotonic, members, &mut self.rng);
-        if let Some(address) = with {
-            debug!(%address, "exchanging states with a new member");
-            self.actions.push(Action::Exchange(address));
-        }
-        if let Some(with) = self.sync_scheduler.take_due_sync_target(now.monotonic) {
-            self.replica.burst.exchange_started(now.monotonic);
-            self.actions.push(Action::CatchUp(with));
-        }
     }
 
     /// Handles an update from this host's own discovery and health checks.
@@ -386,8 +358,7 @@ impl ClusterStateMachine {
         self.replica.extend_watches(is_deploying, now);
     }
 
-    /// Tells the state machine that the first join was attempted, successfully or not. Later calls
-    /// have no effect.
+    /// Records the first attempt to join, successful or not. Later calls have no effect.
     pub fn mark_first_join_attempted(&mut self, own: Moment) {
         if self.replica.has_attempted_first_join() {
             return;
@@ -408,6 +379,55 @@ impl ClusterStateMachine {
         self.restarting_peers_wait.is_some()
     }
 
+    /// Writes tombstones for all of this host's instances.
+    pub fn deregister_all(&mut self, own: Moment) {
+        let now = self.advance_cluster_clock(own);
+        self.quota = InstanceQuota::default();
+        self.replica.deregister_all(now);
+        info!(
+            services = self.replica.effects.broadcasts.len(),
+            "deregistered this host's services"
+        );
+        self.apply_replica_effects(now);
+    }
+
+    /// Handles an event from gossip.
+    pub fn handle_gossip_event(&mut self, event: Event, own: Moment) {
+        let now = self.advance_cluster_clock(own);
+        self.dispatch_gossip_event(event, now);
+        self.apply_replica_effects(now);
+        self.advance_startup_waits(now);
+        self.send_due_route_acks(now);
+    }
+
+    /// Returns a problem for each host that has too many instances or ports.
+    pub(crate) fn per_host_limit_problems(&self) -> Vec<Problem> {
+        self.quota.problems(self.replica.hosts_at_limit())
+    }
+
+    /// Whether `name` is another member that runs this agent, rather than Go Sidecar or other
+    /// software.
+    fn is_peer_agent(&self, name: &str) -> bool {
+        let snapshot = self.snapshot();
+        *snapshot.hostname != *name
+            && snapshot.members.get(name) == Some(&RecordExpiryPolicy::Membership)
+    }
+
+    fn start_due_exchanges(&mut self, now: Moment) {
+        let members = self.snapshot().members.size();
+        let with =
+            self.new_member_sync
+                .take_due_sync_address(now.monotonic, members, &mut self.rng);
+        if let Some(address) = with {
+            debug!(%address, "exchanging states with a new member");
+            self.actions.push(Action::Exchange(address));
+        }
+        if let Some(with) = self.sync_scheduler.take_due_sync_target(now.monotonic) {
+            self.replica.burst.exchange_started(now.monotonic);
+            self.actions.push(Action::CatchUp(with));
+        }
+    }
+
     /// Ends the startup waits, for the first join and for restarting peers, if their records have
     /// arrived or they have timed out.
     fn advance_startup_waits(&mut self, now: Moment) {
@@ -416,17 +436,11 @@ impl ClusterStateMachine {
         }
         self.finish_join_if_synced(now);
         let replica = &self.replica;
-        let (members, joined) = (
-            replica.snapshot().members.size(),
-            replica.has_attempted_first_join(),
-        );
+        let members = replica.snapshot().members.size();
+        let joined = replica.has_attempted_first_join();
         let is_over = |peers: &mut RestartingPeersWait| {
-            peers.update_and_check_done(
-                members,
-                joined,
-                replica.has_pre_restart_peer_records(),
-                now.monotonic,
-            )
+            let has_records = replica.has_pre_restart_peer_records();
+            peers.update_and_check_done(members, joined, has_records, now.monotonic)
         };
         if self.restarting_peers_wait.take_if(is_over).is_some() {
             self.replica.set_waiting_for_peers(false, now);
@@ -449,27 +463,6 @@ impl ClusterStateMachine {
         }
     }
 
-    /// Writes tombstones for all own services.
-    pub fn deregister_all(&mut self, own: Moment) {
-        let now = self.advance_cluster_clock(own);
-        self.quota = InstanceQuota::default();
-        self.replica.deregister_all(now);
-        info!(
-            services = self.replica.effects.broadcasts.len(),
-            "deregistered this host's services"
-        );
-        self.apply_replica_effects(now);
-    }
-
-    /// Handles an event from gossip.
-    pub fn handle_gossip_event(&mut self, event: Event, own: Moment) {
-        let now = self.advance_cluster_clock(own);
-        self.dispatch_gossip_event(event, now);
-        self.apply_replica_effects(now);
-        self.advance_startup_waits(now);
-        self.send_due_route_acks(now);
-    }
-
     fn dispatch_gossip_event(&mut self, event: Event, now: Moment) {
         match event {
             Event::Joined(member) => self.handle_member_joined(&member, now),
@@ -487,11 +480,6 @@ impl ClusterStateMachine {
             Event::Message(payload) => self.handle_gossip_message(&payload, now),
             Event::RemoteState { state, join } => self.handle_remote_state(&state, join, now),
         }
-    }
-
-    /// Returns a problem for each host that has too many instances or ports.
-    pub(crate) fn per_host_limit_problems(&self) -> Vec<Problem> {
-        self.quota.problems(self.replica.hosts_at_limit())
     }
 
     /// Carries out the replica's pending effects: writes log lines, updates counters, and queues
@@ -538,7 +526,7 @@ impl ClusterStateMachine {
                 urgent: !record.is_alive(),
             };
             self.actions.push(Action::Broadcast {
-                key: broadcast_dedup_key(&record),
+                key: format!("{}/{}", record.hostname, record.id),
                 payload: received.unwrap_or_else(|| json::encode_record(&record).into()),
                 priority,
             });
@@ -548,8 +536,7 @@ impl ClusterStateMachine {
         let mut unconfirmed: BTreeMap<String, Vec<Arc<InstanceRecord>>> = BTreeMap::new();
         for (record, why) in effects.rejected {
             if why == RecordRejection::TooManyInstances {
-                // Do not log this: the exceeded instance limit is already reported as a problem of
-                // the record's host.
+                // Already reported as a problem of the record's host.
                 continue;
             }
             if matches!(why, RecordRejection::Unconfirmed(_)) {
@@ -557,26 +544,28 @@ impl ClusterStateMachine {
                 records.push(record);
                 continue;
             }
-            if matches!(why, RecordRejection::Future(_)) {
-                // Either this host's clock or the peer's clock is wrong. Request a state exchange,
-                // which compares the clocks.
-                if self.is_peer_agent(&record.hostname) {
-                    self.sync_scheduler
-                        .queue_sync_with(&record.hostname, now.monotonic);
-                }
+            if matches!(why, RecordRejection::Future(_)) && self.is_peer_agent(&record.hostname) {
+                // One of the two clocks is wrong. A state exchange compares them.
+                self.sync_scheduler
+                    .queue_sync_with(&record.hostname, now.monotonic);
             }
             if self
                 .log_limit
                 .try_admit_message(&format!("stamp {}", record.hostname), now.monotonic)
             {
-                warn!(host = record.hostname, instance = record.id, %why, remedy = "correct the clock of that host", "refused a record");
+                warn!(
+                    host = record.hostname,
+                    instance = record.id,
+                    %why,
+                    remedy = "correct the clock of that host",
+                    "refused a record"
+                );
             }
         }
         for (host, records) in unconfirmed {
-            // Ask the host of these unconfirmed records whether the instances still exist. The
-            // queued state exchange brings the records of the instances that do. Also send the
-            // records to that host, which makes it write new tombstones for the instances that are
-            // gone. The peer that relayed the records may have missed the original tombstones.
+            // The exchange brings the records of the instances that still exist. Sending the
+            // records makes their host write new tombstones for the others, since the relaying
+            // peer may have missed the original ones.
             if self.is_peer_agent(&host)
                 && self.sync_scheduler.queue_sync_with(&host, now.monotonic)
             {
@@ -600,10 +589,8 @@ impl ClusterStateMachine {
     }
 }
 
-/// Key of a broadcast: a newer record of the same instance replaces an older one that is still
-/// queued.
-fn broadcast_dedup_key(record: &InstanceRecord) -> String {
-    format!("{}/{}", record.hostname, record.id)
+fn add_to_counter(counter: &AtomicU64, number: usize) {
+    counter.fetch_add(u64::try_from(number).unwrap_or(u64::MAX), Ordering::Relaxed);
 }
 
 #[cfg(test)]

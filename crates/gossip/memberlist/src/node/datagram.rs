@@ -17,7 +17,7 @@ pub(super) const PART_OVERHEAD_BYTES: usize = 2;
 pub(super) const USER_MESSAGE_TYPE_BYTES: usize = 1;
 
 /// Lowest protocol version that supports a checksum in front of a datagram.
-const CRC_PROTOCOL_VERSION_MIN: u8 = 5;
+pub(super) const CRC_PROTOCOL_VERSION_MIN: u8 = 5;
 
 /// Destination of a datagram, and the features that the receiver supports.
 #[derive(Debug, Clone, Copy)]

@@ -84,6 +84,7 @@ pub use self::config::{
 };
 pub use self::counters::Counters;
 pub use self::output::{Event, StreamRequest, Transmit};
+pub use self::probe::TcpPingOutcome;
 pub use self::queue::BroadcastPriority;
 pub use self::rejoin::LostMember;
 #[cfg(feature = "sim")]
@@ -103,18 +104,14 @@ use self::lag::Lag;
 use self::lazy_push::LazyPushState;
 use self::membership::FailureReportSource;
 use self::neighbours::RingNeighbours;
-pub use self::probe::TcpPingOutcome;
 use self::probe::{Probe, RelayedPing};
 use self::queue::TransmitQueue;
 use self::rejoin::RejoinState;
 use self::sync::interval_factor;
-use self::table::{MemberRateLimits, MemberTable};
+use self::table::{MemberEntry, MemberRateLimits, MemberTable};
 use self::timers::{Timer, Timers};
 use crate::wire::message::{FailureReport, Message, MessageRef};
 use crate::wire::{ClusterNameFilter, PacketBuilder, WireError, read_packet};
-
-/// Limit on outstanding pings relayed for other members.
-const RELAYED_PINGS_MAX: usize = 1024;
 
 /// Maximum number of pings and relay requests that are handled per received datagram, so that one
 /// datagram cannot trigger many replies.
@@ -126,15 +123,7 @@ const LEAVE_RECIPIENTS_MAX: usize = 8;
 /// Maximum delay that one stall of this process may add to failure detection.
 const STALL_EXTENSION_MAX: Duration = Duration::from_secs(10);
 
-/// Key of an application broadcast in the transmit queue. A named broadcast replaces a queued one
-/// with the same name; an unnamed one gets a unique number.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum UserBroadcastKey {
-    Named(String),
-    Unnamed(u64),
-}
-
-/// The local member of the cluster. See the module documentation.
+/// The local member of the cluster.
 #[derive(Debug)]
 pub struct Node {
     config: Config,
@@ -155,7 +144,6 @@ pub struct Node {
     table: MemberTable,
     /// Rate limits by node name. Only nodes in the table have an entry.
     rate_limits: BTreeMap<String, MemberRateLimits>,
-    /// Counter that increases whenever [`Node::members`] may have changed.
     members_version: u64,
     digest: digest::CachedMemberTableDigest,
     incarnation: u32,
@@ -169,8 +157,8 @@ pub struct Node {
     seq_no: u32,
     probe: Option<Probe>,
     probe_tick_pending: bool,
-    /// Members to probe next, outside the regular probe order.
-    probe_next: VecDeque<String>,
+    /// Members queued for an extra probe, outside the regular order.
+    extra_probes: VecDeque<String>,
     neighbours: RingNeighbours,
     relays: BTreeMap<u32, RelayedPing>,
     /// The latest probe round that was acknowledged only through a relay, as (sequence number,
@@ -212,12 +200,11 @@ impl Node {
     /// Starts a cluster of one. `config.port()` must be the port that the caller has bound.
     ///
     /// # Errors
-    /// A setting out of range.
+    /// A setting is out of range.
     pub fn new(mut config: Config, now: Instant) -> Result<Self, ConfigError> {
         config.validate()?;
         let packet_budget = config.udp_buffer_size - config.envelope().packet_overhead_bytes();
-        // Drop the keyring from the node's copy of the settings. Otherwise a key would stay in
-        // memory here after it was removed from the driver's keyring.
+        // Otherwise a key would stay in memory here after its removal from the driver's keyring.
         config.keyring = None;
         let mut rng = Pcg64Mcg::seed_from_u64(config.seed);
         let mut node = Self {
@@ -242,7 +229,7 @@ impl Node {
             seq_no: rng.next_u32(),
             probe: None,
             probe_tick_pending: false,
-            probe_next: VecDeque::new(),
+            extra_probes: VecDeque::new(),
             neighbours: RingNeighbours::default(),
             relays: BTreeMap::new(),
             relay_only_ack: None,
@@ -275,37 +262,6 @@ impl Node {
         node.arm_periodic_timers(now);
         Ok(node)
     }
-
-    /// Arms each timer at a random phase, so that members started together do not act in step.
-    fn arm_periodic_timers(&mut self, now: Instant) {
-        if !self.config.probe_interval.is_zero() {
-            let phase = self.random_duration_below(self.config.probe_interval);
-            self.timers.arm(Timer::ProbeTick, now + phase);
-            if self.config.watch_neighbour {
-                let phase = self.random_duration_below(self.config.probe_interval);
-                self.timers.arm(Timer::NeighbourProbe, now + phase);
-            }
-        }
-        if self.gossip_enabled() {
-            self.gossip_phase = now + self.random_duration_below(self.config.gossip_interval);
-            // Arm the gossip timer right away, because this node's own alive message is already
-            // queued.
-            self.timers.arm(Timer::Gossip, self.gossip_phase);
-        }
-        if !self.config.push_pull_interval.is_zero() {
-            let phase = self.random_duration_below(self.config.push_pull_interval);
-            let first = now + phase + self.scaled_push_pull_interval();
-            self.timers.arm(Timer::PushPull, first);
-        }
-        self.push_pull_scale = interval_factor(self.table.len());
-        self.arm_rejoin_timer(now);
-    }
-
-    fn random_duration_below(&mut self, interval: Duration) -> Duration {
-        interval.mul_f64(self.rng.random::<f64>())
-    }
-
-    // Inputs
 
     /// Advances the node's clock. Call this before methods that take no `now` argument.
     pub fn advance_clock(&mut self, now: Instant) {
@@ -345,6 +301,167 @@ impl Node {
         })
     }
 
+    /// Fires due timers. The caller must first deliver every datagram and stream message that it
+    /// has already received, because after a stall these may include refutations.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        self.advance_clock(now);
+        if let Some(due) = self.timers.next_deadline_except(&Timer::Gossip) {
+            let late = now.saturating_duration_since(due);
+            self.lag.record_timer_delay(late);
+            if late > self.config.probe_interval.max(Duration::from_secs(1)) {
+                self.recover_from_stall(now, late);
+            }
+        }
+        while let Some((timer, due)) = self.timers.pop_due(now) {
+            self.handle_timer(now, timer, due);
+        }
+    }
+
+    /// Leaves the cluster: peers see the departure at once instead of suspecting this node. It
+    /// cannot be undone. Keep driving the node until [`Node::is_leave_message_pending`] is false or
+    /// a timeout of the caller expires.
+    pub fn leave(&mut self, now: Instant) {
+        self.advance_clock(now);
+        if self.leaving {
+            return;
+        }
+        self.leaving = true;
+        let leave_message = FailureReport::leave(&self.config.name, self.incarnation);
+        let encoded = self.encode_for_own_cluster(&Message::Dead(leave_message.clone()));
+        self.handle_dead(now, leave_message, FailureReportSource::Local);
+        for target in self.sample_live_members(LEAVE_RECIPIENTS_MAX) {
+            self.send_datagram(target.to, std::slice::from_ref(&encoded), target.crc);
+        }
+    }
+
+    /// Whether the leave message still has to be sent to a live member.
+    pub fn is_leave_message_pending(&self) -> bool {
+        self.leaving
+            && !self.is_detached
+            && self.membership_queue.contains(&self.config.name)
+            && self.table.iter().any(MemberEntry::is_live)
+    }
+
+    /// Returns the next datagram to send. Poll until `None` after every input. Pass inputs that
+    /// arrive together before polling, so that their broadcasts share datagrams.
+    pub fn poll_transmit(&mut self) -> Option<Transmit> {
+        if self.transmits.is_empty() && !self.is_detached {
+            self.flush_immediate_queue();
+        }
+        self.transmits.pop_front()
+    }
+
+    /// Returns the next request that needs a connection.
+    pub fn poll_stream_request(&mut self) -> Option<StreamRequest> {
+        self.requests.pop_front()
+    }
+
+    /// Returns the next notification for the application.
+    pub fn poll_event(&mut self) -> Option<Event> {
+        self.events.pop_front()
+    }
+
+    /// Time of the next call to [`Node::handle_timeout`].
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.timers.next_deadline()
+    }
+
+    /// Settings of this node.
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// All alive and suspect members, the local node included, ordered by name.
+    pub fn members(&self) -> Vec<Member> {
+        let live = self.table.iter().filter(|entry| entry.is_live());
+        let mut members: Vec<Member> = live.map(MemberEntry::to_member).collect();
+        members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        members
+    }
+
+    /// Time by which the next gossip round is postponed, because members lack CPU time.
+    pub fn gossip_round_delay(&self) -> Duration {
+        self.gossip_delay
+    }
+
+    /// Counter that increases whenever [`Node::members`] may have changed.
+    pub fn members_version(&self) -> u64 {
+        self.members_version
+    }
+
+    /// State of a node in the local table. Dead nodes are included until they are reaped.
+    pub fn member(&self, name: &str) -> Option<Member> {
+        self.table.find(name).map(MemberEntry::to_member)
+    }
+
+    /// The live node at an address.
+    pub fn member_at(&self, addr: SocketAddr) -> Option<Member> {
+        let partner = self.push_pull_partner.as_deref();
+        let partner = partner.and_then(|name| self.table.find(name));
+        partner
+            .into_iter()
+            .chain(self.table.iter())
+            .find(|entry| entry.is_live() && entry.addr() == addr)
+            .map(MemberEntry::to_member)
+    }
+
+    /// Returns the live node at an address, or else a dead or left node that had it.
+    pub fn live_or_former_member_at(&self, addr: SocketAddr) -> Option<Member> {
+        self.member_at(addr).or_else(|| {
+            let mut entries = self.table.iter();
+            let at = entries.find(|entry| entry.addr() == addr);
+            at.map(MemberEntry::to_member)
+        })
+    }
+
+    /// Event counters since the start.
+    pub fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    /// Local health score: 0 is healthy.
+    pub fn health_score(&self) -> u32 {
+        self.awareness.score()
+    }
+
+    /// Number of alive, suspect and dead messages still to be transmitted.
+    pub fn membership_queue_len(&self) -> usize {
+        self.membership_queue.len()
+    }
+
+    /// Number of user broadcasts still to be transmitted.
+    pub fn user_queue_len(&self) -> usize {
+        self.user_queue.len()
+    }
+
+    /// Arms each timer at a random phase, so that members started together do not act in step.
+    fn arm_periodic_timers(&mut self, now: Instant) {
+        if !self.config.probe_interval.is_zero() {
+            let phase = self.random_duration_below(self.config.probe_interval);
+            self.timers.arm(Timer::ProbeTick, now + phase);
+            if self.config.watch_neighbour {
+                let phase = self.random_duration_below(self.config.probe_interval);
+                self.timers.arm(Timer::NeighbourProbe, now + phase);
+            }
+        }
+        if self.gossip_enabled() {
+            self.gossip_phase = now + self.random_duration_below(self.config.gossip_interval);
+            // This node's own alive message is already queued.
+            self.timers.arm(Timer::Gossip, self.gossip_phase);
+        }
+        if !self.config.push_pull_interval.is_zero() {
+            let phase = self.random_duration_below(self.config.push_pull_interval);
+            let first = now + phase + self.scaled_push_pull_interval();
+            self.timers.arm(Timer::PushPull, first);
+        }
+        self.push_pull_scale = interval_factor(self.table.len());
+        self.arm_rejoin_timer(now);
+    }
+
+    fn random_duration_below(&mut self, interval: Duration) -> Duration {
+        interval.mul_f64(self.rng.random::<f64>())
+    }
+
     fn handle_message(&mut self, now: Instant, from: SocketAddr, message: MessageRef<'_>) {
         if self.is_redundant_message(&message) {
             self.count_as_transmit(&message);
@@ -364,29 +481,13 @@ impl Node {
         }
     }
 
-    /// Fires due timers. The caller must first deliver every datagram and stream message that it
-    /// has already received, because after a stall these may include refutations.
-    pub fn handle_timeout(&mut self, now: Instant) {
-        self.advance_clock(now);
-        if let Some(due) = self.timers.next_deadline_except(&Timer::Gossip) {
-            let late = now.saturating_duration_since(due);
-            self.lag.record_timer_delay(late);
-            if late > self.config.probe_interval.max(Duration::from_secs(1)) {
-                self.recover_from_stall(now, late);
-            }
-        }
-        while let Some((timer, due)) = self.timers.pop_due(now) {
-            self.handle_timer(now, timer, due);
-        }
-    }
-
     fn handle_timer(&mut self, now: Instant, timer: Timer, due: Instant) {
         match timer {
             Timer::PingRetry => self.retry_ping(now),
             Timer::ProbeTimeout => self.start_indirect_probe(now),
             Timer::ProbeDeadline => self.handle_probe_deadline(now),
             Timer::ProbeTick => {
-                self.rearm_periodic_timer(now, due, Timer::ProbeTick, self.config.probe_interval);
+                self.rearm(now, due, Timer::ProbeTick, self.config.probe_interval);
                 self.start_regular_probe(now);
                 self.lag.start_probe_interval();
                 if self.config.watch_neighbour {
@@ -394,16 +495,13 @@ impl Node {
                 }
             }
             Timer::NeighbourProbe => {
-                self.rearm_periodic_timer(
-                    now,
-                    due,
-                    Timer::NeighbourProbe,
-                    self.config.probe_interval,
-                );
+                self.rearm(now, due, Timer::NeighbourProbe, self.config.probe_interval);
                 self.probe_neighbour(now);
             }
-            Timer::RelayNack(seq_no) => self.send_relayed_ping_nack(seq_no),
-            Timer::RelayExpiry(seq_no) => self.forget_relayed_ping(seq_no),
+            Timer::RelayNack(seq_no) => self.send_relay_nack(seq_no),
+            Timer::RelayExpiry(seq_no) => {
+                self.relays.remove(&seq_no);
+            }
             Timer::Suspicion(name) => self.handle_suspicion_timeout(now, &name),
             Timer::Reminder(name) => self.remind_suspect(now, name),
             Timer::Gossip => {
@@ -419,12 +517,7 @@ impl Node {
             Timer::RetryRequests => self.retry_iwants(now),
             Timer::PushPull => {
                 self.push_pull_scale = interval_factor(self.table.len());
-                self.rearm_periodic_timer(
-                    now,
-                    due,
-                    Timer::PushPull,
-                    self.scaled_push_pull_interval(),
-                );
+                self.rearm(now, due, Timer::PushPull, self.scaled_push_pull_interval());
                 self.run_periodic_exchange(now);
             }
             Timer::Exchange(name) => self.push_pull_tcp_only(now, &name),
@@ -436,24 +529,16 @@ impl Node {
     }
 
     /// Re-arms a periodic timer. The timer keeps its phase, but skips ticks missed during a stall.
-    fn rearm_periodic_timer(
-        &mut self,
-        now: Instant,
-        due: Instant,
-        timer: Timer,
-        interval: Duration,
-    ) {
+    fn rearm(&mut self, now: Instant, due: Instant, timer: Timer, interval: Duration) {
         let next = due + interval;
         let next = if next <= now { now + interval } else { next };
         self.timers.arm(timer, next);
     }
 
-    /// Whether gossip rounds are enabled.
     fn gossip_enabled(&self) -> bool {
         !self.config.gossip_interval.is_zero() && self.config.gossip_nodes > 0 && !self.is_detached
     }
 
-    /// Whether any broadcast is queued.
     fn has_queued_broadcasts(&self) -> bool {
         self.membership_queue.len() + self.user_queue.len() > 0
     }
@@ -498,128 +583,12 @@ impl Node {
             }
         }
     }
+}
 
-    /// Leaves the cluster: peers see the departure at once instead of suspecting this node. It
-    /// cannot be undone. Keep driving the node until [`Node::is_leave_message_pending`] is false or
-    /// a timeout of the caller expires.
-    pub fn leave(&mut self, now: Instant) {
-        self.advance_clock(now);
-        if self.leaving {
-            return;
-        }
-        self.leaving = true;
-        let leave_message = FailureReport::leave(&self.config.name, self.incarnation);
-        let encoded = self.encode_for_own_cluster(&Message::Dead(leave_message.clone()));
-        self.handle_dead(now, leave_message, FailureReportSource::Local);
-        for target in self.sample_live_members(LEAVE_RECIPIENTS_MAX) {
-            self.send_datagram(target.to, std::slice::from_ref(&encoded), target.crc);
-        }
-    }
-
-    /// Whether the leave message still has to be sent to a live member.
-    pub fn is_leave_message_pending(&self) -> bool {
-        self.leaving
-            && !self.is_detached
-            && self.membership_queue.contains(&self.config.name)
-            && self.table.iter().any(table::MemberEntry::is_live)
-    }
-
-    // Outputs
-
-    /// Returns the next datagram to send. Poll until `None` after every input. Pass inputs that
-    /// arrive together before polling, so that their broadcasts share datagrams.
-    pub fn poll_transmit(&mut self) -> Option<Transmit> {
-        if self.transmits.is_empty() && !self.is_detached {
-            self.flush_immediate_queue();
-        }
-        self.transmits.pop_front()
-    }
-
-    /// Returns the next request that needs a connection.
-    pub fn poll_stream_request(&mut self) -> Option<StreamRequest> {
-        self.requests.pop_front()
-    }
-
-    /// Returns the next notification for the application.
-    pub fn poll_event(&mut self) -> Option<Event> {
-        self.events.pop_front()
-    }
-
-    /// Time of the next call to [`Node::handle_timeout`].
-    pub fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.next_deadline()
-    }
-
-    // Inspection
-
-    /// Settings of this node.
-    pub fn config(&self) -> &Config {
-        &self.config
-    }
-
-    /// All alive and suspect members, the local node included, ordered by name.
-    pub fn members(&self) -> Vec<Member> {
-        let live = self.table.iter().filter(|entry| entry.is_live());
-        let mut members: Vec<Member> = live.map(table::MemberEntry::to_member).collect();
-        members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        members
-    }
-
-    /// Time by which the next gossip round is postponed, because members lack CPU time.
-    pub fn gossip_round_delay(&self) -> Duration {
-        self.gossip_delay
-    }
-
-    /// Counter that increases whenever [`Node::members`] may have changed.
-    pub fn members_version(&self) -> u64 {
-        self.members_version
-    }
-
-    /// State of a node in the local table. Dead nodes are included until they are reaped.
-    pub fn member(&self, name: &str) -> Option<Member> {
-        self.table.find(name).map(table::MemberEntry::to_member)
-    }
-
-    /// The live node at an address.
-    pub fn member_at(&self, addr: SocketAddr) -> Option<Member> {
-        let partner = self
-            .push_pull_partner
-            .as_deref()
-            .and_then(|name| self.table.find(name));
-        if let Some(partner) = partner.filter(|entry| entry.is_live() && entry.addr() == addr) {
-            return Some(partner.to_member());
-        }
-        let mut entries = self.table.iter();
-        let at = entries.find(|entry| entry.is_live() && entry.addr() == addr);
-        at.map(table::MemberEntry::to_member)
-    }
-
-    /// Returns the live node at an address, or else a dead or left node that had it.
-    pub fn live_or_former_member_at(&self, addr: SocketAddr) -> Option<Member> {
-        self.member_at(addr).or_else(|| {
-            let mut entries = self.table.iter();
-            let at = entries.find(|entry| entry.addr() == addr);
-            at.map(table::MemberEntry::to_member)
-        })
-    }
-
-    /// Event counters since the start.
-    pub fn counters(&self) -> &Counters {
-        &self.counters
-    }
-
-    /// Local health score: 0 is healthy.
-    pub fn health_score(&self) -> u32 {
-        self.awareness.score()
-    }
-
-    /// Number of alive, suspect and dead messages still to be transmitted.
-    pub fn membership_queue_len(&self) -> usize {
-        self.membership_queue.len()
-    }
-
-    /// Number of user broadcasts still to be transmitted.
-    pub fn user_queue_len(&self) -> usize {
-        self.user_queue.len()
-    }
+/// Key of an application broadcast in the transmit queue. A named broadcast replaces a queued one
+/// with the same name; an unnamed one gets a unique number.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum UserBroadcastKey {
+    Named(String),
+    Unnamed(u64),
 }

@@ -83,7 +83,7 @@ impl Node {
             && self.timers.is_armed(&Timer::NeighbourProbe)
             && (self.table.find(&name)).is_some_and(|entry| entry.addr() == from);
         if is_heartbeat {
-            self.record_last_ack_time(now, &name);
+            self.record_ack(now, &name);
             let timeout = self
                 .config
                 .probe_interval

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::datagram::CRC_PROTOCOL_VERSION_MIN;
 use super::membership::FailureReportSource;
 use super::suspicion::Suspicion;
 use super::table::MemberEntry;
 use super::timers::Timer;
-use super::{Node, RELAYED_PINGS_MAX, StreamRequest};
+use super::{Node, StreamRequest};
 use crate::wire::message::{
-    Ack, FailureReport, IndirectPing, Message, Nack, NodeState, Ping, RawIp, ReplyAddress,
-    socket_addr,
+    Ack, FailureReport, IndirectPing, Message, Nack, NodeState, Ping, ReplyAddress, socket_addr,
 };
 
 /// Lowest protocol version that supports TCP pings.
@@ -47,9 +47,20 @@ const REMINDERS_AFTER_DEATH_WINDOW: Duration = Duration::from_secs(10);
 /// Number of TCP pings per probe interval to a suspect whose host seems unresponsive. Each opens a
 /// new connection, since TCP retransmits a lost SYN only after a second.
 const TCP_PINGS_PER_INTERVAL: u32 = 5;
-
 /// Maximum number of members queued for an extra probe.
 const EXTRA_PROBES_MAX: usize = 4;
+/// Limit on outstanding pings relayed for other members.
+const RELAYED_PINGS_MAX: usize = 1024;
+
+/// Progress of a TCP ping, as the driver reports it to the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TcpPingOutcome {
+    /// The host accepted or refused the connection, or the attempt failed for a local reason. In
+    /// none of these cases does the host count as unresponsive.
+    Reached,
+    /// The matching ack has arrived.
+    Answered,
+}
 
 /// State of the running probe round.
 #[derive(Debug)]
@@ -81,16 +92,6 @@ enum TcpPingState {
     /// The host has accepted or refused the connection, so it is up.
     Reached,
     /// The node has acknowledged the ping.
-    Answered,
-}
-
-/// Progress of a TCP ping, as the driver reports it to the node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TcpPingOutcome {
-    /// The host accepted or refused the connection, or the attempt failed for a local reason. In
-    /// none of these cases does the host count as unresponsive.
-    Reached,
-    /// The matching ack has arrived.
     Answered,
 }
 
@@ -132,13 +133,14 @@ impl Node {
             return;
         }
         if self.probe.is_none() {
-            self.start_out_of_order_probe(now, target);
-        } else if self.probe_next.len() < EXTRA_PROBES_MAX && !self.probe_next.contains(&target) {
-            self.probe_next.push_back(target);
+            self.start_extra_probe(now, target);
+        } else if self.extra_probes.len() < EXTRA_PROBES_MAX && !self.extra_probes.contains(&target)
+        {
+            self.extra_probes.push_back(target);
         }
     }
 
-    fn start_out_of_order_probe(&mut self, now: Instant, target: String) {
+    fn start_extra_probe(&mut self, now: Instant, target: String) {
         self.start_probe(now, target);
         if let Some(probe) = &mut self.probe {
             probe.is_extra = true;
@@ -159,8 +161,7 @@ impl Node {
         self.counters.probes_stretched += u64::from(self.awareness.score() > 0);
         self.timers.arm(Timer::ProbeDeadline, deadline);
         // If the member is only reachable by TCP, do not wait for a direct ack.
-        let is_udp_closed = self.is_tcp_only(&target);
-        let direct_ack_timeout = if is_udp_closed {
+        let direct_ack_timeout = if self.is_tcp_only(&target) {
             Duration::ZERO
         } else {
             self.config.probe_timeout + allowance
@@ -199,7 +200,7 @@ impl Node {
             return;
         };
         let (to, incarnation) = (entry.addr(), entry.incarnation);
-        let wants_crc = entry.versions.protocol_max() >= 5;
+        let wants_crc = entry.versions.protocol_max() >= CRC_PROTOCOL_VERSION_MIN;
         let ping = self.encode_ping(seq_no, name);
         if incarnation == u32::MAX {
             return self.send_datagram(to, &[ping], false);
@@ -322,7 +323,7 @@ impl Node {
             let target = probe.target.clone();
             self.update_suspicion(&target, Suspicion::mark_reachable);
             if outcome == TcpPingOutcome::Answered {
-                self.record_last_ack_time(self.clock, &target);
+                self.record_ack(self.clock, &target);
             }
             if outcome == TcpPingOutcome::Answered && self.is_tcp_only(&target) {
                 // UDP to this member is known to be blocked, so end the round now instead of
@@ -376,7 +377,7 @@ impl Node {
             });
             self.schedule_reminder(now, probe.target);
         }
-        self.start_next_queued_probe(now, probe.is_extra);
+        self.start_queued_probe(now, probe.is_extra);
     }
 
     /// Schedules the next reminder: a suspect message that is resent to the suspect itself, once
@@ -437,13 +438,12 @@ impl Node {
     /// Records the time of a member's latest ack. Only acks prove that the member is up, because a
     /// ping names its target. Other datagrams may come from another node that has taken over the
     /// address.
-    pub(super) fn record_last_ack_time(&mut self, now: Instant, name: &str) {
+    pub(super) fn record_ack(&mut self, now: Instant, name: &str) {
         let Some(entry) = self.table.find_mut(name) else {
             return;
         };
         entry.last_ack = Some(now);
-        // The public member list shows the time of the last ack (as `Member::silent_since`) only
-        // for members that are not alive. So an ack changes that list only for such a member.
+        // `Member::silent_since` shows this time only for members that are not alive.
         if entry.state != NodeState::Alive {
             self.members_version += 1;
         }
@@ -454,17 +454,16 @@ impl Node {
         self.counters.probe_micros += u64::try_from(took).unwrap_or(u64::MAX);
     }
 
-    /// Starts the next waiting probe round, if any. If both a regular round and extra rounds are
-    /// waiting, the two kinds alternate. That happens, for example, when all other members are
-    /// gone.
-    fn start_next_queued_probe(&mut self, now: Instant, after_extra_probe: bool) {
+    /// Starts the next waiting probe round, if any. Regular and extra rounds alternate if both
+    /// wait, for example when all other members are gone.
+    fn start_queued_probe(&mut self, now: Instant, after_extra_probe: bool) {
         if after_extra_probe && std::mem::take(&mut self.probe_tick_pending) {
             self.start_regular_probe(now);
         }
         while self.probe.is_none()
-            && let Some(target) = self.probe_next.pop_front()
+            && let Some(target) = self.extra_probes.pop_front()
         {
-            self.start_out_of_order_probe(now, target);
+            self.start_extra_probe(now, target);
         }
         if self.probe.is_none() && std::mem::take(&mut self.probe_tick_pending) {
             self.start_regular_probe(now);
@@ -475,7 +474,7 @@ impl Node {
     pub(super) fn abandon_probe(&mut self) {
         self.probe = None;
         self.probe_tick_pending = false;
-        self.probe_next.clear();
+        self.extra_probes.clear();
         self.cancel_probe_timers();
     }
 
@@ -486,6 +485,7 @@ impl Node {
     }
 
     pub(super) fn handle_ack(&mut self, now: Instant, from: SocketAddr, ack: &Ack<&[u8]>) {
+        // A member that rejects this node as foreign acks with the inverted sequence number.
         if let Some(probe) = &self.probe
             && [probe.seq_no, !probe.seq_no].contains(&ack.seq_no)
         {
@@ -493,7 +493,7 @@ impl Node {
         }
         if let Some(probe) = self.probe.take_if(|probe| probe.seq_no == ack.seq_no) {
             self.cancel_probe_timers();
-            self.record_last_ack_time(now, &probe.target);
+            self.record_ack(now, &probe.target);
             if !probe.send_failed {
                 self.awareness.adjust_score(-1);
             }
@@ -511,7 +511,7 @@ impl Node {
             self.lag
                 .record_round_trip(now.saturating_duration_since(probe.started));
             self.record_probe_duration(&probe, now);
-            self.start_next_queued_probe(now, probe.is_extra);
+            self.start_queued_probe(now, probe.is_extra);
         } else if let Some(relay) = self.relays.remove(&ack.seq_no) {
             self.timers.cancel(&Timer::RelayNack(ack.seq_no));
             self.timers.cancel(&Timer::RelayExpiry(ack.seq_no));
@@ -561,7 +561,11 @@ impl Node {
             return;
         }
         let requester = self.reply_address(from, request.source.as_ref());
-        let target = self.relay_target_addr(request.target, request.port);
+        let port = match request.port {
+            0 => self.config.advertised_port(),
+            port => port,
+        };
+        let target = socket_addr(request.target, port);
         let is_member = match self.table.find(request.node) {
             Some(entry) if entry.addr() == target => true,
             _ => self.table.has_entry_with_addr(target),
@@ -596,23 +600,10 @@ impl Node {
         self.send_with_piggyback(to, &Message::Ping(Ping::new(seq_no, node)));
     }
 
-    fn relay_target_addr(&self, addr: RawIp, port: u16) -> SocketAddr {
-        let port = if port == 0 {
-            self.config.advertised_port()
-        } else {
-            port
-        };
-        socket_addr(addr, port)
-    }
-
-    pub(super) fn send_relayed_ping_nack(&mut self, seq_no: u32) {
+    pub(super) fn send_relay_nack(&mut self, seq_no: u32) {
         if let Some(relay) = self.relays.get(&seq_no) {
             self.send_nack(relay.requester, relay.seq_no);
         }
-    }
-
-    pub(super) fn forget_relayed_ping(&mut self, seq_no: u32) {
-        self.relays.remove(&seq_no);
     }
 
     /// Returns the address to send a reply to. The address in `source` is used only if it has the
