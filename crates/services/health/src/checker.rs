@@ -34,7 +34,6 @@ use super::{
     flap_damping::InstanceHealthState,
     inventory::{InstanceInventory, InventoryChange},
     listening::{ConnectionRefusalCause, ListenDiagnosis},
-    named_ports,
     nat::NatPortTracker,
     probe::{Probe, ProbeFailure},
     timeout_grace::TimeoutGrace,
@@ -317,22 +316,18 @@ impl<P: Probe> HealthChecker<P> {
     fn handle_task_message(&mut self, report: CheckTaskMessage) -> Option<LocalInstanceUpdate> {
         match report {
             CheckTaskMessage::Checked(outcome) => self.handle_outcome(*outcome),
-            CheckTaskMessage::Refusing {
+            CheckTaskMessage::PortsTested {
                 id,
                 generation,
-                ports,
+                result,
             } => {
                 let monitored = self.monitored.get_mut(&id)?;
-                if monitored.generation != generation
-                    || monitored.refusing_ports.as_ref() == Some(&ports)
-                {
+                if monitored.generation != generation {
                     return None;
                 }
-                let tested = named_ports::ports_to_test(&monitored.record).map(|port| port.port);
-                let open = tested.filter(|port| !ports.contains(port));
-                monitored.opened_ports.extend(open);
-                monitored.refusing_ports = Some(ports);
-                Some(monitored.to_local_instance_update())
+                monitored.opened_ports.extend(result.opened);
+                let before = monitored.refusing_ports.replace(result.refusing);
+                (before != monitored.refusing_ports).then(|| monitored.to_local_instance_update())
             }
         }
     }

@@ -22,6 +22,13 @@ const TESTED_PORTS_MAX: usize = 32;
 /// Total timeout for testing all ports. Over a local Docker bridge, connecting takes microseconds.
 const PORT_TESTS_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Result of testing the ports that were not open yet. A port that timed out is in neither list.
+#[derive(Debug, Default)]
+pub(super) struct PortTestResult {
+    pub(super) opened: Vec<u16>,
+    pub(super) refusing: Vec<u16>,
+}
+
 #[derive(Debug)]
 pub(super) struct StandInTargetPortProber {
     /// Ports that have accepted no connection yet.
@@ -48,14 +55,10 @@ impl StandInTargetPortProber {
         self.pending.is_empty()
     }
 
-    /// Tests the ports that are not open yet. Returns those that refuse connections, if that list
-    /// has changed.
-    pub(super) async fn retest_refusing_ports(
-        &mut self,
-        probe: &mut impl Probe,
-    ) -> Option<Vec<u16>> {
+    /// Tests the ports that are not open yet. Returns the result if it tells something new.
+    pub(super) async fn retest(&mut self, probe: &mut impl Probe) -> Option<PortTestResult> {
         let deadline = Instant::now() + PORT_TESTS_TIMEOUT;
-        let mut refusing = Vec::new();
+        let mut result = PortTestResult::default();
         for address in std::mem::take(&mut self.pending) {
             let check = Check::Tcp {
                 address: address.clone(),
@@ -64,6 +67,7 @@ impl StandInTargetPortProber {
             };
             let limit = deadline.saturating_duration_since(Instant::now());
             let Err(failure) = Box::pin(probe.run(&check, limit)).await else {
+                result.opened.push(address.port);
                 continue;
             };
             // Only a refusal shows that the port is closed. Other failures leave the port's state
@@ -73,12 +77,12 @@ impl StandInTargetPortProber {
                 .iter()
                 .any(|ports| ports.contains(&address.port));
             if has_refused || is_connection_refused(&failure) {
-                refusing.push(address.port);
+                result.refusing.push(address.port);
             }
             self.pending.push(address);
         }
-        let before = self.refusing.replace(refusing.clone());
-        (before != self.refusing).then_some(refusing)
+        let before = self.refusing.replace(result.refusing.clone());
+        (before != self.refusing || !result.opened.is_empty()).then_some(result)
     }
 }
 

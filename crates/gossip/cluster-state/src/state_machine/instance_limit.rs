@@ -154,12 +154,8 @@ fn instance_limit_problem(host: &str) -> Problem {
 
 fn record_of(update: &mut LocalInstanceUpdate) -> Option<&mut InstanceRecord> {
     match update {
-        LocalInstanceUpdate::Present {
-            record: service, ..
-        }
-        | LocalInstanceUpdate::Crashed {
-            record: service, ..
-        } => Some(service),
+        LocalInstanceUpdate::Present { record, .. }
+        | LocalInstanceUpdate::Crashed { record, .. } => Some(record),
         LocalInstanceUpdate::Gone { .. } | LocalInstanceUpdate::Listed(_) => None,
     }
 }

@@ -11,7 +11,7 @@ use tokio::{
 
 use crate::{
     check::{Check, HttpProtocolDetection},
-    named_ports::StandInTargetPortProber,
+    named_ports::{PortTestResult, StandInTargetPortProber},
     policy::CheckPolicy,
     probe::{Probe, ProbeFailure, ProbeSuccess},
     schedule::HealthCheckSchedule,
@@ -26,11 +26,11 @@ const PORT_TEST_BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// A message from an instance's check task to the health checker.
 pub(super) enum CheckTaskMessage {
     Checked(Box<CheckOutcome>),
-    /// Lists the ports that stand-ins forward to and that refuse connections.
-    Refusing {
+    /// News of the ports that stand-ins forward to.
+    PortsTested {
         id: String,
         generation: u64,
-        ports: Vec<u16>,
+        result: PortTestResult,
     },
 }
 
@@ -80,13 +80,13 @@ impl<P: Probe> CheckTask<P> {
             // Test the ports that stand-ins forward to after the check, but report them before the
             // check's outcome. Otherwise a client that waited for the instance to be healthy could
             // be refused.
-            let refusing = self.ports.retest_refusing_ports(&mut self.probe).await;
-            let refusing = refusing.map(|ports| CheckTaskMessage::Refusing {
+            let tested = self.ports.retest(&mut self.probe).await;
+            let tested = tested.map(|result| CheckTaskMessage::PortsTested {
                 id: self.id.clone(),
                 generation: self.generation,
-                ports,
+                result,
             });
-            for report in refusing.into_iter().chain(outcome) {
+            for report in tested.into_iter().chain(outcome) {
                 if self.reports_tx.send(report).await.is_err() {
                     return;
                 }

@@ -14,6 +14,8 @@ const PORT: u16 = 32768;
 enum PortTest {
     Unfinished,
     Refused,
+    /// The container has exited before the test, so its address is gone.
+    Unanswered,
     Accepted,
     /// The port accepts, and refuses after the check has changed.
     Closed,
@@ -43,12 +45,8 @@ fn refuse(call: RecordedCheck) {
 /// Returns the record of the next update, or `None` if the instance is gone.
 async fn next_record(checker: &mut TestChecker) -> Option<InstanceRecord> {
     match checker.updates_rx.recv().await.unwrap() {
-        LocalInstanceUpdate::Present {
-            record: service, ..
-        }
-        | LocalInstanceUpdate::Crashed {
-            record: service, ..
-        } => Some(service),
+        LocalInstanceUpdate::Present { record, .. }
+        | LocalInstanceUpdate::Crashed { record, .. } => Some(record),
         _ => None,
     }
 }
@@ -64,6 +62,7 @@ async fn last_record(test: PortTest, exit_code: i64) -> InstanceRecord {
     match test {
         PortTest::Unfinished => {}
         PortTest::Refused => refuse(call.take().unwrap()),
+        PortTest::Unanswered => drop(call.take()),
         PortTest::Accepted | PortTest::Closed => call.take().unwrap().pass(),
     }
     while call.is_none() && !last.is_alive() {
@@ -100,6 +99,7 @@ async fn last_record_lists_a_port_as_closed_unless_it_was_open() {
     for test in [
         PortTest::Unfinished,
         PortTest::Refused,
+        PortTest::Unanswered,
         PortTest::Accepted,
         PortTest::Closed,
     ] {
@@ -107,7 +107,7 @@ async fn last_record_lists_a_port_as_closed_unless_it_was_open() {
             let record = last_record(test, exit_code).await;
             assert_eq!(
                 record.tags.is_non_listening_port(PORT),
-                matches!(test, PortTest::Unfinished | PortTest::Refused),
+                !matches!(test, PortTest::Accepted | PortTest::Closed),
                 "{test:?}, exit code {exit_code}"
             );
         }
