@@ -77,7 +77,8 @@ struct MonitoredInstance {
     /// first test.
     refusing_ports: Option<Vec<u16>>,
     /// Those that have ever been open, also under an earlier check or before a restart.
-    opened_ports: BTreeSet<u16>,
+    /// `None` if the container was never seen running, so that its ports are unknown.
+    opened_ports: Option<BTreeSet<u16>>,
     /// Why the instance's container refuses connections, if known.
     refusal_cause: Option<ConnectionRefusalCause>,
     /// The task that examines the container's listening sockets to find `refusal_cause`. It is
@@ -325,7 +326,10 @@ impl<P: Probe> HealthChecker<P> {
                 if monitored.generation != generation {
                     return None;
                 }
-                monitored.opened_ports.extend(result.opened);
+                monitored
+                    .opened_ports
+                    .get_or_insert_default()
+                    .extend(result.opened);
                 let before = monitored.refusing_ports.replace(result.refusing);
                 (before != monitored.refusing_ports).then(|| monitored.to_local_instance_update())
             }
@@ -509,7 +513,7 @@ pub fn initial_check_status(config: &HealthConfig, instance: &Instance) -> Check
         starting_until: None,
         start_reporter: ProblemReporter::default(),
         refusing_ports: None,
-        opened_ports: BTreeSet::new(),
+        opened_ports: None,
         refusal_cause: None,
         examination: None,
         generation: 0,

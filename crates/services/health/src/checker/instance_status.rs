@@ -26,8 +26,11 @@ impl MonitoredInstance {
         if !self.record.tags.is_in_compose_project() {
             return false;
         }
+        let Some(opened) = &self.opened_ports else {
+            return false;
+        };
         let ports = named_ports::ports_to_test(&self.record).map(|port| port.port);
-        let never_opened = Vec::from_iter(ports.filter(|port| !self.opened_ports.contains(port)));
+        let never_opened = Vec::from_iter(ports.filter(|port| !opened.contains(port)));
         let before = self.refusing_ports.replace(never_opened.clone());
         before.unwrap_or_default() != never_opened
     }

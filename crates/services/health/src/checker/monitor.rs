@@ -68,17 +68,10 @@ impl<P: Probe> HealthChecker<P> {
         }
 
         // Discard the previous results if the container has crashed or has restarted after a crash:
-        // they describe a different process. A crashed one still lists the ports it never opened.
+        // they describe a different process.
         let has_crashed = plan.container_crash().is_some();
-        let opened_ports = previous
-            .as_ref()
-            .map(|previous| previous.opened_ports.clone());
-        let ended =
-            previous.take_if(|previous| previous.plan.container_crash().is_some() != has_crashed);
-        let never_opened = ended.filter(|_| has_crashed).and_then(|mut ended| {
-            ended.settle_ports_at_exit();
-            ended.refusing_ports
-        });
+        let opened_ports = previous.as_mut().and_then(|one| one.opened_ports.take());
+        previous.take_if(|previous| previous.plan.container_crash().is_some() != has_crashed);
         let state =
             self.initial_health_state(&instance.record, &plan, previous.as_ref(), predecessor);
         let carried_over = match previous {
@@ -88,12 +81,14 @@ impl<P: Probe> HealthChecker<P> {
                     .hints
                     .is_new
                     .then(|| Instant::now() + STARTUP_GRACE_PERIOD),
-                refusing: never_opened,
                 ..CarriedOverMonitorState::default()
             },
         };
         let mut monitored = self.spawn_monitoring_tasks(instance, plan, state, carried_over);
-        monitored.opened_ports = opened_ports.unwrap_or_default();
+        monitored.opened_ports = opened_ports.or_else(|| (!has_crashed).then(BTreeSet::new));
+        if has_crashed {
+            monitored.settle_ports_at_exit();
+        }
         Some(self.register_instance(monitored))
     }
 
@@ -178,7 +173,7 @@ impl<P: Probe> HealthChecker<P> {
             starting_until: carried_over.starting_until,
             start_reporter: ProblemReporter::default(),
             refusing_ports: carried_over.refusing,
-            opened_ports: BTreeSet::new(),
+            opened_ports: None,
             refusal_cause,
             examination,
             generation: self.generation,

@@ -30,6 +30,17 @@ fn worker() -> Instance {
     worker
 }
 
+fn crashed(mut worker: Instance) -> Instance {
+    worker.crash = Some(Crash {
+        exit_code: 1,
+        is_out_of_memory: false,
+        container: "worker".to_owned(),
+        ended: Timestamp::EPOCH,
+        kept_until: None,
+    });
+    worker
+}
+
 fn refuse(call: RecordedCheck) {
     let Check::Tcp { address, .. } = call.check else {
         panic!("not a port test: {:?}", call.check);
@@ -78,14 +89,7 @@ async fn last_record(test: PortTest, exit_code: i64) -> InstanceRecord {
         }
     }
     if exit_code != 0 {
-        worker.crash = Some(Crash {
-            exit_code,
-            is_out_of_memory: false,
-            container: "worker".to_owned(),
-            ended: Timestamp::EPOCH,
-            kept_until: None,
-        });
-        checker.apply(&worker).await;
+        checker.apply(&crashed(worker)).await;
     }
     checker.send(SourceEvent::Delete { id: "a".into() }).await;
     while let Some(record) = next_record(&mut checker).await {
@@ -111,5 +115,29 @@ async fn last_record_lists_a_port_as_closed_unless_it_was_open() {
                 "{test:?}, exit code {exit_code}"
             );
         }
+    }
+}
+
+/// Docker 28 lists a container without its ports while it exits.
+#[tokio::test(start_paused = true)]
+async fn port_that_appears_after_a_crash_is_closed_unless_the_run_was_missed() {
+    let mut portless = worker();
+    portless.record.ports = Some(Vec::new());
+    for (before, is_closed) in [
+        (vec![portless.clone()], true),
+        (vec![portless.clone(), crashed(portless.clone())], true),
+        (vec![crashed(portless.clone())], false),
+    ] {
+        let mut checker = TestChecker::new();
+        for instance in before.iter().chain([&crashed(worker())]) {
+            checker.apply(instance).await;
+        }
+        checker.send(SourceEvent::Delete { id: "a".into() }).await;
+        let mut last = None;
+        while let Some(record) = next_record(&mut checker).await {
+            last = Some(record);
+        }
+        let tags = last.unwrap().tags;
+        assert_eq!(tags.is_non_listening_port(PORT), is_closed, "{before:?}");
     }
 }
