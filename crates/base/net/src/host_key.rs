@@ -129,7 +129,7 @@ pub fn has_valid_proof(host: Fingerprint, proofs: &[GossipKeyProof], key: &Tunne
     proofs.iter().any(|proof| proof.0.ct_eq(&expected.0).into())
 }
 
-fn crypto_provider() -> Arc<CryptoProvider> {
+fn single_suite_provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256],
         ..crate::crypto_provider()
@@ -145,7 +145,7 @@ pub fn client_config(
     own: Arc<dyn ResolvesClientCert>,
     protocols: &[&[u8]],
 ) -> io::Result<Arc<ClientConfig>> {
-    let mut config = ClientConfig::builder_with_provider(crypto_provider())
+    let mut config = ClientConfig::builder_with_provider(single_suite_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
         .dangerous()
@@ -167,7 +167,7 @@ pub fn server_config(
     protocols: &[&[u8]],
     hints: Vec<DistinguishedName>,
 ) -> io::Result<Arc<ServerConfig>> {
-    let mut config = ServerConfig::builder_with_provider(crypto_provider())
+    let mut config = ServerConfig::builder_with_provider(single_suite_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
         .with_client_cert_verifier(AnyKeyVerifier::with_root_hints(hints))
@@ -187,7 +187,7 @@ struct AnyKeyVerifier {
 
 impl AnyKeyVerifier {
     fn with_root_hints(hints: Vec<DistinguishedName>) -> Arc<Self> {
-        let provider = crypto_provider();
+        let provider = single_suite_provider();
         Arc::new(Self { provider, hints })
     }
 }

@@ -372,14 +372,13 @@ fn connect_retry_policy() -> RetryPolicy {
 /// option `grpc` does not accept parameters after the content type.
 fn grpc_header_matchers() -> Vec<HeaderMatcher> {
     let begins_with = |prefix: &str, invert_match| {
+        let text = build(|text: &mut StringMatcher| {
+            text.match_pattern = Some(MatchPattern::Prefix(prefix.to_owned()));
+        });
         build(|header: &mut HeaderMatcher| {
             header.name = "content-type".to_owned();
             header.invert_match = invert_match;
-            header.header_match_specifier = Some(HeaderMatchSpecifier::StringMatch(build(
-                |text: &mut StringMatcher| {
-                    text.match_pattern = Some(MatchPattern::Prefix(prefix.to_owned()));
-                },
-            )));
+            header.header_match_specifier = Some(HeaderMatchSpecifier::StringMatch(text));
         })
     };
     vec![
@@ -398,13 +397,12 @@ fn pack_as_any<Whole: Name>(message: impl Message) -> Any {
 }
 
 fn to_proto_address(at: SocketAddr) -> Address {
+    let socket = build(|socket: &mut SocketAddress| {
+        socket.address = at.ip().to_string();
+        socket.port_specifier = Some(PortSpecifier::PortValue(at.port().into()));
+    });
     build(|address: &mut Address| {
-        address.address = Some(address::Address::SocketAddress(build(
-            |socket: &mut SocketAddress| {
-                socket.address = at.ip().to_string();
-                socket.port_specifier = Some(PortSpecifier::PortValue(at.port().into()));
-            },
-        )));
+        address.address = Some(address::Address::SocketAddress(socket));
     })
 }
 

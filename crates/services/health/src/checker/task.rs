@@ -26,7 +26,7 @@ const PORT_TEST_BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// A message from an instance's check task to the health checker.
 pub(super) enum CheckTaskMessage {
     Checked(Box<CheckOutcome>),
-    /// News of the ports that stand-ins forward to.
+    /// The result of testing the ports that stand-ins forward to.
     PortsTested {
         id: String,
         generation: u64,

@@ -105,7 +105,7 @@ impl NftConnection {
         self.send_datagram(&bytes)?;
         let mut first_error = None;
         loop {
-            self.receive_into_buffer()?;
+            netlink::receive(&self.socket, &mut self.buffer).map_err(NftError::InvalidResponse)?;
             for message in Messages(&self.buffer) {
                 let is_ours = message.sequence == first
                     || last.wrapping_sub(message.sequence) < last.wrapping_sub(first);
@@ -175,7 +175,7 @@ impl NftConnection {
         self.send_datagram(&bytes)?;
         let mut steady = true;
         loop {
-            self.receive_into_buffer()?;
+            netlink::receive(&self.socket, &mut self.buffer).map_err(NftError::InvalidResponse)?;
             for message in Messages(&self.buffer) {
                 if message.sequence != sequence {
                     continue;
@@ -201,10 +201,6 @@ impl NftConnection {
                 reason: String::new(),
             }),
         }
-    }
-
-    fn receive_into_buffer(&mut self) -> Result<(), NftError> {
-        netlink::receive(&self.socket, &mut self.buffer).map_err(NftError::InvalidResponse)
     }
 }
 
