@@ -82,6 +82,24 @@ fn printed_commands_open_the_gossip_port_in_the_zone_of_its_interface() {
 }
 
 #[test]
+fn printed_commands_open_the_gossip_port_in_the_zone_of_its_subnet() {
+    let lab = Lab::new(&["one", "two"]);
+    let firewalld = Firewalld::start(&lab, lab.host(0));
+    firewalld.run(&["--zone=internal", "--add-source=10.88.0.0/24"]);
+    firewalld.run(&["--add-port=7946/tcp", "--add-port=7946/udp"]);
+    let _one = AgentBuilder::new(&lab, 0)
+        .env_remove("SIDECAR_SEEDS")
+        .start();
+    let shell = Shell::new(&lab, 0);
+    shell.retry("sidecar doctor");
+    assert!(!admits_tcp(&lab));
+
+    shell.run(&shell.remedy("doctor", BLOCKS));
+    assert!(admits_tcp(&lab));
+    expect_no_firewall_problem(&shell);
+}
+
+#[test]
 fn commands_of_the_manual_open_the_gossip_port_before_the_first_start() {
     let lab = Lab::new(&["one", "two"]);
     let firewalld = Firewalld::start(&lab, lab.host(0));
@@ -142,6 +160,8 @@ fn containers_get_a_rule_unless_docker_has_its_own_zone() {
     let firewalld = Firewalld::start(&docker.lab, docker.lab.host(0));
     assert!(!shell.output(&request_from("client")).status.success());
     let line = shell.remedy("doctor", "drops their packets");
+    let advice = shell.advice("doctor", "drops their packets");
+    assert!(advice.contains("a rule for each network"), "{advice}");
     shell.run(&line);
     firewalld.run(&["--reload"]);
     shell.retry(&request_from("client"));

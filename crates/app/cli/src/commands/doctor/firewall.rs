@@ -18,6 +18,7 @@ use std::{
 use cluster_state::status::ReachabilityState;
 use config::{Config, advertise::advertise_address};
 use discovery::docker::{BridgeNetworks, bridge_networks};
+use ipnet::Ipv4Net;
 use net::{
     half_open,
     interfaces::{Interface, InterfaceReachability, interfaces, reachability},
@@ -132,37 +133,37 @@ pub(super) async fn check_container_firewall(
                     dropped.push(BlockedNetwork { subnet, bridge });
                 }
             }
-            Ok(Err(error)) => tracing::debug!(subnet, %error, "cannot test a network"),
-            Err(error) => tracing::debug!(subnet, %error, "cannot test a network"),
+            Ok(Err(error)) => tracing::debug!(%subnet, %error, "cannot test a network"),
+            Err(error) => tracing::debug!(%subnet, %error, "cannot test a network"),
         }
     }
     if dropped.is_empty() {
         let what = format!("the firewall lets containers reach services at {bind_ip}");
         return is_tested.then(|| DiagnosticStep::ok("firewall", what));
     }
-    let subnets = Vec::from_iter(dropped.iter().map(|network| network.subnet.as_str()));
+    let subnets = Vec::from_iter(dropped.iter().map(|network| network.subnet.to_string()));
     let what = format!(
         "containers in {} cannot connect to services at {bind_ip}",
         subnets.join(", ")
     );
+    let mut problem = Problem::warning("firewall", what)
+        .with_cause("the firewall of this host drops their packets");
     let chains = input_chains();
     let bridges = Vec::from_iter(dropped.iter().map(|network| network.bridge));
     let patterns = bridge_name_patterns(&bridges);
     let mut commands = firewall_allow_commands(&chains, is_ufw_enabled(), &patterns, bind_ip);
     if chains.iter().any(InputChain::belongs_to_firewalld) {
         let ruleset = firewalld::read_ruleset().await;
-        commands.extend(firewalld::allow_container_commands(
-            ruleset.as_ref(),
-            &dropped,
-            bind_ip,
-        ));
+        let by_subnet = firewalld::allow_container_commands(ruleset.as_ref(), &dropped, bind_ip);
+        if !by_subnet.is_empty() {
+            problem = problem.with_remedy(
+                "firewalld needs a rule for each network, so run doctor again after you create \
+                 one. For these networks",
+            );
+        }
+        commands.extend(by_subnet);
     }
-    let problem = Problem::warning("firewall", what).with_command(commands.join(" && "));
-    Some(
-        problem
-            .with_cause("the firewall of this host drops their packets")
-            .into(),
-    )
+    Some(problem.with_command(commands.join(" && ")).into())
 }
 
 /// Returns a simulated container client for each bridge network of this host, paired with the
@@ -170,7 +171,7 @@ pub(super) async fn check_container_firewall(
 fn bridge_test_clients(
     networks: &BridgeNetworks,
     all: &[Interface],
-) -> Vec<(String, BridgeProbeSettings)> {
+) -> Vec<(Ipv4Net, BridgeProbeSettings)> {
     let clients = networks.subnets.iter().filter_map(|subnet| {
         let in_subnet = |ip: &IpAddr| match ip {
             IpAddr::V4(ip) => Some(*ip).filter(|ip| subnet.contains(ip)),
@@ -197,7 +198,7 @@ fn bridge_test_clients(
             prefix_bits: subnet.prefix_len(),
             gateway,
         };
-        Some((subnet.to_string(), client))
+        Some((*subnet, client))
     });
     clients.take(TESTED_NETWORKS_MAX).collect()
 }
@@ -427,7 +428,7 @@ mod tests {
         };
         let first = client(3, "172.17.255.254", 16, "172.17.0.1");
         let second = client(5, "172.18.0.4", 29, "172.18.0.6");
-        let expected = [(subnets[0].into(), first), (subnets[2].into(), second)];
+        let expected = [(networks.subnets[0], first), (networks.subnets[2], second)];
         assert_eq!(bridge_test_clients(&networks, &all), expected);
     }
 }

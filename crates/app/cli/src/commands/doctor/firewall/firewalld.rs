@@ -11,6 +11,7 @@ use std::{
 
 use cluster_state::status::ReachabilityState;
 use futures_util::future::join_all;
+use ipnet::Ipv4Net;
 use net::interfaces::{Interface, InterfaceReachability, interfaces, reachability};
 use problem::{DiagnosticStep, Problem, shell_quote};
 use sys::subprocess::program_output::{output_with_timeout, piped_command};
@@ -25,7 +26,7 @@ const READ_SERVICES_MAX: usize = 32;
 /// A network of containers whose packets are dropped.
 #[derive(Debug)]
 pub(super) struct BlockedNetwork<'a> {
-    pub(super) subnet: String,
+    pub(super) subnet: Ipv4Net,
     pub(super) bridge: &'a str,
 }
 
@@ -79,7 +80,7 @@ fn gossip_port_finding(
     }
     let names = Vec::from_iter(closed.iter().map(Port::to_string));
     let what = format!("firewalld blocks port {}", names.join(" and "));
-    let zone = ruleset.zone_of(ingress.interfaces.first()?);
+    let zone = ruleset.zone_of(ingress.address, ingress.interfaces.first()?);
     Some(warning(what, zone, &closed))
 }
 
@@ -120,7 +121,7 @@ pub(super) fn allow_container_commands(
     let commands = networks
         .iter()
         .filter_map(|BlockedNetwork { subnet, bridge }| {
-            let zone = ruleset.and_then(|ruleset| ruleset.zone_of(bridge));
+            let zone = ruleset.and_then(|ruleset| ruleset.zone_of(subnet.addr().into(), bridge));
             let rule =
                 format!("rule family=ipv4 source address={subnet} destination address={to} accept");
             let option = format!("--add-rich-rule={}", shell_quote(&rule));
@@ -248,18 +249,25 @@ mod tests {
     }
 
     #[test]
-    fn bridge_in_an_open_zone_gets_no_rule() {
-        let ruleset = ruleset("public\ndocker\n target: ACCEPT\n interfaces: docker0");
-        let networks = [("172.17.0.0/16", "docker0"), ("172.18.0.0/16", "apps")];
+    fn network_gets_a_rule_in_its_zone_unless_that_is_open() {
+        let ruleset = ruleset(
+            "public\ndocker\n target: ACCEPT\n interfaces: docker0 jobs\nwork\n sources: 10.8.0.0/13",
+        );
+        let networks = [
+            ("172.17.0.0/16", "docker0"),
+            ("172.18.0.0/16", "apps"),
+            ("10.9.0.0/16", "jobs"),
+        ];
         let networks = networks.map(|(subnet, bridge)| BlockedNetwork {
-            subnet: subnet.to_owned(),
+            subnet: subnet.parse().unwrap(),
             bridge,
         });
         let commands =
             allow_container_commands(Some(&ruleset), &networks, [192, 168, 168, 168].into());
-        let [command] = &commands[..] else {
+        let [apps, jobs] = &commands[..] else {
             panic!("{commands:?}");
         };
-        assert!(command.contains("--zone=public ") && command.contains("172.18.0.0/16"));
+        assert!(apps.contains("--zone=public ") && apps.contains("172.18.0.0/16"));
+        assert!(jobs.contains("--zone=work ") && jobs.contains("10.9.0.0/16"));
     }
 }

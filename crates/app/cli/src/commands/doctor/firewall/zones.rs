@@ -1,8 +1,8 @@
 //! firewalld's zones, policies and services, parsed from the listings of `firewall-cmd`, and the
 //! access that they give to a port. Pure.
 //!
-//! A port is closed only if no rule could admit a peer. Rules that depend on the sender, and rules
-//! that reject, are not evaluated.
+//! A port is closed only if no rule could admit a peer. Rich rules that depend on the sender, and
+//! rules that reject, are not evaluated. Peers are expected in the same source zone as this host.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -136,8 +136,25 @@ fn rule_value<'a>(rule: &'a str, key: &str) -> Option<&'a str> {
 }
 
 impl Ruleset {
+    /// Returns the zone of the packets from `sender` that arrive on `interface`.
+    pub(super) fn zone_of(&self, sender: IpAddr, interface: &str) -> Option<&Section> {
+        self.source_zone(sender)
+            .or_else(|| self.interface_zone(interface))
+    }
+
+    /// Returns the zone that lists `sender` as a source. It takes precedence over the zone of an
+    /// interface. Of several such zones, firewalld applies the first by name, as in its listing.
+    fn source_zone(&self, sender: IpAddr) -> Option<&Section> {
+        let matches = |source: &str| match source.parse::<IpNet>() {
+            Ok(subnet) => subnet.contains(&sender),
+            Err(_) => source.parse() == Ok(sender),
+        };
+        let mut zones = self.zones.iter();
+        zones.find(|zone| zone.values("sources").any(matches))
+    }
+
     /// Returns the zone of an interface. A trailing `+` or `*` in a zone's list is a wildcard.
-    pub(super) fn zone_of(&self, interface: &str) -> Option<&Section> {
+    fn interface_zone(&self, interface: &str) -> Option<&Section> {
         let matches = |pattern: &str| match pattern.strip_suffix(['+', '*']) {
             Some(prefix) => interface.starts_with(prefix),
             None => pattern == interface,
@@ -172,8 +189,11 @@ impl Ruleset {
     /// Returns the zones and policies that packets of other hosts may meet, each with the widest
     /// access that it can prove.
     fn applicable_sections(&self, ingress: &Ingress) -> Vec<(&Section, Access)> {
-        let by_interface = ingress.interfaces.iter();
-        let by_interface = by_interface.filter_map(|name| self.zone_of(name));
+        let interfaces = match self.source_zone(ingress.address) {
+            Some(_) => &[],
+            None => &ingress.interfaces[..],
+        };
+        let by_interface = (interfaces.iter()).filter_map(|name| self.interface_zone(name));
         let by_source = self.zones.iter().filter(|zone| {
             let mut sources = zone.values("sources");
             sources.any(|source| !ingress.is_bridge_subnet(source))
@@ -288,6 +308,7 @@ cycle\n  includes: cycle\n";
             "  protocols: tcp",
             "  services: ssh docker-swarm",
             "  services: cluster",
+            "  ports: 7946/tcp\ndrop (active)\n  sources: 192.0.2.0/24 ipset:banned",
             "trusted (active)\n  target: ACCEPT\n  interfaces: eth0 eth1",
             "trusted (active)\n  target: ACCEPT\n  interfaces: eth+",
         ] {
@@ -301,6 +322,8 @@ cycle\n  includes: cycle\n";
             "  services: ssh cycle\n  ports: 7946/udp 7947-8000/tcp 794/tcp",
             "  ports: 7946/tcp\nwork (active)\n  interfaces: eth0",
             "work\n  ports: 7946/tcp",
+            "  ports: 7946/tcp\nwork (active)\n  sources: 10.0.0.0/24",
+            "  ports: 7946/tcp\nwork (active)\n  sources: 10.0.0.1 10.0.0.2",
             "trusted (active)\n  target: ACCEPT\n  sources: 10.88.0.0/16",
             "\trule port port=\"7946\" protocol=\"tcp\" reject",
             "\trule port port=\"7946\" protocol=\"udp\" accept",
