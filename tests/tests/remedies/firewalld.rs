@@ -85,7 +85,9 @@ fn printed_commands_open_the_gossip_port_in_the_zone_of_its_interface() {
 fn printed_commands_open_the_gossip_port_in_the_zone_of_its_subnet() {
     let lab = Lab::new(&["one", "two"]);
     let firewalld = Firewalld::start(&lab, lab.host(0));
-    firewalld.run(&["--zone=internal", "--add-source=10.88.0.0/24"]);
+    // The first name wins, although the other zone is older and its subnet is narrower.
+    firewalld.run(&["--zone=work", "--add-source=10.88.0.0/24"]);
+    firewalld.run(&["--zone=internal", "--add-source=10.88.0.0/16"]);
     firewalld.run(&["--add-port=7946/tcp", "--add-port=7946/udp"]);
     let _one = AgentBuilder::new(&lab, 0)
         .env_remove("SIDECAR_SEEDS")

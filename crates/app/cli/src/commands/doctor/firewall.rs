@@ -416,8 +416,9 @@ mod tests {
             "172.18.0.0/29",
             "172.19.0.0/16",
         ];
+        let net = |subnet: &str| subnet.parse::<Ipv4Net>().unwrap();
         let networks = BridgeNetworks {
-            subnets: subnets.map(|subnet| subnet.parse().unwrap()).to_vec(),
+            subnets: subnets.map(net).to_vec(),
             containers: BTreeSet::from(["172.18.0.5".parse().unwrap()]),
         };
         let client = |bridge, address: &str, prefix_bits, gateway: &str| BridgeProbeSettings {
@@ -428,7 +429,10 @@ mod tests {
         };
         let first = client(3, "172.17.255.254", 16, "172.17.0.1");
         let second = client(5, "172.18.0.4", 29, "172.18.0.6");
-        let expected = [(networks.subnets[0], first), (networks.subnets[2], second)];
+        let expected = [
+            (net("172.17.0.0/16"), first),
+            (net("172.18.0.0/29"), second),
+        ];
         assert_eq!(bridge_test_clients(&networks, &all), expected);
     }
 }

@@ -112,6 +112,17 @@ impl Section {
         self.values(key).any(|value| value == wanted)
     }
 
+    fn has_source(&self, sender: IpAddr) -> bool {
+        let mut subnets = self.values("sources").filter_map(parse_source);
+        subnets.any(|subnet| subnet.contains(&sender))
+    }
+
+    /// Zones have no priority before firewalld 2.0.
+    fn priority(&self) -> i32 {
+        let value = self.values("ingress-priority").next();
+        value.and_then(|value| value.parse().ok()).unwrap_or(0)
+    }
+
     fn accepting_rules(&self) -> impl Iterator<Item = &str> {
         let rules = self.rich_rules.iter().map(String::as_str);
         rules.filter(|rule| rule.split(' ').any(|word| word == "accept"))
@@ -129,6 +140,12 @@ impl Section {
     }
 }
 
+/// Parses a source that is a subnet or one address. Others are IP sets and MAC addresses.
+fn parse_source(source: &str) -> Option<IpNet> {
+    let as_address = || source.parse::<IpAddr>().ok().map(IpNet::from);
+    source.parse().ok().or_else(as_address)
+}
+
 /// Returns the quoted value after `key` in a rich rule.
 fn rule_value<'a>(rule: &'a str, key: &str) -> Option<&'a str> {
     let (_, rest) = rule.split_once(&format!(" {key}=\""))?;
@@ -137,23 +154,20 @@ fn rule_value<'a>(rule: &'a str, key: &str) -> Option<&'a str> {
 
 impl Ruleset {
     /// Returns the zone of the packets from `sender` that arrive on `interface`.
+    ///
+    /// The zone with the lowest priority wins. Among equals, sources come before interfaces, and
+    /// then names decide, as in firewalld's listing. The default zone gets the remaining packets.
     pub(super) fn zone_of(&self, sender: IpAddr, interface: &str) -> Option<&Section> {
-        self.source_zone(sender)
-            .or_else(|| self.interface_zone(interface))
+        let by_source = self.zones.iter().filter(|zone| zone.has_source(sender));
+        let matching = by_source.chain(self.interface_zone(interface));
+        (matching.min_by_key(|zone| zone.priority())).or_else(|| {
+            self.zones
+                .iter()
+                .find(|zone| zone.name == self.default_zone)
+        })
     }
 
-    /// Returns the zone that lists `sender` as a source. It takes precedence over the zone of an
-    /// interface. Of several such zones, firewalld applies the first by name, as in its listing.
-    fn source_zone(&self, sender: IpAddr) -> Option<&Section> {
-        let matches = |source: &str| match source.parse::<IpNet>() {
-            Ok(subnet) => subnet.contains(&sender),
-            Err(_) => source.parse() == Ok(sender),
-        };
-        let mut zones = self.zones.iter();
-        zones.find(|zone| zone.values("sources").any(matches))
-    }
-
-    /// Returns the zone of an interface. A trailing `+` or `*` in a zone's list is a wildcard.
+    /// Returns the zone that lists an interface. A trailing `+` or `*` there is a wildcard.
     fn interface_zone(&self, interface: &str) -> Option<&Section> {
         let matches = |pattern: &str| match pattern.strip_suffix(['+', '*']) {
             Some(prefix) => interface.starts_with(prefix),
@@ -162,7 +176,6 @@ impl Ruleset {
         let zones = || self.zones.iter();
         (zones().find(|zone| zone.has("interfaces", interface)))
             .or_else(|| zones().find(|zone| zone.values("interfaces").any(matches)))
-            .or_else(|| zones().find(|zone| zone.name == self.default_zone))
     }
 
     /// Returns the services that [`Self::access`] needs and that have not been read.
@@ -189,11 +202,10 @@ impl Ruleset {
     /// Returns the zones and policies that packets of other hosts may meet, each with the widest
     /// access that it can prove.
     fn applicable_sections(&self, ingress: &Ingress) -> Vec<(&Section, Access)> {
-        let interfaces = match self.source_zone(ingress.address) {
-            Some(_) => &[],
-            None => &ingress.interfaces[..],
-        };
-        let by_interface = (interfaces.iter()).filter_map(|name| self.interface_zone(name));
+        let interfaces = ingress.interfaces.iter();
+        let expected = interfaces.filter_map(|name| self.zone_of(ingress.address, name));
+        // A source zone proves nothing for the peers outside its subnets.
+        let by_interface = expected.filter(|zone| !zone.has_source(ingress.address));
         let by_source = self.zones.iter().filter(|zone| {
             let mut sources = zone.values("sources");
             sources.any(|source| !ingress.is_bridge_subnet(source))
@@ -258,7 +270,7 @@ impl Ruleset {
 
 impl Ingress {
     fn is_bridge_subnet(&self, source: &str) -> bool {
-        source.parse::<IpNet>().is_ok_and(|subnet| {
+        parse_source(source).is_some_and(|subnet| {
             let mut bridges = self.bridge_addresses.iter();
             !subnet.contains(&self.address) && bridges.any(|ip| subnet.contains(ip))
         })
@@ -349,6 +361,41 @@ cycle\n  includes: cycle\n";
             assert_eq!(access(&ruleset(more)), Access::Conditional, "{more}");
         }
         assert_eq!(access(&Ruleset::default()), Access::Conditional);
+    }
+
+    #[test]
+    fn zone_is_chosen_by_priority_then_source_then_name() {
+        for (more, expected) in [
+            ("work\n  interfaces: eth0", "work"),
+            (
+                "home\n  interfaces: eth0\nwork\n  sources: 10.0.0.1",
+                "work",
+            ),
+            (
+                "home\n  sources: 10.0.0.0/8\nwork\n  sources: 10.0.0.0/24",
+                "home",
+            ),
+            (
+                "home\n  sources: 10.0.0.0/8\nwork\n  ingress-priority: -1\n  sources: 10.0.0.0/24",
+                "work",
+            ),
+            (
+                "home\n  interfaces: eth0\nwork\n  ingress-priority: 1\n  sources: 10.0.0.0/24",
+                "home",
+            ),
+            (
+                "work\n  ingress-priority: 1\n  sources: 10.0.0.0/24",
+                "work",
+            ),
+            (
+                "work\n  ingress-priority: -1\n  sources: 10.0.1.0/24",
+                "public",
+            ),
+        ] {
+            let ruleset = ruleset(more);
+            let zone = ruleset.zone_of(ingress().address, "eth0").unwrap();
+            assert_eq!(zone.name, expected, "{more}");
+        }
     }
 
     #[test]
