@@ -37,8 +37,8 @@ jobs:
           .ci/as-root tests/scripts/install
           .ci/as-root tests/scripts/sequences "$program" "$released"
         env:
-          # Each run tries other sequences. A finding prints the command that replays it.
-          SEQUENCES_SEED: ${{ github.run_id }}
+          # Each night tries other sequences. A tag gets the default ones, which can be run before it is pushed.
+          SEQUENCES_SEED: ${{ github.event_name == 'push' && 1 || github.run_id }}
 
   machine:
     # It boots an emulated machine, which is too slow and too uncertain to hold up a release.
