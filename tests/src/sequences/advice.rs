@@ -2,6 +2,8 @@
 //!
 //! Advice that is missing from [`PHRASES`] is a finding, so that a test follows each new suggestion.
 
+use super::project::Service;
+
 /// Something that the user is told to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fix {
@@ -14,6 +16,8 @@ pub(super) enum Fix {
     ListEmptyHost,
     /// The same, and adds `--move-data`.
     ListHostAndMoveData,
+    /// Lists a service under the other host, which has its data.
+    ListUnderHome,
     NameAnonymousVolume,
     /// Adds `--force`. The advice is for a host with the current data, which only that of the last successful deploy has.
     UseOldCopy,
@@ -53,6 +57,8 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     ),
     ("list it as `HOST: []`", Some(Fix::ListEmptyHost)),
     ("list two in sidecar.yaml", Some(Fix::ListHostAndMoveData)),
+    ("under one instead of two", Some(Fix::ListUnderHome)),
+    ("under two instead of one", Some(Fix::ListUnderHome)),
     ("has the current data, use --force", Some(Fix::UseOldCopy)),
     ("to a backup directory: ssh", Some(Fix::BackUpOldCopy)),
     (
@@ -146,6 +152,15 @@ impl<'output> Advice<'output> {
     /// Returns the rest of the line from the last `start` on, without the quotes around a command.
     pub(super) fn command(&self, start: &str) -> Option<&'output str> {
         self.line[self.line.rfind(start)?..].split('`').next()
+    }
+
+    /// Returns the service that the user is told to list under a host.
+    pub(super) fn listed_service(&self) -> Option<Service> {
+        let is_named = |service: &Service| {
+            self.line
+                .contains(&format!("list {} under ", service.name()))
+        };
+        Service::STATEFUL.into_iter().find(is_named)
     }
 
     /// Returns the commit that the user may return to.

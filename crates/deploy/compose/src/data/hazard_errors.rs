@@ -141,7 +141,8 @@ fn outdated_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck
     .with_remedy(format!(
         "{}, which keeps the volume; only if {own} has the newer data, switch clients to it by \
          running this on {own}",
-        plan.fix_advice_wording().how_to_remove_service(name, own)
+        plan.fix_advice_wording()
+            .how_to_remove_service(name, own, host)
     ))
     .with_command(set_home_command(plan, name));
     FailedCheck::new(PreflightCheckCode::OutdatedCopy, [name, host], problem)
@@ -183,7 +184,7 @@ fn duplicate_data_error(
         "{name} keeps data in {source}, so a second instance on {own} would have different data"
     ));
     let (remove, hint) = (
-        advice.how_to_remove_service(name, own),
+        advice.how_to_remove_service(name, own, &format_list(&from.hosts)),
         disposable_data_hint(plan, name),
     );
     let problem = if !instances.is_empty() && !has_healthy_remote_instance(plan, name) {

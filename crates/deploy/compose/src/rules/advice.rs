@@ -51,11 +51,12 @@ impl FixAdviceWording {
         )
     }
 
-    /// Returns advice on how to stop running `service` on `host`.
-    pub fn how_to_remove_service(self, service: &str, host: &str) -> String {
+    /// Returns advice on how to stop running `service` on `host`, because its data is on `home`.
+    /// `sidecar up` refuses a service that is listed under no host.
+    pub fn how_to_remove_service(self, service: &str, host: &str, home: &str) -> String {
         self.for_command(
             format!("leave {service} out of the arguments of this command"),
-            format!("remove {service} from {host} in sidecar.yaml"),
+            format!("list {service} under {home} instead of {host} in sidecar.yaml"),
         )
     }
 
