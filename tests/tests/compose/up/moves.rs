@@ -320,6 +320,36 @@ fn proxy_moves_with_the_directory_whose_subdirectory_it_serves() {
 }
 
 #[test]
+fn proxy_that_a_failed_deploy_leaves_with_the_old_copy_is_named() {
+    on_hosts(|_, checkout, [_, _], _| {
+        let broken = format!(
+            "{}\n  api: {{image: {IMAGE}, command: [/bin/busybox, 'false'], expose: [80], depends_on: [web]}}",
+            app_with_proxy()
+        );
+        checkout.write("compose.yaml", &app_with_proxy());
+        checkout.write("sidecar.yaml", "hosts: {one: [web, proxy]}");
+        checkout.run(UP);
+        in_web(checkout, "touch /storage/public/old");
+
+        checkout.write("compose.yaml", &broken);
+        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web, proxy, api]}");
+        assert_says(
+            &checkout.try_run(MOVE).unwrap_err(),
+            &["proxy reads the old copy of the data on one until a deploy succeeds"],
+        );
+        in_web(checkout, "touch /storage/public/new");
+
+        checkout.write("compose.yaml", &app_with_proxy());
+        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web, proxy]}");
+        checkout.run(&format!("{UP} --remove-orphans"));
+        assert_eq!(
+            checkout.run("sidecar exec proxy /bin/busybox ls /files </dev/null"),
+            "new\nold"
+        );
+    });
+}
+
+#[test]
 fn proxy_that_already_runs_on_the_new_host_is_recreated_as_advised() {
     on_hosts(|_, checkout, [_, _], _| {
         checkout.write("compose.yaml", &app_with_proxy());
