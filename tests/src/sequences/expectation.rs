@@ -59,12 +59,22 @@ impl Expectation {
             Vec::from_iter(self.services.iter().filter_map(|(&service, expected)| {
                 expected.compare(service, &instances(&containers, service))
             }));
+        let outdated = self
+            .has_proxy_left_behind(&containers)
+            .then_some(Service::Proxy);
         containers.retain(|container| self.is_confirmed(container));
         for container in &containers {
             match container.service {
                 Service::Web => {
                     findings.extend(call_from_another_project(hosts, container.place));
-                    findings.extend(call_servers(hosts, container, &containers, writes, unseen));
+                    findings.extend(call_servers(
+                        hosts,
+                        container,
+                        &containers,
+                        outdated,
+                        writes,
+                        unseen,
+                    ));
                 }
                 Service::Worker => {
                     let files = words(&hosts.exec(container.place, &container.id, "list"));
@@ -90,6 +100,13 @@ impl Expectation {
                 *expected = Expected::exactly(found);
             }
         }
+    }
+
+    /// Returns whether a proxy is on the host that the app has left. It serves the old copy until a deploy succeeds.
+    fn has_proxy_left_behind(&self, containers: &[Container]) -> bool {
+        let [app, proxy] =
+            [Service::App, Service::Proxy].map(|service| instances(containers, service).places());
+        self.progress != Progress::Complete && proxy.iter().any(|place| app == [place.other()])
     }
 
     /// Returns whether a container has to work.
@@ -198,11 +215,12 @@ impl Expectation {
     }
 }
 
-/// Asks the servers among the `confirmed` containers for their data, from a container of `web`.
+/// Asks the servers among the `confirmed` containers for their data, from a container of `web`. The `outdated` one only has to respond.
 fn call_servers(
     hosts: &Hosts<'_>,
     web: &Container,
     confirmed: &[Container],
+    outdated: Option<Service>,
     writes: &Writes,
     unseen: &mut Vec<String>,
 ) -> Vec<Finding> {
@@ -216,12 +234,12 @@ fn call_servers(
     let responses = call(hosts, web.place, &web.id, CALL_SECONDS, &urls);
     let mut findings = Vec::new();
     for (service, (_, response)) in servers.into_iter().zip(responses) {
-        if response.contains(service.name()) {
-            findings.extend(compare_data(service, &response, writes, unseen));
-        } else {
+        if !response.contains(service.name()) {
             let summary = format!("web does not reach {}", service.name());
             let details = format!("on {}: {response:?}", web.place.name());
             findings.push(Finding::new(Invariant::Deployed, summary, details));
+        } else if outdated != Some(service) {
+            findings.extend(compare_data(service, &response, writes, unseen));
         }
     }
     findings
