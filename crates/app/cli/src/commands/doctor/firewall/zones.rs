@@ -160,11 +160,12 @@ impl Ruleset {
     pub(super) fn zone_of(&self, sender: IpAddr, interface: &str) -> Option<&Section> {
         let by_source = self.zones.iter().filter(|zone| zone.has_source(sender));
         let matching = by_source.chain(self.interface_zone(interface));
-        (matching.min_by_key(|zone| zone.priority())).or_else(|| {
-            self.zones
-                .iter()
-                .find(|zone| zone.name == self.default_zone)
-        })
+        let first = matching.min_by_key(|zone| zone.priority());
+        first.or_else(|| self.zone(&self.default_zone))
+    }
+
+    fn zone(&self, name: &str) -> Option<&Section> {
+        self.zones.iter().find(|zone| zone.name == name)
     }
 
     /// Returns the zone that lists an interface. A trailing `+` or `*` there is a wildcard.
