@@ -17,7 +17,7 @@ pub(super) enum Fix {
     /// The same, and adds `--move-data`.
     ListHostAndMoveData,
     /// Lists a service under the other host, which has its data.
-    ListUnderHome,
+    ListUnderHome(Service),
     NameAnonymousVolume,
     /// Adds `--force`. The advice is for a host with the current data, which only that of the last successful deploy has.
     UseOldCopy,
@@ -57,8 +57,30 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     ),
     ("list it as `HOST: []`", Some(Fix::ListEmptyHost)),
     ("list two in sidecar.yaml", Some(Fix::ListHostAndMoveData)),
-    ("under one instead of two", Some(Fix::ListUnderHome)),
-    ("under two instead of one", Some(Fix::ListUnderHome)),
+    (
+        "db under one instead",
+        Some(Fix::ListUnderHome(Service::Db)),
+    ),
+    (
+        "db under two instead",
+        Some(Fix::ListUnderHome(Service::Db)),
+    ),
+    (
+        "app under one instead",
+        Some(Fix::ListUnderHome(Service::App)),
+    ),
+    (
+        "app under two instead",
+        Some(Fix::ListUnderHome(Service::App)),
+    ),
+    (
+        "worker under one instead",
+        Some(Fix::ListUnderHome(Service::Worker)),
+    ),
+    (
+        "worker under two instead",
+        Some(Fix::ListUnderHome(Service::Worker)),
+    ),
     ("has the current data, use --force", Some(Fix::UseOldCopy)),
     ("to a backup directory: ssh", Some(Fix::BackUpOldCopy)),
     (
@@ -152,15 +174,6 @@ impl<'output> Advice<'output> {
     /// Returns the rest of the line from the last `start` on, without the quotes around a command.
     pub(super) fn command(&self, start: &str) -> Option<&'output str> {
         self.line[self.line.rfind(start)?..].split('`').next()
-    }
-
-    /// Returns the service that the user is told to list under a host.
-    pub(super) fn listed_service(&self) -> Option<Service> {
-        let is_named = |service: &Service| {
-            self.line
-                .contains(&format!("list {} under ", service.name()))
-        };
-        Service::STATEFUL.into_iter().find(is_named)
     }
 
     /// Returns the commit that the user may return to.

@@ -211,11 +211,7 @@ impl Sequence<'_, '_> {
                 checkouts.layout.lists_second_host = true;
                 command.flags.insert("--move-data");
             }
-            Fix::ListUnderHome => {
-                if let Some(service) = advice.listed_service() {
-                    checkouts.layout.placement.move_service(service);
-                }
-            }
+            Fix::ListUnderHome(service) => checkouts.layout.placement.move_service(service),
             Fix::UseOldCopy => {
                 command.flags.remove("--move-data");
                 command.flags.insert("--force");
