@@ -333,10 +333,16 @@ fn proxy_that_a_failed_deploy_leaves_with_the_old_copy_is_named() {
 
         checkout.write("compose.yaml", &broken);
         checkout.write("sidecar.yaml", "hosts: {one: [], two: [web, proxy, api]}");
-        assert_says(
-            &checkout.try_run(MOVE).unwrap_err(),
-            &["proxy reads the old copy of the data on one until a deploy succeeds"],
-        );
+        // The second deploy has nothing to move.
+        for command in [MOVE, UP] {
+            assert_says(
+                &checkout.try_run(command).unwrap_err(),
+                &[
+                    "proxy reads the old copy of storage/public on one",
+                    "web runs on two",
+                ],
+            );
+        }
         in_web(checkout, "touch /storage/public/new");
 
         checkout.write("compose.yaml", &app_with_proxy());

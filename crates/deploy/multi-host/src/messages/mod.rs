@@ -350,6 +350,11 @@ impl MountFilesReport {
         }
     }
 
+    /// Whether the checkout provides the files, and the host is not known to have others.
+    pub(crate) fn has_only_checkout_files(&self) -> bool {
+        self.is_sent && self.source_with_host_files().is_none()
+    }
+
     /// Returns the name of the mount source to use in messages.
     pub(crate) fn display_name(&self) -> String {
         match &self.project_path {

@@ -40,8 +40,14 @@ pub fn plan_data_transfers(
             .filter(|check| !check.is_data_loss_check())
             .cloned(),
     );
-    let mut copies =
-        inputs::plan_read_only_copies(hosts, options, storage, &mut moves, &mut failed_checks);
+    let mut copies = inputs::plan_read_only_copies(
+        hosts,
+        project,
+        options,
+        storage,
+        &mut moves,
+        &mut failed_checks,
+    );
 
     let mut outcomes = vec![inputs::check_and_deduplicate_copies(
         &mut copies,

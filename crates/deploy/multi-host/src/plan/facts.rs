@@ -97,6 +97,12 @@ impl Host {
             .filter(move |container| container.project == project)
     }
 
+    /// Whether a container of the project's service is running on the host.
+    pub(crate) fn is_running(&self, project: &str, service: &str) -> bool {
+        self.containers(project)
+            .any(|container| container.service == service && container.is_running)
+    }
+
     pub fn service(&self, name: &str) -> Option<&Service> {
         self.report
             .services

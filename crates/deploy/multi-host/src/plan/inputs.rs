@@ -16,7 +16,7 @@ use super::{
 };
 use crate::messages::{DataMount, MountAccess, MountFilesReport, NonCheckoutFiles};
 
-const PROBLEM_CATEGORY: &str = "files";
+pub(super) const PROBLEM_CATEGORY: &str = "files";
 
 /// A planned copy, from one host to another, of files that a service only reads. No service has to
 /// stop for such a copy. Hosts are identified by index.
@@ -72,6 +72,7 @@ pub(crate) fn other_host_with_files<'a>(
 /// to `moves`, and failed checks to `failed`.
 pub(super) fn plan_read_only_copies(
     hosts: &[Host],
+    project: &str,
     options: &UpOptions,
     storage: &mut dyn HostStorageQueries,
     moves: &mut Vec<DataMove>,
@@ -91,7 +92,7 @@ pub(super) fn plan_read_only_copies(
                 Some(planned) if planned.to == to => {
                     planned.readers.push(name.clone());
                     if options.deploy.move_data && !planned.services.contains(name) {
-                        failed.extend(stale_reader_warning(host, new).map(Into::into));
+                        failed.extend(stale_reader_warning(host, project, new).map(Into::into));
                     }
                     continue;
                 }
@@ -154,14 +155,9 @@ pub(super) fn plan_read_only_copies(
 
 /// Warns if a service that reads moved data is already running on the new host. Its container keeps
 /// seeing the directory that it mounted, even after the move replaces that directory.
-fn stale_reader_warning(host: &Host, input: &MountFilesReport) -> Option<Problem> {
+fn stale_reader_warning(host: &Host, project: &str, input: &MountFilesReport) -> Option<Problem> {
     let name = &input.mount.service;
-    let is_running = host
-        .description
-        .containers
-        .iter()
-        .any(|container| container.service == *name && container.is_running);
-    (input.is_in_use && is_running).then(|| {
+    (input.is_in_use && host.is_running(project, name)).then(|| {
         let what = format!(
             "{name} already runs on {}, and sees the moved {} only in a new container",
             host.destination,
@@ -179,7 +175,7 @@ fn reader_left_behind_warning(
     planned: &DataMove,
     input: &MountFilesReport,
 ) -> Option<Problem> {
-    if input.is_sent && input.source_with_host_files().is_none() {
+    if input.has_only_checkout_files() {
         return None;
     }
     let name = &input.mount.service;

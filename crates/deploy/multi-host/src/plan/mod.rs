@@ -9,6 +9,7 @@
 //! - `schedule`: orders the steps.
 //! - `already_failing`: keeps services that failed before the deploy from blocking others.
 //! - `rollback`: finds the data moves to undo after a failure.
+//! - `readers`: finds the services that a failure leaves with an old copy of moved data.
 //! - `versions`: builds the command that returns to an earlier deploy.
 
 pub mod already_failing;
@@ -20,6 +21,7 @@ pub mod membership;
 mod mounts;
 pub mod moves;
 pub mod placement;
+pub mod readers;
 pub mod rollback;
 pub mod schedule;
 #[cfg(test)]

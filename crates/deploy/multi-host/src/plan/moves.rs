@@ -114,9 +114,10 @@ pub fn check_and_fill_in_moves(
         let outdated =
             [old, new].map(|host| host.error_if_below_v0_7("the rollback of a failed move"));
         planned.is_reversible = outdated == [None, None]
-            && old.containers(project).any(|container| {
-                container.is_running && planned.services.contains(&container.service)
-            });
+            && planned
+                .services
+                .iter()
+                .any(|name| old.is_running(project, name));
         preflight
             .problems
             .extend(outdated.into_iter().flatten().map(Problem::into_warning));

@@ -41,10 +41,9 @@ pub fn drop_moved_services(hosts: &mut [Host], project: &str) -> bool {
     for host in hosts {
         let has_moved = |name: &String| {
             let home = host.service(name).and_then(|service| service.home.as_ref());
-            let mut containers = host.containers(project);
             home.is_some_and(|home| *home != host.description.name)
                 && !host.listed.contains(name)
-                && !containers.any(|own| own.service == *name && own.is_running)
+                && !host.is_running(project, name)
                 && host.description.revision >= ProtocolRevision::V0_7
         };
         let (moved, staying): (Vec<_>, _) = host.placement.iter().cloned().partition(has_moved);

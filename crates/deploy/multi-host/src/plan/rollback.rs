@@ -82,33 +82,6 @@ impl<'a> FailedRun<'a> {
         })
     }
 
-    /// Returns each service that still reads the old copy of moved data, with the index of its host.
-    /// Such a service leaves that host only in the last step.
-    pub fn readers_left_behind(
-        &self,
-        hosts: &'a [Host],
-        reverted: &[&DataMove],
-    ) -> Vec<(&'a str, usize)> {
-        let mut readers = Vec::new();
-        for planned in self.moves().filter(|planned| !reverted.contains(planned)) {
-            let old = &hosts[planned.from];
-            let last = self.failed.and_then(|step| step.stage_for(planned.from));
-            if last.is_some_and(|stage| stage.kind == DeployStageKind::Remove) {
-                continue;
-            }
-            let running = old.description.containers.iter();
-            let running = running.filter(|container| container.is_running);
-            let running = BTreeSet::from_iter(running.map(|container| &container.service));
-            let left = old.services_leaving_host().filter(|name| {
-                running.contains(name)
-                    && planned.readers.contains(name)
-                    && !planned.services.contains(name)
-            });
-            readers.extend(left.map(|name| (name.as_str(), planned.from)));
-        }
-        readers
-    }
-
     fn moves(&self) -> impl DoubleEndedIterator<Item = &'a DataMove> {
         self.completed.iter().filter_map(|step| match step {
             RunStep::Move(planned) => Some(planned),

@@ -152,8 +152,8 @@ fn copy_between_hosts(
     Ok(())
 }
 
-/// Rolls back the data moves whose services have not passed their health checks. Returns a sentence
-/// about each, and about each service that the other moves leave with an old copy.
+/// Rolls back the data moves whose services have not passed their health checks, and returns a
+/// sentence about each.
 pub(super) fn roll_back(
     hosts: &mut Hosts,
     run: &FailedRun<'_>,
@@ -192,12 +192,6 @@ pub(super) fn roll_back(
             (hosts.reporter.problem)(*error.problem);
             still_down.extend(stage.subjects);
         }
-    }
-    for (reader, host) in run.readers_left_behind(&hosts.facts, &reverted) {
-        sentences.push(format!(
-            "{reader} reads the old copy of the data on {} until a deploy succeeds",
-            hosts.facts[host].destination
-        ));
     }
     for planned in reverted {
         let [old, new] = [planned.from, planned.to].map(|host| &hosts.facts[host].destination);

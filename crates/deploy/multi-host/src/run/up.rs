@@ -23,6 +23,7 @@ use crate::{
         JoinPlan, RunStep, UpOptions,
         already_failing::AlreadyFailingServices,
         moves::{check_data_paths, image_mismatch_warnings},
+        readers::LeavingReader,
         rollback::FailedRun,
         versions::VersionComparison,
     },
@@ -36,6 +37,7 @@ pub struct DeployRunPlan {
     pub join_plan: JoinPlan,
     pub steps: Vec<RunStep>,
     pub versions: VersionComparison,
+    pub leaving_readers: Vec<LeavingReader>,
 }
 
 /// Runs the preflight checks and builds the images, without changing any container.
@@ -90,6 +92,7 @@ pub fn prepare_deploy(
         join_plan,
         steps,
         versions,
+        leaving_readers: LeavingReader::find_all(&hosts.facts),
     })
 }
 

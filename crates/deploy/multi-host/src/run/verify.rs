@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use super::hosts::{Hosts, prefix_error_with_host};
 use crate::{
     messages::{ProtocolRevision, Request},
-    plan::{Host, UpOptions},
+    plan::{Host, UpOptions, readers::LeavingReader},
 };
 
 /// Has each host record its desired state.
@@ -75,6 +75,15 @@ pub fn diagnose_failure(hosts: &mut Hosts, error: &mut Error) {
     for container in add_other_failures(error, &last_reported_statuses(&hosts.facts)) {
         print_failure_log(hosts, &container);
     }
+}
+
+/// Prints a warning for each service that a failure has left with an old copy of moved data,
+/// according to the hosts' last descriptions.
+pub fn show_old_copy_warnings(hosts: &Hosts, readers: &[LeavingReader], project: &str) {
+    readers
+        .iter()
+        .filter_map(|reader| reader.old_copy_warning(&hosts.facts, project))
+        .for_each(hosts.reporter.problem);
 }
 
 /// Prints a warning for each container that keeps restarting, according to the hosts' last status

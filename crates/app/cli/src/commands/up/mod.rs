@@ -71,6 +71,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<CommandExitCode
     }
     if let Err(error) = &mut outcome {
         verify::diagnose_failure(&mut hosts, error);
+        verify::show_old_copy_warnings(&hosts, &schedule.leaving_readers, project);
     }
     hosts.close();
     log.close(DeployOutcome::from_result(&outcome));

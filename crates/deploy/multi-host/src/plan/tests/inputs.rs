@@ -2,7 +2,10 @@ use super::{
     moves::{moving, separate_disks},
     *,
 };
-use crate::messages::{MountAccess, MountDigest, MountFilesReport, NonCheckoutFiles};
+use crate::{
+    messages::{Container, MountAccess, MountDigest, MountFilesReport, NonCheckoutFiles},
+    plan::readers::LeavingReader,
+};
 
 /// `web` runs on the first host, which has files for it, and comes to the second.
 fn with_input(stays: bool, change: fn(&mut MountFilesReport, &mut MountFilesReport)) -> Vec<Host> {
@@ -202,6 +205,57 @@ fn reader_apart_from_its_writer_is_told_to_join_it() {
         );
         assert_eq!(check.is_warning(), is_warning);
     }
+}
+
+/// Describes the hosts with these running containers, each with its host, project and service.
+fn with_containers(mut hosts: Vec<Host>, running: &[(usize, &str, &str)]) -> Vec<Host> {
+    for &(host, project, service) in running {
+        hosts[host].description.containers.push(Container {
+            project: project.into(),
+            service: service.into(),
+            is_running: true,
+            ..Container::default()
+        });
+    }
+    hosts
+}
+
+#[test]
+fn reader_needs_a_new_container_only_if_its_own_project_runs_it() {
+    for (project, warnings) in [("shop", 1), ("blog", 0)] {
+        let mut hosts = with_containers(with_reader(1, 1), &[(1, project, "proxy")]);
+        hosts[1].report.inputs[1].is_in_use = true;
+        assert_eq!(
+            data_plan(&hosts, true).failed_checks.len(),
+            warnings,
+            "{project}"
+        );
+    }
+}
+
+#[test]
+fn failure_names_a_reader_only_if_it_runs_without_its_writer() {
+    let readers = LeavingReader::find_all(&with_reader(1, 1));
+    let [reader] = &readers[..] else {
+        panic!("{readers:?}")
+    };
+    let (proxy, moved_app) = ((0, "shop", "proxy"), (1, "shop", "app"));
+    for (state, running, is_named) in [
+        ("half done", &[proxy, moved_app][..], true),
+        (
+            "started twice",
+            &[proxy, moved_app, (1, "shop", "proxy")],
+            true,
+        ),
+        ("rolled back", &[proxy, (0, "shop", "app")], false),
+        ("no writer", &[proxy, (1, "blog", "app")], false),
+        ("removed", &[(0, "blog", "proxy"), moved_app], false),
+    ] {
+        let warning = reader.old_copy_warning(&with_containers(hosts(), running), "shop");
+        assert_eq!(warning.is_some(), is_named, "{state}");
+    }
+    // The preflight checks warn of a reader that stays.
+    assert!(LeavingReader::find_all(&with_reader(1, 0)).is_empty());
 }
 
 #[test]

@@ -335,6 +335,7 @@ fn read_only_mounts() -> String {
         let mut failed = Vec::new();
         plan::inputs::plan_read_only_copies(
             &hosts,
+            "shop",
             &UpOptions::default(),
             &mut separate_disks(0),
             &mut Vec::new(),
