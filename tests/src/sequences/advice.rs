@@ -58,27 +58,15 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     ("list it as `HOST: []`", Some(Fix::ListEmptyHost)),
     ("list two in sidecar.yaml", Some(Fix::ListHostAndMoveData)),
     (
-        "db under one instead",
+        "db under the entry for",
         Some(Fix::ListUnderHome(Service::Db)),
     ),
     (
-        "db under two instead",
-        Some(Fix::ListUnderHome(Service::Db)),
-    ),
-    (
-        "app under one instead",
+        "app under the entry for",
         Some(Fix::ListUnderHome(Service::App)),
     ),
     (
-        "app under two instead",
-        Some(Fix::ListUnderHome(Service::App)),
-    ),
-    (
-        "worker under one instead",
-        Some(Fix::ListUnderHome(Service::Worker)),
-    ),
-    (
-        "worker under two instead",
+        "worker under the entry for",
         Some(Fix::ListUnderHome(Service::Worker)),
     ),
     ("has the current data, use --force", Some(Fix::UseOldCopy)),

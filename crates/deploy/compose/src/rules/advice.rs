@@ -52,11 +52,12 @@ impl FixAdviceWording {
     }
 
     /// Returns advice on how to stop running `service` on `host`, because its data is on `home`.
-    /// `sidecar up` refuses a service that is listed under no host.
+    /// `sidecar up` refuses a service that is listed under no host. Its entries are SSH
+    /// destinations, which may differ from the names that a host knows.
     pub fn how_to_remove_service(self, service: &str, host: &str, home: &str) -> String {
         self.for_command(
             format!("leave {service} out of the arguments of this command"),
-            format!("list {service} under {home} instead of {host} in sidecar.yaml"),
+            format!("list {service} under the entry for {home} instead of {host} in sidecar.yaml"),
         )
     }
 

@@ -35,6 +35,14 @@ pub(super) fn placement_conflict_error(
     let what = match conflict {
         DataPlacementConflict::OtherHost { from, to } => {
             let [old, new] = [from, to].map(|host| &hosts[*host]);
+            // An outdated sidecar.yaml is the likely cause, so the harmless fix comes first.
+            if copies.earlier_home.is_some() {
+                let home = &old.destination;
+                fixes.insert(
+                    0,
+                    format!("to keep the current data, list {name} under {home}"),
+                );
+            }
             fixes.push(data_move_advice(name, old, new, advice));
             // Suggest that the data may be just a cache only if the user has never moved this
             // service's data before.
