@@ -322,31 +322,49 @@ fn proxy_moves_with_the_directory_whose_subdirectory_it_serves() {
 #[test]
 fn proxy_that_a_failed_deploy_leaves_with_the_old_copy_is_named() {
     on_hosts(|_, checkout, [_, _], _| {
-        let broken = format!(
-            "{}\n  api: {{image: {IMAGE}, command: [/bin/busybox, 'false'], expose: [80], depends_on: [web]}}",
+        let working = format!(
+            "{}\n  backup: {{image: {IMAGE}, stop_signal: SIGKILL, volumes: ['./storage:/files:ro'], depends_on: [web]}}",
             app_with_proxy()
         );
-        checkout.write("compose.yaml", &app_with_proxy());
-        checkout.write("sidecar.yaml", "hosts: {one: [web, proxy]}");
+        let broken = format!(
+            "{working}\n  api: {{image: {IMAGE}, command: [/bin/busybox, 'false'], expose: [80], depends_on: [web]}}"
+        );
+        checkout.write("compose.yaml", &working);
+        checkout.write("sidecar.yaml", "hosts: {one: [web, proxy, backup]}");
         checkout.run(UP);
         in_web(checkout, "touch /storage/public/old");
 
         checkout.write("compose.yaml", &broken);
-        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web, proxy, api]}");
+        checkout.write(
+            "sidecar.yaml",
+            "hosts: {one: [], two: [web, proxy, backup, api]}",
+        );
         // The second deploy has nothing to move.
         for command in [MOVE, UP] {
             assert_says(
                 &checkout.try_run(command).unwrap_err(),
                 &[
-                    "proxy reads the old copy of storage/public on one",
+                    "proxy reads the old copy of web's data on one",
+                    "backup reads the old copy of web's data on one",
                     "web runs on two",
                 ],
             );
         }
         in_web(checkout, "touch /storage/public/new");
 
-        checkout.write("compose.yaml", &app_with_proxy());
-        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web, proxy]}");
+        checkout.write("compose.yaml", &working);
+        checkout.write(
+            "sidecar.yaml",
+            "hosts: {one: [web, proxy, backup], two: []}",
+        );
+        assert_says(
+            &checkout.try_run(UP).unwrap_err(),
+            &["to keep the current data, list web under two"],
+        );
+        checkout.write(
+            "sidecar.yaml",
+            "hosts: {one: [], two: [web, proxy, backup]}",
+        );
         checkout.run(&format!("{UP} --remove-orphans"));
         assert_eq!(
             checkout.run("sidecar exec proxy /bin/busybox ls /files </dev/null"),

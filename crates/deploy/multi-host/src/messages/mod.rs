@@ -279,6 +279,9 @@ pub struct Service {
     pub calls: Vec<String>,
     /// The other services with which this service shares files or a namespace.
     pub shares: Vec<String>,
+    /// Those of `shares` with which it shares files. Hosts before 0.9.0 report none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shares_files: Vec<String>,
     pub data: ServiceDataPresence,
     /// The name of the cluster member that holds the service's data.
     pub home: Option<String>,

@@ -4,17 +4,17 @@
 //! comes from the containers that run after the failure, so it does not matter which step failed, or
 //! whether an earlier deploy made the move.
 
+use compose::rules::ServiceDataPresence;
 use problem::Problem;
 
 use super::{facts::Host, inputs::PROBLEM_CATEGORY, mounts::services_writing_to};
+use crate::messages::Service;
 
-/// A service that reads another one's data on a host which it leaves in this deploy.
+/// A service that reads another one's data on a host that this deploy does not place it on.
 #[derive(Debug)]
 pub struct LeavingReader {
     destination: String,
     service: String,
-    /// The name of the volume or directory in messages.
-    source: String,
     writers: Vec<String>,
 }
 
@@ -23,18 +23,15 @@ impl LeavingReader {
     pub fn find_all(hosts: &[Host]) -> Vec<Self> {
         let mut readers = Vec::new();
         for host in hosts {
-            let inputs = host.report.inputs.iter().filter(|input| {
-                !host.will_run(&input.mount.service) && !input.has_only_checkout_files()
-            });
-            let of_host = inputs.map(|input| Self {
+            let leaving = host
+                .report
+                .services
+                .iter()
+                .filter(|service| !service.is_local);
+            let of_host = leaving.map(|service| Self {
                 destination: host.destination.clone(),
-                service: input.mount.service.clone(),
-                source: input.display_name(),
-                writers: Vec::from_iter(
-                    services_writing_to(hosts, input)
-                        .into_iter()
-                        .map(str::to_owned),
-                ),
+                service: service.name.clone(),
+                writers: writers_read_by(hosts, host, service),
             });
             readers.extend(of_host.filter(|reader| !reader.writers.is_empty()));
         }
@@ -47,7 +44,6 @@ impl LeavingReader {
         let Self {
             destination,
             service,
-            source,
             writers,
         } = self;
         let old = hosts.iter().find(|host| host.destination == *destination)?;
@@ -60,8 +56,23 @@ impl LeavingReader {
             Some((name, &new.destination))
         })?;
         let what = format!(
-            "{service} reads the old copy of {source} on {destination} until a deploy succeeds"
+            "{service} reads the old copy of {writer}'s data on {destination} until a deploy succeeds"
         );
         Some(Problem::warning(PROBLEM_CATEGORY, what).with_cause(format!("{writer} runs on {new}")))
     }
+}
+
+/// Returns the services whose data `service` mounts on `host`, as a whole or in part.
+fn writers_read_by(hosts: &[Host], host: &Host, service: &Service) -> Vec<String> {
+    let has_data = |name: &&str| host.service_data_presence(name) != ServiceDataPresence::None;
+    let of_whole = service
+        .shares_files
+        .iter()
+        .map(String::as_str)
+        .filter(has_data);
+    let inputs = host.report.inputs.iter();
+    let of_part = inputs
+        .filter(|input| input.mount.service == service.name && !input.has_only_checkout_files())
+        .flat_map(|input| services_writing_to(hosts, input));
+    of_whole.chain(of_part).map(str::to_owned).collect()
 }

@@ -56,6 +56,7 @@ fn service_report(plan: &Plan<'_>, name: &str, data: ServiceDataPresence) -> Ser
         shares: other_services_matching(project, name, |other| {
             has_same_files(other) || !project.shared_host_resources(name, other).is_empty()
         }),
+        shares_files: other_services_matching(project, name, has_same_files),
         data,
         home: plan.home_if_stateful(name).map(|home| home.host.clone()),
         data_mounts: data_mounts(plan, name, data),

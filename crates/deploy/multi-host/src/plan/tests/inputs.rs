@@ -255,7 +255,10 @@ fn failure_names_a_reader_only_if_it_runs_without_its_writer() {
         assert_eq!(warning.is_some(), is_named, "{state}");
     }
     // The preflight checks warn of a reader that stays.
-    assert!(LeavingReader::find_all(&with_reader(1, 0)).is_empty());
+    let after = with_containers(hosts(), &[proxy, moved_app]);
+    for reader in LeavingReader::find_all(&with_reader(1, 0)) {
+        assert_eq!(reader.old_copy_warning(&after, "shop"), None);
+    }
 }
 
 #[test]
