@@ -28,7 +28,7 @@ pub(super) fn host_report_from_plan(plan: &Plan<'_>) -> HostReport {
 
 fn service_report(plan: &Plan<'_>, name: &str, data: ServiceDataPresence) -> Service {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    let has_same_files = |other: &str| {
+    let shares_files = other_services_matching(project, name, |other| {
         let mut theirs = project.services[other].volumes.iter();
         theirs.any(|theirs| {
             service
@@ -36,7 +36,7 @@ fn service_report(plan: &Plan<'_>, name: &str, data: ServiceDataPresence) -> Ser
                 .iter()
                 .any(|own| project.mounts_share_local_files(own, theirs))
         })
-    };
+    });
     let is_required = plan.local.iter().any(|local| {
         plan.starts_despite_profile(local)
             && project.services[*local]
@@ -54,9 +54,10 @@ fn service_report(plan: &Plan<'_>, name: &str, data: ServiceDataPresence) -> Ser
         is_built: service.build.is_some(),
         image: service.image.clone(),
         shares: other_services_matching(project, name, |other| {
-            has_same_files(other) || !project.shared_host_resources(name, other).is_empty()
+            shares_files.iter().any(|sharer| sharer == other)
+                || !project.shared_host_resources(name, other).is_empty()
         }),
-        shares_files: other_services_matching(project, name, has_same_files),
+        shares_files,
         data,
         home: plan.home_if_stateful(name).map(|home| home.host.clone()),
         data_mounts: data_mounts(plan, name, data),

@@ -262,6 +262,27 @@ fn failure_names_a_reader_only_if_it_runs_without_its_writer() {
 }
 
 #[test]
+fn failure_names_a_reader_of_a_whole_volume_only_if_that_holds_data() {
+    let after = with_containers(hosts(), &[(0, "shop", "proxy"), (1, "shop", "app")]);
+    for (data, is_named) in [
+        (ServiceDataPresence::Here, true),
+        (ServiceDataPresence::HandedOver, true),
+        (ServiceDataPresence::None, false),
+    ] {
+        let mut hosts = with_reader(1, 1);
+        let report = &mut hosts[0].report;
+        report.inputs.clear();
+        report.services[0].data = data;
+        report.services[1].shares_files.push("app".into());
+        let readers = LeavingReader::find_all(&hosts);
+        let has_warning = readers
+            .iter()
+            .any(|reader| reader.old_copy_warning(&after, "shop").is_some());
+        assert_eq!(has_warning, is_named, "{data:?}");
+    }
+}
+
+#[test]
 fn reader_of_disposable_data_still_needs_its_files() {
     let mut hosts = with_reader(1, 1);
     for host in &mut hosts[..2] {
