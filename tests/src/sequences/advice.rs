@@ -58,15 +58,15 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     ("list it as `HOST: []`", Some(Fix::ListEmptyHost)),
     ("list two in sidecar.yaml", Some(Fix::ListHostAndMoveData)),
     (
-        "db under the entry for",
+        "list db, and any service",
         Some(Fix::ListUnderHome(Service::Db)),
     ),
     (
-        "app under the entry for",
+        "list app, and any service",
         Some(Fix::ListUnderHome(Service::App)),
     ),
     (
-        "worker under the entry for",
+        "list worker, and any service",
         Some(Fix::ListUnderHome(Service::Worker)),
     ),
     ("has the current data, use --force", Some(Fix::UseOldCopy)),

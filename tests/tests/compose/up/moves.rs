@@ -359,7 +359,9 @@ fn proxy_that_a_failed_deploy_leaves_with_the_old_copy_is_named() {
         );
         assert_says(
             &checkout.try_run(UP).unwrap_err(),
-            &["to keep the current data, list web under two"],
+            &[
+                "to keep the current data, list web, and any service that mounts its data, under the entry for two instead of one",
+            ],
         );
         checkout.write(
             "sidecar.yaml",

@@ -57,7 +57,10 @@ impl FixAdviceWording {
     pub fn how_to_remove_service(self, service: &str, host: &str, home: &str) -> String {
         self.for_command(
             format!("leave {service} out of the arguments of this command"),
-            format!("list {service} under the entry for {home} instead of {host} in sidecar.yaml"),
+            format!(
+                "list {service}, and any service that mounts its data, under the entry for {home} \
+                 instead of {host} in sidecar.yaml"
+            ),
         )
     }
 

@@ -26,23 +26,21 @@ pub(super) fn placement_conflict_error(
     let hosts = mounts.hosts;
     let copies = DuplicateDataDetails::measure_copies_on_hosts(name, mounts, storage);
     let disposable = advice.how_to_mark_disposable(name);
-    let mut fixes = Vec::from_iter(copies.earlier_home.map(|host| {
-        format!(
-            "to return to the earlier data on {host}, add {}, which keeps both copies",
+    let mut fixes = Vec::new();
+    if let Some(earlier) = copies.earlier_home {
+        // An outdated sidecar.yaml is the likely cause, so the harmless fix comes first.
+        if let DataPlacementConflict::OtherHost { from, .. } = conflict {
+            let fix = advice.how_to_remove_service(name, earlier, &hosts[*from].destination);
+            fixes.push(format!("to keep the current data, {fix}"));
+        }
+        fixes.push(format!(
+            "to return to the earlier data on {earlier}, add {}, which keeps both copies",
             advice.force_flag()
-        )
-    }));
+        ));
+    }
     let what = match conflict {
         DataPlacementConflict::OtherHost { from, to } => {
             let [old, new] = [from, to].map(|host| &hosts[*host]);
-            // An outdated sidecar.yaml is the likely cause, so the harmless fix comes first.
-            if copies.earlier_home.is_some() {
-                let home = &old.destination;
-                fixes.insert(
-                    0,
-                    format!("to keep the current data, list {name} under {home}"),
-                );
-            }
             fixes.push(data_move_advice(name, old, new, advice));
             // Suggest that the data may be just a cache only if the user has never moved this
             // service's data before.
