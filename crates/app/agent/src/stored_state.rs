@@ -13,7 +13,7 @@ use cluster_state::{
         claims_file::{self, StoredPortClaims},
     },
 };
-use config::{AgentFlags, Config, ConfigPurpose, ValueOrigin, variables::STATE_DIR};
+use config::{AgentFlags, Config, ConfigPurpose, NetworkTrust, ValueOrigin, variables::STATE_DIR};
 use discovery::containers_file;
 use keys::{key_file::GossipKeySource, store::command_proof};
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
@@ -25,6 +25,8 @@ use super::Agent;
 pub(super) struct StateFromPreviousRun {
     pub(super) directory: StateDirectory,
     pub(super) members: KnownMembers,
+    /// Follows from the settings and from `members`.
+    pub(super) trust: NetworkTrust,
     pub(super) departed: Vec<DepartedHost>,
     pub(super) drains: Option<StoredDrains>,
     pub(super) local_claims: StoredPortClaims,
@@ -69,7 +71,7 @@ impl Agent {
             self.advertised_ip(),
         );
         let has_token = matches!(config.gossip_security.keys, GossipKeySource::Token(_));
-        let (name, address) = (config.node_name.clone(), self.advertised_ip());
+        let (config, address) = (config.clone(), self.advertised_ip());
         let stored = run_blocking_work(move || {
             let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
             let directory = directory.unwrap_or_default();
@@ -79,12 +81,15 @@ impl Agent {
             let drains = drains_file::load(&directory);
             let local_claims = claims_file::load(&directory);
             members.load(&directory);
+            let trust = NetworkTrust::of(&config, members.remembers_plain_text_members());
+            members.is_closed = trust.is_closed();
             let departed = departures_file::load(&directory, &members, writer::now().wall);
             let containers = containers_file::load_stored_containers(&directory);
-            let homes = homes_file::load(&directory, &name, address);
+            let homes = homes_file::load(&directory, &config.node_name, address);
             let stored = StateFromPreviousRun {
                 directory,
                 members,
+                trust,
                 departed,
                 drains,
                 local_claims,

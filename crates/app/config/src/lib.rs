@@ -10,6 +10,7 @@
 //! - `service` reads the settings of the systemd service, for the CLI.
 //! - `user_directories` has the default directories of a non-root agent.
 //! - `stored_line` adds the join line that is stored in the state directory.
+//! - `trust` decides whether the host is open or closed to its network.
 //! - `advertise` and `checks` derive the advertised address and the health check settings.
 
 pub mod advertise;
@@ -25,6 +26,7 @@ mod security;
 pub mod service;
 mod sources;
 pub mod stored_line;
+mod trust;
 pub mod user_directories;
 pub mod variables;
 
@@ -61,6 +63,7 @@ pub use self::{
     reader::SettingsReader,
     security::{ApiConfig, GossipSecurity},
     sources::DiscoverySourceSelection,
+    trust::NetworkTrust,
     user_directories::UserDirectories,
 };
 

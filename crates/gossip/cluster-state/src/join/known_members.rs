@@ -67,6 +67,10 @@ struct MembersFile {
     /// The cluster identity for each recent seed list, newest first.
     #[serde(default)]
     identities: Vec<ClusterIdEntry>,
+    /// Whether the host was closed to its network, so that it did not meet these members in
+    /// plain-text gossip.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    closed: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,12 +104,16 @@ fn hash_seeds(seeds: &[String]) -> u32 {
 pub struct KnownMembers {
     name: String,
     written: MembersFile,
+    /// The host's name in the stored file, which lists the host too. It differs after a rename.
+    written_by: Option<String>,
     /// Whether this host has the same name and address as the host that wrote the file.
     pub is_same_host: bool,
     /// Addresses of the members that this host knew before its seeds were changed. They may belong
     /// to a cluster that it has left, so gossip ignores them at first; see
     /// [`memberlist::Config::outsiders`].
     pub outsiders: Vec<SocketAddr>,
+    /// Whether this host is closed to its network. The next agent learns it from the file.
+    pub is_closed: bool,
 }
 
 impl KnownMembers {
@@ -120,8 +128,10 @@ impl KnownMembers {
         Self {
             name: name.to_owned(),
             written,
+            written_by: None,
             is_same_host: true,
             outsiders: Vec::new(),
+            is_closed: false,
         }
     }
 
@@ -165,12 +175,14 @@ impl KnownMembers {
             .get(name)
             .is_some_and(|entry| entry.address.ip() == *ip);
         self.is_same_host = stored.host == own.host || stored.host.is_none() && is_listed;
+        self.written_by = stored.host.as_ref().map(|(name, _)| name.clone());
         if self.is_same_host {
             own.identities.clone_from(&stored.identities);
         }
         if hash_seeds(&stored.seeds) == hash_seeds(&own.seeds) {
             own.members.clone_from(&stored.members);
             own.left.clone_from(&stored.left);
+            own.closed = stored.closed;
         } else if stored.host.is_some() {
             let others = stored.members.iter().filter(|(member, _)| *member != name);
             self.outsiders = others.map(|(_, entry)| entry.address).collect();
@@ -197,6 +209,14 @@ impl KnownMembers {
         let mut members = self.written.members.iter();
         !self.outsiders.is_empty()
             || members.any(|(name, entry)| *name != self.name && entry.failed.is_none())
+    }
+
+    /// Whether the previous agent knew other members from plain-text gossip. Those that failed or
+    /// left count too, since they may only be restarting.
+    pub fn remembers_plain_text_members(&self) -> bool {
+        let mut names = self.written.members.keys().chain(self.written.left.keys());
+        let own = self.written_by.as_ref().unwrap_or(&self.name);
+        !self.written.closed && names.any(|name| name != own)
     }
 
     /// Returns the members known to the previous agent, as lost members to reconnect to.
@@ -255,12 +275,13 @@ impl KnownMembers {
 
     /// Updates the in-memory copy. Returns whether it changed and must be written.
     pub fn update_member_lists(&mut self, live: &[Member], lost: Vec<LostMember>) -> bool {
+        let before = self.written.clone();
+        self.written.closed = self.is_closed;
         // Keep the stored members while this host is alone under a new name or address: they may
         // not have been contacted yet.
         if live.len() <= 1 && lost.is_empty() && !self.is_same_host {
-            return false;
+            return self.written != before;
         }
-        let before = self.written.clone();
         let now = unix_time();
         let (left, failed): (Vec<LostMember>, _) =
             lost.into_iter().partition(|member| member.has_left);
