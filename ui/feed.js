@@ -343,6 +343,7 @@ export class Feed {
     this.loading++;
     // Load incomplete documents again.
     if (this.phase !== "live") this.epoch = "";
+    this.trouble = error.message;
     if (error.needsToken) {
       // Another attempt would only repeat the refusal.
       this.phase = "locked";
@@ -352,7 +353,6 @@ export class Feed {
     }
     if (this.phase !== "lost") this.since = Date.now();
     this.phase = "lost";
-    this.trouble = error.message;
     this.refused = error.status === 403;
     const wait = RETRY_MS[Math.min(this.attempt++, RETRY_MS.length - 1)];
     this.retryAt = Date.now() + wait;

@@ -243,7 +243,7 @@ class App {
     if (feed.phase === "locked") {
       found.push({
         key: "locked", kind: "warn", role: "alert", title: "This agent needs its API token",
-        words: store.overview ? "The page shows the last known data." : "Without it, the agent shows nothing to this browser.",
+        words: `${store.overview ? "The page shows the last known data." : "Without it, the agent shows nothing to this browser."} It says: ${feed.trouble}.`,
         action: ["Enter the token", () => demandToken(feed)],
       });
     }

@@ -13,19 +13,23 @@ use ::api::{
     api_tokens::{self, ApiTokens, TokenSource},
     explain::DockerSettings,
     http::{
-        self, AccessPolicy, AgentCommandChannels, Api, EventLog, HostListCache, JoinRequest,
-        ProcessRole, TlsTerminator,
+        self, AccessPolicy, AccessRules, AgentCommandChannels, Api, EventLog, HostListCache,
+        JoinRequest, ProcessRole, TlsTerminator,
     },
     local_status::ComponentStatusReceivers,
     metrics::{Metrics, statsd},
 };
 use catalog::CatalogInstanceChange;
 use cluster_state::readiness;
+use config::NetworkTrust;
 use history::collect::ClusterHistoryReader;
 use keys::store::KeyStore;
 use net::{agent_port::AgentListenerKind, api_beacon, bind_address::reachable_ip_for_bound};
 use problem::ProblemReporter;
-use proxy::plane::PlaneReports;
+use proxy::{
+    client_acl::{ClientAcl, ClientAddress},
+    plane::PlaneReports,
+};
 use routes::RoutingView;
 use sys::{files::state_file::StateDirectory, journal::Cursor};
 use tokio::{
@@ -56,6 +60,7 @@ pub(super) struct ApiDependencies {
     pub(super) inventories: cluster_state::inventories::InventoryReader,
     pub(super) problems: Arc<::api::cluster_problems::ClusterProblemCollector>,
     pub(super) keys: Option<Arc<KeyStore>>,
+    pub(super) trust: NetworkTrust,
     pub(super) state_directory: StateDirectory,
     pub(super) join_tx: mpsc::Sender<JoinRequest>,
     pub(super) forget_companion_tx: Option<mpsc::Sender<drivers::companion::ForgetRequest>>,
@@ -147,7 +152,7 @@ impl Agent {
             routing_tx: inputs.writer.routing_tx,
             history: inputs.history,
             traffic: inputs.traffic,
-            access: Arc::new(self.api_access_rules()),
+            access: Arc::new(self.api_access_policy(inputs.trust, &gossip)),
             tls: self.start_tls_reloader(),
             metrics: Arc::new(move || metrics.render()),
             ready_rx: inputs.ready_rx,
@@ -197,7 +202,7 @@ impl Agent {
     }
 
     /// Builds the API's access rules. The token file, if any, is reloaded when it changes.
-    fn api_access_rules(&self) -> AccessPolicy {
+    fn api_access_policy(&self, trust: NetworkTrust, gossip: &memberlist::Handle) -> AccessPolicy {
         let api = &self.config.api;
         let tokens_rx = match &api.tokens {
             TokenSource::None => None,
@@ -212,11 +217,24 @@ impl Agent {
                 Some(tokens_rx)
             }
         };
-        // Require a token from clients with public addresses only if this host was set up with
-        // `sidecar join` or `sidecar invite`, which store a join line. On a host that is configured
-        // through environment variables, the API stays open, because scripts may rely on it.
-        AccessPolicy::new(tokens_rx, api.token_reads, api.names.clone())
-            .with_public_token_required(self.config.has_stored_join_line)
+        let (members_rx, advertise_rx) = (gossip.watch_members(), self.advertise_tx.subscribe());
+        let containers = ClientAcl::new(&[]);
+        let is_in_cluster = move |address| {
+            let client = ClientAddress {
+                address,
+                ingress: None,
+            };
+            let (members, own) = (members_rx.borrow().clone(), *advertise_rx.borrow());
+            members.iter().any(|member| member.addr.ip() == client.ip())
+                || containers.admits(client, Some(own))
+        };
+        AccessPolicy::new(AccessRules {
+            tokens_rx,
+            readers: trust.readers(&self.config),
+            is_in_cluster: Box::new(is_in_cluster),
+            is_closed: trust.is_closed(),
+            names: api.names.clone(),
+        })
     }
 
     fn start_tls_reloader(&self) -> Option<TlsTerminator> {

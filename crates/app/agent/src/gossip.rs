@@ -1,7 +1,7 @@
 //! Start-up of gossip and of the tasks that need only gossip: keys, advertised address,
 //! reachability tests, and join.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use cluster_state::{
     attachment_state::GossipAttachmentState,
@@ -22,6 +22,7 @@ use keys::{
 };
 use memberlist::StartError;
 use net::{advertise::AdvertisedAddress, agent_port::AgentListenerKind};
+use problem::{Problem, ProblemReporter};
 use routes::RoutingView;
 use tokio::sync::{mpsc, watch};
 
@@ -30,6 +31,9 @@ use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::Stat
 /// Capacity of the queue of incoming connections from other agents. The gossip node never admits
 /// more than this many at a time.
 const CONNECTION_QUEUE_DEPTH: usize = 256;
+/// How long the warning about a refused host outlasts its last attempt. An agent without peers
+/// tries again within 12 s.
+const REFUSAL_WARNING_TTL: Duration = Duration::from_secs(75);
 
 /// The running gossip node, before its events are handed to the catalog writer.
 pub(super) struct RunningGossip {
@@ -67,7 +71,7 @@ impl Agent {
         };
         let keys = self.load_host_keys(stored.directory.clone()).await?;
         let config = self
-            .gossip_config(advertised, keys.as_ref(), &stored.members)
+            .gossip_config(advertised, keys.as_ref(), stored)
             .await?;
         let (connections_tx, connections_rx) = mpsc::channel(CONNECTION_QUEUE_DEPTH);
         let started = self
@@ -79,7 +83,8 @@ impl Agent {
             }
             StartError::Config(_) => error.into(),
         })?;
-        startup_log::log_gossip_settings(advertised, &handle);
+        startup_log::log_gossip_settings(advertised, &handle, stored.trust);
+        self.spawn_until_shutdown(report_refused_peers(handle.watch_refused_peer()));
         let clone_query = self.start_clone_check(&handle, &responder, stored).await;
         if clone_query.is_clone {
             // A machine that was cloned from another host must stay out of gossip. Not joining is
@@ -147,9 +152,9 @@ impl Agent {
         &self,
         advertised: &AdvertisedAddress,
         keys: Option<&HostKeys>,
-        members: &KnownMembers,
+        stored: &StateFromPreviousRun,
     ) -> anyhow::Result<memberlist::Config> {
-        let config = &self.config;
+        let (config, members) = (&self.config, &stored.members);
         let security = &config.gossip_security;
         let document =
             keys.and_then(|keys| Some(keys.store.as_ref()?.gossip_keys_unless_expelled()));
@@ -192,6 +197,7 @@ impl Agent {
             verify_outgoing,
             label: security.label.clone(),
             allow_from: security.allow_from.clone(),
+            refuses_peers: stored.trust.refuses_peers(config),
             seed: rand::random(),
             ..memberlist::Config::lan(&config.node_name, advertised.ip)
         })
@@ -271,5 +277,28 @@ impl Agent {
             None => joiner,
         };
         sys::task::spawn_tracked(&self.tasks, joiner.run(joined, self.shutdown.clone()));
+    }
+}
+
+/// Keeps a warning while other hosts try to join this one, which refuses them. It names the first,
+/// so that several of them cause one line in the log.
+async fn report_refused_peers(mut refused_rx: watch::Receiver<Option<IpAddr>>) {
+    while refused_rx.changed().await.is_ok() {
+        let Some(peer) = *refused_rx.borrow_and_update() else {
+            continue;
+        };
+        let mut reporter = ProblemReporter::default();
+        let problem = Problem::warning("gossip", format!("{peer} tries to join, and is refused"))
+            .with_cause("this host has neither a key nor seeds")
+            .with_remedy(format!(
+                "if {peer} is not yours, nothing is wrong; to admit it and any other host without \
+                 a key, set SIDECAR_SEEDS={peer} and restart this agent; otherwise run this, and \
+                 paste its output into `sidecar join` on {peer}"
+            ))
+            .with_command(keys::problems::INVITE_COMMAND);
+        reporter.replace_problems([problem]);
+        while let Ok(Ok(())) = tokio::time::timeout(REFUSAL_WARNING_TTL, refused_rx.changed()).await
+        {
+        }
     }
 }

@@ -334,6 +334,7 @@ impl Agent {
             inventories,
             problems,
             keys: keys.clone(),
+            trust: stored.trust,
             state_directory: stored.directory.clone(),
             join_tx,
             forget_companion_tx,

@@ -48,11 +48,17 @@ pub(super) fn log_settings(config: &Config, version: Version<'_>) {
 }
 
 /// Logs the advertised address and whether gossip is encrypted.
-pub(super) fn log_gossip_settings(advertised: &AdvertisedAddress, gossip: &memberlist::Handle) {
+pub(super) fn log_gossip_settings(
+    advertised: &AdvertisedAddress,
+    gossip: &memberlist::Handle,
+    trust: config::NetworkTrust,
+) {
     let encrypted = if gossip.is_encrypting() {
         "encrypted"
-    } else if gossip.keys_in_use().is_empty() {
+    } else if !trust.is_closed() {
         "not encrypted: every host that reaches its port can join, until you run `sidecar invite` or `sidecar join-token`"
+    } else if gossip.keys_in_use().is_empty() {
+        "closed: no host can join, until you run `sidecar invite` or set SIDECAR_SEEDS"
     } else {
         "not encrypted yet; `sidecar join-token --finish` changes that"
     };

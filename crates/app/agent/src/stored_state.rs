@@ -83,6 +83,9 @@ impl Agent {
             members.load(&directory);
             let trust = NetworkTrust::of(&config, members.remembers_plain_text_members());
             members.is_closed = trust.is_closed();
+            if trust.refuses_peers(&config) {
+                members.forget_members();
+            }
             let departed = departures_file::load(&directory, &members, writer::now().wall);
             let containers = containers_file::load_stored_containers(&directory);
             let homes = homes_file::load(&directory, &config.node_name, address);

@@ -177,9 +177,6 @@ pub struct Config {
     pub warnings: Vec<String>,
     /// Whether a variable with an unknown name seems meant to hold the gossip key or join line.
     pub has_misnamed_gossip_key: bool,
-    /// Whether `sidecar join` or `sidecar invite` has stored a join line (the token for joining the
-    /// cluster). Also true if a gossip key in the settings overrides that line.
-    pub has_stored_join_line: bool,
     /// Directories that replace the defaults for a user other than root.
     pub user_directories: UserDirectories,
 }
@@ -369,7 +366,6 @@ impl Config {
             has_misnamed_gossip_key: environment
                 .iter()
                 .any(|(name, value)| service::is_misnamed_gossip_key(name, value)),
-            has_stored_join_line: false,
             user_directories: UserDirectories::default(),
         };
         if purpose == ConfigPurpose::Agent && config.gossip_security.is_private {

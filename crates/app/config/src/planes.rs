@@ -96,6 +96,7 @@ impl SettingsReader<'_> {
             dir: self.read_setting(&HAPROXY_DIR),
             ports: self.read_setting(&HAPROXY_PORTS),
             pools: self.read_setting(&HAPROXY_POOLS),
+            restricts_statistics: false,
         }
     }
 

@@ -2,7 +2,10 @@
 
 use std::path::PathBuf;
 
-use api::{api_tokens::TokenSource, http::TlsFiles};
+use api::{
+    api_tokens::TokenSource,
+    http::{HostNames, TlsFiles},
+};
 use keys::{key_file::GossipKeySource, token::JoinToken};
 use memberlist::Subnet;
 
@@ -13,15 +16,15 @@ use super::{HIDDEN_SECRET_PLACEHOLDER, SettingsReader, row::SettingRow, variable
 pub struct ApiConfig {
     /// Bearer tokens that the API accepts (`SIDECAR_API_TOKEN` or `SIDECAR_API_TOKEN_FILE`).
     pub tokens: TokenSource,
-    /// Whether other hosts need a token even for read requests (`SIDECAR_API_TOKEN_READS`).
-    pub token_reads: bool,
+    /// Whether other hosts need a token even for read requests (`SIDECAR_API_TOKEN_READS`). If
+    /// unset, [`NetworkTrust::readers`](crate::NetworkTrust::readers) decides.
+    pub token_reads: Option<bool>,
     /// Directory with files that replace those of the web UI (`SIDECAR_UI_DIR`).
     pub ui_directory: Option<PathBuf>,
     /// Whether the CPU profiling endpoint is enabled (`SIDECAR_PROFILER`).
     pub profiler: bool,
-    /// Host names that the API accepts in requests: `SIDECAR_API_HOSTS` and this host's own names;
-    /// `*.NAME` matches all subdomains.
-    pub names: Vec<String>,
+    /// Host names that the API accepts in requests: `SIDECAR_API_HOSTS` and this host's own names.
+    pub names: HostNames,
     /// The API's TLS certificate and key files (`SIDECAR_API_TLS_CERT`, `SIDECAR_API_TLS_KEY`).
     pub tls: Option<TlsFiles>,
 }
@@ -53,7 +56,10 @@ impl SettingsReader<'_> {
             (None, file) => file.map_or(TokenSource::None, TokenSource::File),
         };
         let token_reads = self.read_setting(&API_TOKEN_READS);
-        if token_reads && !self.has_value(&API_TOKEN) && !self.has_value(&API_TOKEN_FILE) {
+        if token_reads == Some(true)
+            && !self.has_value(&API_TOKEN)
+            && !self.has_value(&API_TOKEN_FILE)
+        {
             let expected = "false, or a token in SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE";
             self.record_error(API_TOKEN_READS.name(), "true", expected);
         }
@@ -64,7 +70,10 @@ impl SettingsReader<'_> {
                 names.extend([name.clone(), format!("{name}.local")]);
             }
         }
-        names.extend(self.read_setting(&API_HOSTS));
+        let names = HostNames {
+            own: names,
+            listed: self.read_setting(&API_HOSTS),
+        };
         ApiConfig {
             tokens,
             token_reads,

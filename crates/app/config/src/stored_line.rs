@@ -43,16 +43,15 @@ impl Config {
         };
         let file = directory.join(JOIN_LINE_FILE_NAME).display().to_string();
         let has_key = gossip_security.keys != GossipKeySource::None;
-        let mut config = match read_line(&directory) {
-            Ok(None) => return resolve(environment),
+        match read_line(&directory) {
             Ok(Some(token)) if !has_key => {
                 let mut environment = environment.clone();
                 environment.insert(JOIN.name().to_owned(), token.encode().to_string());
                 let mut config = resolve_for(purpose, &environment)?;
                 config.set_join_line_origin(&file);
-                config
+                Ok(config)
             }
-            Ok(Some(_)) => resolve(environment)?,
+            Ok(_) => resolve(environment),
             // Continue without a join line after an OS error: the state directory may belong to
             // another user, or not be a directory at all.
             Err(error) if error.raw_os_error().is_some() => {
@@ -61,24 +60,22 @@ impl Config {
                     let warning = format!("the join line in {file} is not in use: {error}");
                     config.warnings.push(warning);
                 }
-                return Ok(config);
+                Ok(config)
             }
-            Err(_) if has_key => resolve(environment)?,
+            Err(_) if has_key => resolve(environment),
             // Fail instead of ignoring the stored join line. It holds the gossip key, so without it
-            // the agent would gossip in plain text.
+            // the agent would be out of its cluster, or gossip in plain text with its seeds.
             Err(error) => {
                 let expected = format!(
                     "a join line, but {error}; delete the file, start the agent and use `sidecar join`"
                 );
-                return Err(vec![ConfigError::new(
+                Err(vec![ConfigError::new(
                     &file,
                     HIDDEN_SECRET_PLACEHOLDER,
                     &expected,
-                )]);
+                )])
             }
-        };
-        config.has_stored_join_line = true;
-        Ok(config)
+        }
     }
 
     /// Records `file` as the origin of the join line, and of the settings that it implies.
@@ -142,10 +139,7 @@ mod tests {
 
         let config = resolve(&[("SIDECAR_JOIN", &line("set").encode())], &stored).unwrap();
         assert_eq!(config.join_line_source(), Some(JoinLineSource::Setting));
-        assert_eq!(
-            (&*config.cluster_name, config.has_stored_join_line),
-            ("set", true)
-        );
+        assert_eq!(config.cluster_name, "set");
         let config = resolve(&[("SIDECAR_GOSSIP_KEY_FILE", "/keys")], &stored).unwrap();
         assert_eq!(config.join_line_source(), None);
     }

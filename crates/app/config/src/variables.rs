@@ -96,11 +96,14 @@ table! {
                only this host can");
     API_TOKEN_FILE: Option<PathBuf> = setting_row("SIDECAR_API_TOKEN_FILE", "", secret_path)
         .help("File with such tokens instead, one per line; reloaded when it changes");
-    API_TOKEN_READS: bool = setting_row("SIDECAR_API_TOKEN_READS", "false", boolean)
-        .help("Require a token from other hosts for everything except /health and /ready");
+    API_TOKEN_READS: Option<bool> = setting_row("SIDECAR_API_TOKEN_READS", "", |text| parse_unless_empty(text, boolean))
+        .help("`true` requires a token from other hosts for everything except /health and /ready; `false` lets \
+               everybody read. If unset, a closed host lets its containers and the members read, and an open host \
+               everybody");
     API_HOSTS: Vec<String> = setting_row("SIDECAR_API_HOSTS", "", api_host_names)
         .help("Additional hostnames at which this host's web UI and /api/v2 can be requested, such as \
-               sidecar.example.com or *.example.com; its own names and addresses are always accepted");
+               sidecar.example.com or *.example.com; its own names and addresses are always accepted. On a closed \
+               host, also the only sites whose pages may read the API");
     API_TLS_CERT: Option<PathBuf> = setting_row("SIDECAR_API_TLS_CERT", "", secret_path)
         .help("PEM file with the API certificate chain; the API then accepts only TLS. Reloaded when it changes");
     API_TLS_KEY: Option<PathBuf> = setting_row("SIDECAR_API_TLS_KEY", "", secret_path)

@@ -183,11 +183,7 @@ fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
 
 /// Looks up a UID in `/etc/passwd` or a GID in `/etc/group`, and returns the shell-quoted name.
 fn quoted_user_or_group_name(file: &str, number: u32) -> Option<String> {
-    fs::read_to_string(file).ok()?.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next()?;
-        (fields.nth(1)?.parse() == Ok(number)).then(|| shell_quote(name))
-    })
+    sys::process::accounts::name_of(file, number).map(|name| shell_quote(&name))
 }
 
 /// If this process is the main process of a systemd service, returns the shell-quoted name of that

@@ -87,6 +87,25 @@ pub fn leads_only_to_local_containers(
     }
 }
 
+/// Returns the subnets of the bridges that lead only to this host's containers. `host` is the
+/// host's address in the cluster.
+#[cfg(target_os = "linux")]
+pub fn container_subnets(host: Option<IpAddr>) -> Vec<ipnet::IpNet> {
+    let all = interfaces();
+    let has_containers = |index: u32| {
+        let mut interfaces = all.iter().filter(|interface| interface.index == index);
+        interfaces.any(|interface| leads_only_to_local_containers(interface, &all, host))
+    };
+    let subnets = rtnetlink::subnets().unwrap_or_default().into_iter();
+    Vec::from_iter(subnets.filter_map(|(index, subnet)| has_containers(index).then_some(subnet)))
+}
+
+/// Returns no subnet, as only Linux has bridges with containers.
+#[cfg(not(target_os = "linux"))]
+pub fn container_subnets(_: Option<IpAddr>) -> Vec<ipnet::IpNet> {
+    Vec::new()
+}
+
 /// Returns the interfaces in `all` that are attached to the bridge or bond `master`.
 pub fn member_interfaces<'a>(
     master: &Interface,

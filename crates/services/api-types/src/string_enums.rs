@@ -85,6 +85,11 @@ macro_rules! words {
 }
 
 words! {
+    /// Whether a host trusts the machines that can reach it.
+    NetworkAccess {
+        Open = "open",
+        Closed = "closed",
+    }
     /// A service's progress in the last deploy on its host.
     DeployProgress {
         Excluded = "excluded",

@@ -21,7 +21,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    access::ConnectionAddresses,
+    access::{ConnectionAddresses, WebServerAccount},
     request_body::{REQUEST_BODY_BYTES_MAX, RequestBody},
     request_handler::RequestHandler,
     response::StreamingResponseMarker,
@@ -49,12 +49,16 @@ pub(super) async fn serve_connection(
     shutdown: CancellationToken,
 ) {
     let permit = &Mutex::new(permit);
+    let account = client.and_then(WebServerAccount::of);
     let service = service_fn(move |request: Request<Incoming>| {
         let handler = handler.clone();
         async move {
             let (mut head, body) = request.into_parts();
             if let Some(client) = client {
                 head.extensions.insert(client);
+            }
+            if let Some(account) = account {
+                head.extensions.insert(account);
             }
             let announced = body.size_hint().lower();
             head.extensions

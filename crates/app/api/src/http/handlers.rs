@@ -38,9 +38,10 @@ impl RequestHandler {
                 Some(denial) => denial,
                 None => {
                     let outcome = self.handle_endpoint(endpoint, head).await;
-                    outcome.unwrap_or_else(|RequestRejection(status, message)| {
+                    let response = outcome.unwrap_or_else(|RequestRejection(status, message)| {
                         json_error_response(status, &message)
-                    })
+                    });
+                    self.api.access.restrict_cors(head, response)
                 }
             },
             Err(RouteError::NotFound) if path.starts_with(V2_PATH_PREFIX) => {
@@ -117,7 +118,7 @@ impl RequestHandler {
                 (self.api.metrics)() + &*problems::render_deploy_metrics(&self.api).await,
             ),
             ApiEndpoint::Health => json("{\"status\":\"ok\"}"),
-            ApiEndpoint::Ready => self.readiness_response(),
+            ApiEndpoint::Ready => self.readiness_response(head),
         })
     }
 
@@ -184,13 +185,13 @@ impl RequestHandler {
         document.map_or_else(missing, json)
     }
 
-    fn readiness_response(&self) -> Response {
+    fn readiness_response(&self, head: &Parts) -> Response {
         let awaited = self.api.ready_rx.borrow().clone();
         if awaited.is_empty() {
             return json(encode(&ReadyResponse::Ready));
         }
-        let waits_for_proxy = awaited.contains(&"proxy");
-        let trouble = waits_for_proxy
+        // The error of a data plane may name services.
+        let trouble = (awaited.contains(&"proxy") && self.api.access.may_read(head))
             .then(|| self.api.data_plane_error())
             .flatten();
         let awaited = awaited.into_iter().map(str::to_owned).collect();

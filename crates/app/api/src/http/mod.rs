@@ -70,8 +70,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use access::AccessPolicy;
 use access::ConnectionAddresses;
+pub use access::{AccessPolicy, AccessRules, HostNames, Readers};
 use catalog::{InstanceRecord, Snapshot, Status};
 pub use envoy_v1::EnvoyV1Settings;
 use futures_util::future::{join_all, select_all};

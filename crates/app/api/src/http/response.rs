@@ -74,7 +74,8 @@ pub(super) fn with_header(mut response: Response, name: HeaderName, value: &str)
     response
 }
 
-/// Permits pages of other origins to read a response.
+/// Permits pages of other origins to read a response. A closed host narrows that in
+/// [`AccessPolicy::restrict_cors`](super::AccessPolicy::restrict_cors).
 pub(super) fn with_cors_for_any_origin(response: Response) -> Response {
     let response = with_header(response, header::ACCESS_CONTROL_ALLOW_METHODS, "GET");
     with_header(response, header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")

@@ -269,7 +269,10 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         routing_tx,
         traffic: traffic::ClusterTrafficCollector::default(),
         history: history::collect::ClusterHistoryReader::default(),
-        access: Arc::new(AccessPolicy::new(None, false, vec!["web-01".to_owned()])),
+        access: Arc::new(AccessPolicy::new(AccessRules::open(HostNames {
+            own: vec!["web-01".to_owned()],
+            listed: Vec::new(),
+        }))),
         tls: None,
         metrics: Arc::new(|| "sidecar_up 1\n".to_owned()),
         ready_rx,

@@ -40,6 +40,10 @@ pub struct Overview {
     /// agents.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub closed_to_public: bool,
+    /// `open` if the host is part of a cluster without a key, and trusts its network; otherwise
+    /// `closed`. Missing before version 0.10.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network: Option<api_types::NetworkAccess>,
     /// Status of the guest. Present only in the API of `sidecar connect`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest: Option<GuestStatus>,

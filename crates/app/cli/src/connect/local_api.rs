@@ -68,7 +68,10 @@ impl LocalApi {
                 own: calls,
                 gossip: None,
             },
-            access: Arc::new(AccessPolicy::new(None, false, vec!["localhost".to_owned()])),
+            access: Arc::new(AccessPolicy::new(http::AccessRules {
+                is_closed: true,
+                ..http::AccessRules::open(config.api.names.clone())
+            })),
             tls: None,
             metrics: Arc::new(String::new),
             ready_rx: outputs.pending_tx.subscribe(),

@@ -7,6 +7,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use ipnet::IpNet;
+
 use super::netlink::{
     AF_INET, AF_INET6, NETLINK_ROUTE, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL,
     NetlinkError,
@@ -98,6 +100,18 @@ pub fn addresses() -> Result<Vec<IpAddr>, NetlinkError> {
         .iter()
         .map(|address| address.ip)
         .collect())
+}
+
+/// Lists the addresses of all interfaces with their prefix lengths, each after the index of its
+/// interface.
+pub(crate) fn subnets() -> Result<Vec<(u32, IpNet)>, NetlinkError> {
+    let subnet = |address: InterfaceAddress| {
+        let subnet = IpNet::new(address.ip, address.prefix_bits).ok()?;
+        Some((address.interface, subnet.trunc()))
+    };
+    Ok(Vec::from_iter(
+        dump_interface_addresses()?.into_iter().filter_map(subnet),
+    ))
 }
 
 /// Asks for the route to `destination`, as `ip route get` does.

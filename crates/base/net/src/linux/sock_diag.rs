@@ -50,6 +50,7 @@ const COOKIE_OFFSET: usize = 40;
 /// the struct.
 const INET_DIAG_MSG_BYTES: usize = 72;
 const SOCKET_ID_OFFSET: usize = 4;
+const USER_OFFSET: usize = 64;
 const INODE_OFFSET: usize = 68;
 /// Attribute with the ID of a socket's cgroup. Available since Linux 5.8.
 const INET_DIAG_CGROUP_ID: u16 = 21;
@@ -121,6 +122,40 @@ pub fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
 /// Returns the cgroup v2 ID of the local socket whose own address is `from` and whose peer is `to`.
 /// Takes a few microseconds, and needs no privilege.
 pub fn socket_cgroup_id(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Option<u64> {
+    look_up_socket(protocol, from, to, |socket| {
+        let id = read_attributes(socket)?.get_bytes(INET_DIAG_CGROUP_ID)?;
+        Some(u64::from_ne_bytes(id.try_into().ok()?))
+    })
+}
+
+/// The owner of a socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SocketOwner {
+    /// The user with this ID.
+    User(u32),
+    /// The socket is closed, and the kernel no longer knows its user.
+    Gone,
+}
+
+/// Returns the owner of the local TCP socket whose own address is `from` and whose peer is `to`.
+/// Takes a few microseconds, and needs no privilege.
+pub fn socket_owner(from: SocketAddr, to: SocketAddr) -> Option<SocketOwner> {
+    look_up_socket(Protocol::Tcp, from, to, |socket| {
+        let user = u32::from_ne_bytes(*socket.get(USER_OFFSET..)?.first_chunk()?);
+        Some(match read_address_and_inode(socket)? {
+            (_, 0) => SocketOwner::Gone,
+            _ => SocketOwner::User(user),
+        })
+    })
+}
+
+/// Finds one connected socket, and parses its `inet_diag_msg` with `read`.
+fn look_up_socket<T>(
+    protocol: Protocol,
+    from: SocketAddr,
+    to: SocketAddr,
+    read: impl FnOnce(&[u8]) -> Option<T>,
+) -> Option<T> {
     thread_local! {
         static CACHED_NETLINK_SOCKET: RefCell<Option<Socket>> = const { RefCell::new(None) };
     }
@@ -156,8 +191,7 @@ pub fn socket_cgroup_id(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
     if 1_u32.checked_shl((*response.content.get(1)?).into()) == Some(LISTENING_TCP_SOCKETS.2) {
         return None;
     }
-    let id = read_attributes(response.content)?.get_bytes(INET_DIAG_CGROUP_ID)?;
-    Some(u64::from_ne_bytes(id.try_into().ok()?))
+    read(response.content)
 }
 
 /// Returns the address family and the `inet_diag_sockid` of a socket, with a wildcard cookie.
@@ -315,6 +349,18 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn client_socket_has_its_user_until_it_is_closed() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (server, from) = listener.accept().unwrap();
+        let owner = || socket_owner(from, server.local_addr().unwrap());
+        let user = rustix::process::geteuid().as_raw();
+        assert_eq!(owner(), Some(SocketOwner::User(user)));
+        drop(client);
+        assert_eq!(owner(), Some(SocketOwner::Gone));
+    }
 
     /// ID of the control group of this process. The root has the ID 1, and need not be mounted.
     fn own_group() -> u64 {

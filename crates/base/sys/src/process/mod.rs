@@ -1,6 +1,7 @@
 //! Resource usage and settings of the current process. This module itself handles the file
 //! descriptor limit and the parent-death signal.
 
+pub mod accounts;
 pub mod cgroups;
 pub mod container;
 pub mod descriptors;

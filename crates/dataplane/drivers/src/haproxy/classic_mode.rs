@@ -252,7 +252,7 @@ fn read_template(config: &HaproxyConfig) -> Result<(String, String), String> {
     let Some(path) = &config.template_file else {
         return Ok((
             "haproxy.cfg".to_owned(),
-            template::built_in_template(Platform::CURRENT),
+            template::built_in_template(Platform::CURRENT, config.restricts_statistics),
         ));
     };
     let bytes =

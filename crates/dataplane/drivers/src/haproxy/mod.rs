@@ -36,6 +36,7 @@ mod settings;
 pub(crate) mod signals;
 mod socket;
 mod stat;
+mod statistics_page;
 mod syslog;
 mod template;
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::{
     process::HaproxyProcess,
     reconciliation::{ManagedHaproxy, ReconcileScope},
     runtime::{RuntimeMode, ports_reserved_for_containers},
-    signals, syslog,
+    signals, statistics_page, syslog,
 };
 use proxy::plane::{
     DataPlane, DataPlaneRunner, DriftRepairSchedule, NextCheckTime, PlaneCounters, PlaneReport,
@@ -116,6 +116,7 @@ impl HaproxyPlane {
             ActiveMode::Classic(mode) => mode.reconcile(haproxy, view, scope).await,
             ActiveMode::Runtime(mode) => mode.reconcile(haproxy, view, scope).await,
         };
+        statistics_page::update_readers(&haproxy.process.config, view).await;
         let status = &mut haproxy.status;
         status.state = match &outcome {
             Err(HaproxyError::Deferred(due)) => return Some(*due),

@@ -57,6 +57,9 @@ pub struct HaproxyConfig {
     pub ports: Vec<RangeInclusive<u16>>,
     /// Initial numbers of pre-allocated backends in runtime mode (`SIDECAR_HAPROXY_POOLS`).
     pub pools: HaproxyPoolCounts,
+    /// Whether only this host, its containers and the members may read the statistics page. It has
+    /// no effect on a user's template.
+    pub restricts_statistics: bool,
 }
 
 impl HaproxyPoolCounts {

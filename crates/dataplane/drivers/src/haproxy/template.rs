@@ -26,10 +26,13 @@ const BUILT_IN_TEMPLATE: &str = include_str!("default.cfg.tmpl");
 const TCP_USER_TIMEOUT_OPTION: &str = " tcp-ut 25s";
 
 /// Returns the default template for the HAProxy of `platform`.
-pub(super) fn built_in_template(platform: Platform) -> String {
+pub(super) fn built_in_template(platform: Platform, restricts_statistics: bool) -> String {
+    use super::statistics_page::access_rules;
+    let template =
+        BUILT_IN_TEMPLATE.replace(access_rules(false), access_rules(restricts_statistics));
     match platform {
-        Platform::Linux => BUILT_IN_TEMPLATE.to_owned(),
-        Platform::MacOs => BUILT_IN_TEMPLATE.replace(TCP_USER_TIMEOUT_OPTION, ""),
+        Platform::Linux => template,
+        Platform::MacOs => template.replace(TCP_USER_TIMEOUT_OPTION, ""),
     }
 }
 

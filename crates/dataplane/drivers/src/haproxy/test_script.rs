@@ -42,6 +42,7 @@ pub(super) fn classic_mode_test_config(dir: &Path) -> HaproxyConfig {
         dir: dir.to_owned(),
         ports: Vec::new(),
         pools: HaproxyPoolCounts { http: 1, tcp: 1 },
+        restricts_statistics: false,
     }
 }
 

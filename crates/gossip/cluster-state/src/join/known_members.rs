@@ -219,6 +219,13 @@ impl KnownMembers {
         !self.written.closed && names.any(|name| name != own)
     }
 
+    /// Forgets the members known to the previous agent.
+    pub fn forget_members(&mut self) {
+        self.written.members.clear();
+        self.written.left.clear();
+        self.outsiders.clear();
+    }
+
     /// Returns the members known to the previous agent, as lost members to reconnect to.
     pub fn lost_members(&self) -> Vec<LostMember> {
         let now = unix_time();
@@ -387,6 +394,32 @@ mod tests {
         assert_eq!(restored[0], lost("a", None));
         assert!(restored[1].has_left && restored[1].name == "b");
         assert!(!stored.written.members.contains_key("b"));
+    }
+
+    #[test]
+    fn members_count_as_plain_text_until_a_closed_host_writes_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let own = [crate::test_cluster::member("me", 1, bytes::Bytes::new())];
+        let left = LostMember {
+            has_left: true,
+            ..lost("b", Some(100))
+        };
+        for (others, is_closed, expected) in [
+            (vec![], false, false),
+            (vec![lost("a", None)], false, true),
+            (vec![lost("a", None)], true, false),
+            (vec![left], false, true),
+        ] {
+            let mut stored = load(&directory, "one");
+            stored.is_closed = is_closed;
+            assert!(stored.update_member_lists(&own, others));
+            write(directory.path(), &stored);
+            for name in ["me", "renamed"] {
+                let next = load_at(&directory, "one", name, 1);
+                assert_eq!(next.remembers_plain_text_members(), expected, "{name}");
+            }
+            assert!(!load_at(&directory, "one", "clone", 9).remembers_plain_text_members());
+        }
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl SeedErrorKind {
             Self::Uninvited | Self::SettingsMismatch => true,
             Self::Gossip(
                 ClusterName | Encryption | Label | OtherCluster | Plaintext | NoResponse | Refused
-                | Reset,
+                | Closed | Reset,
             ) => true,
             Self::Gossip(
                 Unreachable | Timeout | Stalled | Busy | Malformed | Unsupported | Local,
@@ -224,6 +224,13 @@ impl Seeds {
                 .with_remedy(format!(
                     "run this on {host}, which also activates a key that its agent does not \
                      use yet; if this host still cannot join, {replace}"
+                ))
+                .with_command("sudo sidecar invite"),
+            Gossip(Closed) => problem
+                .with_remedy(format!(
+                    "if {host} is the wrong address, {correct}; to join it without a key, set \
+                     SIDECAR_SEEDS on {host} too; otherwise run this on {host}, and paste its \
+                     output into `sidecar join` on this host"
                 ))
                 .with_command("sudo sidecar invite"),
             // A seed does not respond to a host of another cluster.

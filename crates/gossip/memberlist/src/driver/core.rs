@@ -195,7 +195,8 @@ impl CoreTask {
             match self.udp.try_recv_from(&mut self.buffer) {
                 Ok((length, from)) => {
                     let from = sockets::canonical_addr(from);
-                    let is_allowed = self.node.config().allows_ip(from.ip());
+                    let config = self.node.config();
+                    let is_allowed = !config.refuses_peers && config.allows_ip(from.ip());
                     self.stats.update(|stats| {
                         stats.packets_in += 1;
                         stats.bytes_in += length as u64;

@@ -532,6 +532,12 @@ impl Handle {
         self.inner.members_rx.clone()
     }
 
+    /// Returns a receiver that changes with each request refused because of
+    /// [`Config::refuses_peers`], and holds its sender.
+    pub fn watch_refused_peer(&self) -> watch::Receiver<Option<IpAddr>> {
+        self.inner.stats.refused_peer_tx.subscribe()
+    }
+
     /// Returns the members reachable by TCP but not by UDP, ordered by name.
     pub fn tcp_only_members(&self) -> Arc<Vec<TcpOnlyMember>> {
         self.inner.stats.tcp_only_members()

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+
+use tokio::sync::watch;
 
 use super::decode_errors::ThrottledErrorLog;
 use crate::node::{Counters, Node, TcpOnlyMember};
@@ -79,6 +81,8 @@ pub(super) struct SharedStats {
     stats: Mutex<Stats>,
     error_log: ThrottledErrorLog,
     udp_closed: Mutex<Arc<Vec<TcpOnlyMember>>>,
+    /// The last peer that was refused because of `Config::refuses_peers`.
+    pub(super) refused_peer_tx: watch::Sender<Option<IpAddr>>,
 }
 
 impl SharedStats {

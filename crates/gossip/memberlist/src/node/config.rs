@@ -99,6 +99,9 @@ pub struct Config {
     /// member outside these networks becomes suspect and then dead. Outgoing connections are not
     /// affected. Only the driver uses this setting. Default none, which accepts all.
     pub allow_from: Vec<Subnet>,
+    /// Whether this node stays alone: it drops all datagrams unread, and replies to every request
+    /// with an error. Only the driver uses this setting. Default no.
+    pub refuses_peers: bool,
 
     /// Time between gossip rounds; zero turns gossip off. Default 200 ms.
     pub gossip_interval: Duration,
@@ -237,6 +240,7 @@ impl Config {
             verify_outgoing: true,
             label: String::new(),
             allow_from: Vec::new(),
+            refuses_peers: false,
             gossip_interval: Duration::from_millis(200),
             gossip_messages: 15,
             gossip_nodes: 3,

@@ -300,6 +300,30 @@ async fn traffic_from_outside_the_allowed_networks_is_dropped() {
 }
 
 #[tokio::test]
+async fn node_that_refuses_peers_takes_no_datagram_and_no_request() {
+    let (a, mut events_rx) = start_a(|config| config.refuses_peers = true).await;
+    let stranger = UdpSocket::bind("127.0.0.2:0").await.unwrap();
+    for datagram in [
+        &b"\x08foreign"[..],
+        &encode_for_default_cluster(&ping(7, "a")),
+    ] {
+        send(&stranger, &a, datagram).await;
+    }
+    ask(2, &a, &golden_bytes("stream-user")).await;
+    let refused_rx = a.watch_refused_peer();
+    let (b, _b_events_rx) = start(loopback("b")).await;
+    let error = join_fails(&b, a.local_addr()).await;
+    assert_eq!(error.kind, PeerRequestErrorKind::Closed);
+    assert_eq!(*refused_rx.borrow(), Some([127, 0, 0, 1].into()));
+    until("datagrams", || a.stats().packets_not_allowed == 2).await;
+    assert_eq!((a.members().len(), b.members().len()), (1, 1));
+    while let Ok(event) = events_rx.try_recv() {
+        assert!(!matches!(event, memberlist::Event::Message(_)), "{event:?}");
+    }
+    assert!(stranger.try_recv(&mut [0; 64]).is_err(), "unexpected reply");
+}
+
+#[tokio::test]
 async fn join_from_outside_the_allowed_networks_is_closed_without_an_answer() {
     let (a, _a_events_rx) =
         start_a(|config| config.allow_from = vec!["127.0.0.2".parse().expect("an address")]).await;

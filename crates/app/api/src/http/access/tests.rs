@@ -21,8 +21,34 @@ fn elsewhere() -> Option<ConnectionAddresses> {
 fn access(token: Option<&str>, token_reads: bool) -> AccessPolicy {
     let tokens_rx =
         token.map(|token| watch::channel(Arc::new(ApiTokens::from_single_token(token).unwrap())).1);
-    let names = ["localhost", "web-01", "web-01.local", "*.example.com"];
-    AccessPolicy::new(tokens_rx, token_reads, names.map(str::to_owned).to_vec())
+    let readers = match token_reads {
+        true => Readers::Host,
+        false => Readers::Everybody,
+    };
+    AccessPolicy::new(AccessRules {
+        tokens_rx,
+        readers,
+        ..AccessRules::open(names())
+    })
+}
+
+fn names() -> HostNames {
+    let own = ["localhost", "web-01", "web-01.local"];
+    HostNames {
+        own: own.map(str::to_owned).to_vec(),
+        listed: vec!["*.example.com".to_owned()],
+    }
+}
+
+impl AccessPolicy {
+    fn decide(&self, client: Option<ConnectionAddresses>, head: &Parts) -> Result<(), AccessError> {
+        let mut head = head.clone();
+        head.extensions.remove::<ConnectionAddresses>();
+        if let Some(client) = client {
+            head.extensions.insert(client);
+        }
+        self.authorize(&head)
+    }
 }
 
 const BEARER: (&str, &str) = ("authorization", "Bearer 0123456789abcdef0123");
@@ -40,7 +66,7 @@ fn changes_require_a_local_client_or_a_token() {
     let neighbour6 = client("[fd00::2]:50000", "[fd00::1]:7777");
     let proxy = client("127.0.0.1:50000", "127.168.31.10:7777");
     let mapped_proxy = client("[::ffff:127.0.0.1]:50000", "[::ffff:127.168.31.10]:7777");
-    use AccessError::{NoToken, NotLocal, WrongToken};
+    use AccessError::{NotLocal, WrongToken};
     for (token, client, headers, expected) in [
         (None, loopback(), &[][..], Ok(())),
         (None, loopback6, &[], Ok(())),
@@ -52,7 +78,7 @@ fn changes_require_a_local_client_or_a_token() {
         (None, None, &[], Err(NotLocal)),
         (None, proxy, &[], Err(NotLocal)),
         (None, mapped_proxy, &[], Err(NotLocal)),
-        (Some(TOKEN), proxy, &[], Err(NoToken)),
+        (Some(TOKEN), proxy, &[], Err(NotLocal)),
         (Some(TOKEN), proxy, &[BEARER], Ok(())),
         (None, elsewhere(), &[BEARER], Err(NotLocal)),
         (Some(TOKEN), loopback(), &[], Ok(())),
@@ -60,13 +86,13 @@ fn changes_require_a_local_client_or_a_token() {
         (Some(TOKEN), elsewhere(), &[BEARER], Ok(())),
         (Some(TOKEN), elsewhere(), &[lower], Ok(())),
         (Some(TOKEN), None, &[BEARER], Ok(())),
-        (Some(TOKEN), elsewhere(), &[], Err(NoToken)),
-        (Some(TOKEN), elsewhere(), &[basic], Err(NoToken)),
+        (Some(TOKEN), elsewhere(), &[], Err(NotLocal)),
+        (Some(TOKEN), elsewhere(), &[basic], Err(NotLocal)),
         (Some(TOKEN), elsewhere(), &[wrong], Err(WrongToken)),
     ] {
         for path in [DRAIN, "/api/services/1/drain", "/api/services/1/undrain"] {
             let access = access(token, false);
-            let decision = access.authorize(client, &head("POST", path, headers));
+            let decision = access.decide(client, &head("POST", path, headers));
             assert_eq!(decision, expected, "{token:?} {client:?} {headers:?}");
         }
     }
@@ -75,8 +101,11 @@ fn changes_require_a_local_client_or_a_token() {
 #[test]
 fn no_token_is_accepted_before_the_first_is_loaded() {
     let (tokens_tx, tokens_rx) = watch::channel(Arc::new(ApiTokens::default()));
-    let access = AccessPolicy::new(Some(tokens_rx), false, vec![]);
-    let drain = || access.authorize(elsewhere(), &head("POST", DRAIN, &[BEARER]));
+    let access = AccessPolicy::new(AccessRules {
+        tokens_rx: Some(tokens_rx),
+        ..AccessRules::open(names())
+    });
+    let drain = || access.decide(elsewhere(), &head("POST", DRAIN, &[BEARER]));
     assert_eq!(drain(), Err(AccessError::WrongToken));
     tokens_tx.send_replace(Arc::new(ApiTokens::from_single_token(TOKEN).unwrap()));
     assert_eq!(drain(), Ok(()));
@@ -85,13 +114,13 @@ fn no_token_is_accepted_before_the_first_is_loaded() {
 #[test]
 fn reads_need_a_token_only_if_configured() {
     let read = |token_reads, client, path, headers: &[_]| {
-        access(Some(TOKEN), token_reads).authorize(client, &head("GET", path, headers))
+        access(Some(TOKEN), token_reads).decide(client, &head("GET", path, headers))
     };
     let documents = ["/api/state.json", "/watch", "/metrics", "/api/v2/routes"];
     for path in documents {
         assert_eq!(read(false, elsewhere(), path, &[]), Ok(()), "{path}");
         let decision = read(true, elsewhere(), path, &[]);
-        assert_eq!(decision, Err(AccessError::NoToken), "{path}");
+        assert_eq!(decision, Err(AccessError::NotLocal), "{path}");
         assert_eq!(read(true, elsewhere(), path, &[BEARER]), Ok(()), "{path}");
         assert_eq!(read(true, loopback(), path, &[]), Ok(()), "{path}");
     }
@@ -136,26 +165,26 @@ fn page_is_accepted_only_under_own_host_names() {
             ("GET", "/ui/"),
             ("HEAD", "/ui"),
         ] {
-            let decision = access.authorize(loopback(), &head(method, path, &named));
+            let decision = access.decide(loopback(), &head(method, path, &named));
             assert_eq!(decision, expected, "{host} {method} {path}");
         }
         // The endpoints inherited from Go Sidecar do not require a valid `Host`.
-        let decision = access.authorize(loopback(), &head("GET", "/api/state.json", &named));
+        let decision = access.decide(loopback(), &head("GET", "/api/state.json", &named));
         assert_eq!(decision, Ok(()), "{host}");
         // A foreign web page has no token, so a token makes any `Host` acceptable.
         let named = [named[0], BEARER];
-        let decision = access.authorize(loopback(), &head("GET", "/api/v2/routes", &named));
+        let decision = access.decide(loopback(), &head("GET", "/api/v2/routes", &named));
         assert_eq!(decision, Ok(()), "{host}");
     }
     let twice = [("host", "web-01"), ("host", "evil.example")];
-    let decision = access.authorize(loopback(), &head("POST", DRAIN, &twice));
+    let decision = access.decide(loopback(), &head("POST", DRAIN, &twice));
     assert!(matches!(decision, Err(AccessError::Misdirected(_))));
 }
 
 #[test]
 fn cross_origin_changes_are_rejected_despite_a_token() {
     let (access, host) = (access(Some(TOKEN), false), ("host", "web-01:7777"));
-    let drain = |headers: &[_]| access.authorize(loopback(), &head("POST", DRAIN, headers));
+    let drain = |headers: &[_]| access.decide(loopback(), &head("POST", DRAIN, headers));
     for origin in [
         "http://evil.example",
         "http://web-01:80",
@@ -172,10 +201,9 @@ fn cross_origin_changes_are_rejected_despite_a_token() {
 
 #[test]
 fn rejections_name_the_remedy() {
-    use AccessError::{Misdirected, NoToken, NotLocal, WrongToken};
-    let access = access(Some(TOKEN), false);
-    let check = |refusal, fragments: &[&str]| {
-        let message = access.rejection_message(&refusal, elsewhere());
+    use AccessError::{Misdirected, NotInCluster, NotLocal, WrongToken};
+    let check = |refusal: AccessError, fragments: &[&str]| {
+        let message = refusal.message(Client::Hidden, "web-01.local", true);
         let has_all = fragments.iter().all(|fragment| message.contains(fragment));
         assert!(has_all && !message.contains("0123"), "{message}");
     };
@@ -183,58 +211,67 @@ fn rejections_name_the_remedy() {
     check(Misdirected("evil.example".to_owned()), &names);
     check(NotLocal, &["127.0.0.1", "SIDECAR_API_TOKEN_FILE"]);
     check(NotLocal, &["Authorization: Bearer"]);
-    check(NoToken, &["SIDECAR_API_TOKEN", "127.0.0.1"]);
+    check(NotInCluster, &["SIDECAR_API_TOKEN_READS=false", "Bearer"]);
     check(WrongToken, &["SIDECAR_API_TOKEN_FILE"]);
 }
 
-const THIS_HOST: Option<ConnectionAddresses> = {
-    let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7777);
-    Some(ConnectionAddresses {
-        peer: address,
-        local: address,
-    })
-};
-
-fn command_with(path: &str, header: &str) -> Parts {
-    let request = axum::http::Request::post(path).header(header, "192.0.2.1");
-    request.body(()).unwrap().into_parts().0
+#[test]
+fn visitor_of_a_reverse_proxy_is_no_operator() {
+    let access = access(Some(TOKEN), false);
+    let mut old = head("POST", DRAIN, &[]);
+    old.version = axum::http::Version::HTTP_10;
+    let mut of_web_server = head("POST", DRAIN, &[]);
+    of_web_server.extensions.insert(WebServerAccount);
+    let with = |name| head("POST", DRAIN, &[(name, "192.0.2.1")]);
+    let [forwarded, forwarded_for, via] = ["forwarded", "x-forwarded-for", "via"].map(with);
+    for mut request in [old, of_web_server, forwarded, forwarded_for, via] {
+        assert_eq!(access.authorize(&request), Err(AccessError::NotLocal));
+        assert_eq!(access.audience_of(&request), ClientTrustLevel::Anonymous);
+        let token = HeaderValue::from_static(BEARER.1);
+        request.headers.insert(header::AUTHORIZATION, token);
+        assert_eq!(access.authorize(&request), Ok(()));
+    }
+    assert_eq!(access.authorize(&with("x-other")), Ok(()));
 }
 
 #[test]
-fn forwarded_request_needs_a_token_for_homes_and_locks_only() {
-    let access = AccessPolicy::new(None, false, Vec::new());
-    let outcome = |path, header| access.authorize(THIS_HOST, &command_with(path, header));
-    for header in ["Forwarded", "X-Forwarded-For"] {
-        for path in [
-            "/api/v2/homes/db",
-            "/api/v2/homes/db/forget",
-            "/api/v2/turns/db/take",
-            "/api/v2/holds/db/take",
-        ] {
-            assert_eq!(outcome(path, header), Err(AccessError::Forwarded));
-            assert_eq!(outcome(path, "X-Other"), Ok(()));
-        }
-        assert_eq!(outcome("/api/v2/host/drain", header), Ok(()));
+fn web_server_account_reads_unless_it_forwards() {
+    let access = access(Some(TOKEN), true);
+    for (headers, expected) in [(&[][..], true), (&[("via", "1.1 nginx")], false)] {
+        let mut request = head("GET", "/metrics", headers);
+        request.extensions.insert(WebServerAccount);
+        assert_eq!(access.authorize(&request).is_ok(), expected);
     }
 }
 
 #[test]
-fn forwarded_request_that_counts_as_local_is_a_problem_for_a_while() {
-    let (access, start) = (AccessPolicy::new(None, false, Vec::new()), Instant::now());
-    let has_problem_after = |client, header, now| {
-        access.update_reverse_proxy_warning(client, &command_with("/", header).headers, now);
-        sys::lock(&access.forwarded).is_some()
-    };
-    assert!(!has_problem_after(None, "Forwarded", start));
-    assert!(has_problem_after(THIS_HOST, "Forwarded", start));
-    assert!(has_problem_after(
-        THIS_HOST,
-        "X-Other",
-        start + REVERSE_PROXY_WARNING_TTL
-    ));
-    assert!(!has_problem_after(
-        THIS_HOST,
-        "X-Other",
-        start + 2 * REVERSE_PROXY_WARNING_TTL
-    ));
+fn closed_host_checks_the_host_header_wherever_a_browser_may_ask() {
+    let access = AccessPolicy::new(AccessRules {
+        is_closed: true,
+        ..AccessRules::open(names())
+    });
+    let (host, language) = (("host", "evil.example"), ("accept-language", "*"));
+    let node = [host, language, ("sec-fetch-mode", "cors")];
+    for (client, path, headers, is_accepted) in [
+        (loopback(), "/api/state.json", &[host][..], false),
+        (
+            loopback(),
+            "/api/state.json",
+            &[("host", "localhost")],
+            true,
+        ),
+        (loopback(), "/metrics", &[host], true),
+        (loopback(), "/metrics", &[host, language], false),
+        (loopback(), "/ready", &[host, language], true),
+        (elsewhere(), "/watch", &[host], true),
+        (elsewhere(), "/watch", &[host, language], false),
+        (elsewhere(), "/watch", &node, true),
+    ] {
+        let decision = access.decide(client, &head("GET", path, headers));
+        assert_eq!(
+            decision.is_ok(),
+            is_accepted,
+            "{client:?} {path} {headers:?}"
+        );
+    }
 }

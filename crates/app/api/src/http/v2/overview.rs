@@ -44,7 +44,8 @@ pub(super) fn build_overview(api: &Api, snapshot: &Snapshot, totals: &CatalogTot
         hosts: api.hosts.current().counts(),
         instances: totals.instances,
         services: totals.services,
-        closed_to_public: api.access.requires_token_from_public_ips(),
+        closed_to_public: api.access.restricts_readers(),
+        network: Some(api.access.network()),
         guest: match &api.role {
             ProcessRole::Member(_) => None,
             ProcessRole::Guest(reader) => reader.status(),

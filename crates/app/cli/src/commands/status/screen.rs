@@ -111,6 +111,12 @@ fn header_lines(report: &StatusReport<'_>, output: &Output) -> Vec<String> {
                 false => "; not encrypted",
             }),
     );
+    cluster.extend(
+        overview
+            .network
+            .iter()
+            .map(|network| format!("; {network}")),
+    );
     let mut services = format!("{} up", report.up);
     for (count, colour, state) in [
         (report.degraded, Colour::Yellow, "degraded"),

@@ -44,6 +44,8 @@ pub(super) struct StartupLayoutInputs {
     tcp: u16,
     pub(super) user: String,
     pub(super) group: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) restricts_statistics: bool,
 }
 
 impl StartupLayoutInputs {
@@ -56,6 +58,7 @@ impl StartupLayoutInputs {
             tcp: config.pools.tcp,
             user: config.user.clone(),
             group: config.group.clone(),
+            restricts_statistics: config.restricts_statistics,
         }
     }
 }
@@ -229,6 +232,7 @@ pub(super) mod tests {
     pub(in super::super) fn settings(ports: &[RangeInclusive<u16>]) -> StartupLayoutInputs {
         StartupLayoutInputs {
             format: CONFIG_FORMAT_VERSION,
+            restricts_statistics: false,
             bind: Ipv4Addr::new(127, 77, 0, 1).into(),
             ports: ports.to_vec(),
             http: 2,

@@ -20,7 +20,7 @@ use super::{
     layout::{STATISTICS_PORT, StartupLayout},
     plan::{ObservedHaproxyState, PORT_MAP_PATH, PoolKind, ServerState},
 };
-use crate::haproxy::error::HaproxyError;
+use crate::haproxy::{error::HaproxyError, statistics_page};
 
 /// Name of the symbolic link that points to the active one of [`ALTERNATING_CONFIG_DIRS`].
 const ACTIVE_CONFIG_SYMLINK: &str = "current";
@@ -137,8 +137,8 @@ fn render_config(layout: &StartupLayout, state: &ObservedHaproxyState) -> String
     if layout.has_statistics {
         text += &format!(
             "\nfrontend stats\n    mode http\n    bind 0.0.0.0:{STATISTICS_PORT}\n    \
-             timeout client 1m\n    stats enable\n    stats uri /\n    stats refresh 5s\n    \
-             http-after-response set-header Access-Control-Allow-Origin \"*\"\n"
+             timeout client 1m\n    stats enable\n    stats uri /\n    stats refresh 5s\n{}",
+            statistics_page::access_rules(layout.asked.restricts_statistics)
         );
     }
     // WebSocket connections, database connections and gRPC streams may be idle for a long time, so

@@ -244,7 +244,7 @@ fn builtin_template_has_the_proxies_of_go_sidecar() {
         instance_record("node-a", "a1b2c3d4e5f6", "Team/web", &[(10100, 32790)]),
         instance_record("node-b", "b1b2c3d4e5f6", "Team/web", &[(10100, 31000)]),
     ]);
-    let text = text(&built_in_template(Platform::Linux), &catalog);
+    let text = text(&built_in_template(Platform::Linux, false), &catalog);
     let proxy = "\
 listen -eam-web-10100
     mode http
@@ -270,7 +270,7 @@ backend grpc--eam-web-10100
 #[test]
 fn builtin_template_for_macos_has_no_tcp_user_timeout() {
     let catalog = catalog([instance_record("a", "1", "web", &[(10100, 32790)])]);
-    let text = text(&built_in_template(Platform::MacOs), &catalog);
+    let text = text(&built_in_template(Platform::MacOs, false), &catalog);
     assert!(!text.contains("tcp-ut"), "{text}");
     assert_contains(&text, " 10.0.0.1:32790 weight 100 cookie a-32790\n");
     assert_contains(&text, " 10.0.0.1:32790 weight 100 proto h2\n");

@@ -34,6 +34,8 @@ pub enum PeerRequestErrorKind {
     NoResponse,
     /// The peer responded with an error.
     Refused,
+    /// The peer stays alone; see [`Config::refuses_peers`](crate::Config::refuses_peers).
+    Closed,
     /// This node has no key that decrypts the response.
     Encryption,
     /// The response should have been encrypted.
@@ -61,8 +63,11 @@ impl PeerRequestError {
 
     /// Whether the cause may be that the two nodes have no common gossip key.
     pub fn suggests_key_mismatch(&self) -> bool {
-        use PeerRequestErrorKind::{Encryption, NoResponse, Plaintext, Refused};
-        matches!(self.kind, Encryption | Plaintext | Refused | NoResponse)
+        use PeerRequestErrorKind::{Closed, Encryption, NoResponse, Plaintext, Refused};
+        matches!(
+            self.kind,
+            Encryption | Plaintext | Refused | Closed | NoResponse
+        )
     }
 }
 
@@ -74,6 +79,11 @@ impl From<&StreamError> for PeerRequestError {
         }
     }
 }
+
+/// The error reply of a node that refuses all peers. Agents recognise it, and other programs show
+/// it to their operator.
+pub(super) const CLOSED_REPLY: &str =
+    "this host admits no other; run `sidecar invite` on it, or set SIDECAR_SEEDS on it";
 
 /// Error that ended a stream.
 #[derive(Debug, thiserror::Error)]
@@ -109,6 +119,8 @@ pub(in crate::driver) enum StreamError {
     Busy,
     #[error("peer is busy")]
     PeerBusy,
+    #[error("it has neither a key nor seeds, and admits no other host")]
+    PeerClosed,
     #[error("no gossip keys")]
     NoKeys,
     #[error("shut down")]
@@ -145,6 +157,7 @@ impl StreamError {
             Self::ConnectTimeout(_) => PeerRequestErrorKind::Timeout,
             Self::Timeout(..) => PeerRequestErrorKind::Stalled,
             Self::PeerBusy => PeerRequestErrorKind::Busy,
+            Self::PeerClosed => PeerRequestErrorKind::Closed,
             Self::NoResponse => PeerRequestErrorKind::NoResponse,
             Self::Refused(_) => PeerRequestErrorKind::Refused,
             Self::Wire(WireError::Encryption(EncryptionProblem::Plaintext)) => {
@@ -172,7 +185,7 @@ impl StreamError {
             Self::NoResponse => decode_errors::ERROR_KIND_NO_RESPONSE,
             Self::Wire(error) => decode_errors::error_kind(error),
             Self::Unexpected(_) => "stream_unexpected",
-            Self::Refused(_) => "stream_refused",
+            Self::Refused(_) | Self::PeerClosed => "stream_refused",
             Self::Seal(_) => "seal",
             Self::Merge(_) => "merge",
             Self::OtherCluster(_) => "other_cluster",

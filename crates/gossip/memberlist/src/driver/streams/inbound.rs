@@ -9,6 +9,7 @@ use tokio::net::TcpStream;
 use tokio::sync::SemaphorePermit;
 
 use super::budget::{MemoryReservation, attach_reservation};
+use super::error::CLOSED_REPLY;
 use super::reading::ReceivedMessage;
 use super::{
     ConnectionPermit, ExchangeRole, OutgoingPushPullParams, StreamError, TcpConnectionContext,
@@ -74,12 +75,19 @@ impl TcpConnectionContext {
             // The client only checked whether the port is open.
             Err(StreamError::NoResponse) => return Ok(()),
             Err(StreamError::Wire(error)) => {
-                // Best effort: the original error is the one to report.
-                let _ = self.send_error_reply(stream, &error).await;
+                if let Some(reason) = error.error_reply_text() {
+                    // Best effort: the original error is the one to report.
+                    let _ = self.send_error_reply(stream, reason).await;
+                }
                 return Err(error.into());
             }
             Err(error) => return Err(error),
         };
+        if self.config.refuses_peers {
+            self.stats.update(|stats| stats.streams_not_allowed += 1);
+            self.stats.refused_peer_tx.send_replace(Some(peer.ip()));
+            return self.send_error_reply(stream, CLOSED_REPLY).await;
+        }
         let refuses = move |core: &mut CoreTask, now| {
             core.node.drops_streams_from(now, peer.ip().to_canonical())
         };
@@ -136,16 +144,12 @@ impl TcpConnectionContext {
         }
     }
 
-    /// Replies with an error to a peer whose request could not be decrypted or decompressed, so
-    /// that the peer's operator learns the cause. Does nothing for other errors.
+    /// Replies with an error in plain text, so that the peer's operator learns the cause.
     async fn send_error_reply(
         &self,
         stream: &mut TcpStream,
-        error: &WireError,
+        reason: &str,
     ) -> Result<(), StreamError> {
-        let Some(reason) = error.error_reply_text() else {
-            return Ok(());
-        };
         let reply = StreamMessage::Error(reason.to_owned());
         let reply = self.reply_encoder(&StreamEncryption::None)(&reply, StreamSide::Accepting)?;
         self.write(stream, &reply).await?;

@@ -211,6 +211,9 @@ impl TcpConnectionContext {
             StreamMessage::Error(reason) if reason == StreamError::Busy.to_string() => {
                 Err(StreamError::PeerBusy)
             }
+            StreamMessage::Error(reason) if reason == super::error::CLOSED_REPLY => {
+                Err(StreamError::PeerClosed)
+            }
             StreamMessage::Error(reason) => Err(StreamError::Refused(reason)),
             StreamMessage::Ping(_) => Err(StreamError::Unexpected("ping")),
             StreamMessage::Ack(_) => Err(StreamError::Unexpected("ack")),
