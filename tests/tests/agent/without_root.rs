@@ -282,7 +282,7 @@ fn agents_never_share_a_directory() {
     let other_host = machine.agent_on(1).start();
     let lines = [
         "agent-7946 is not used … another agent uses it",
-        "gossip is not encrypted",
+        "gossip is closed",
     ];
     await_lines(&other_host, &lines);
     wait_ready(&other_host);

@@ -1,6 +1,7 @@
 //! The HTTP API and the webhooks.
 
 mod access;
+mod closed_host;
 mod go_clients;
 mod listeners;
 mod secrets;

@@ -1,4 +1,4 @@
-//! An API that answers at a public address without a token.
+//! An API that answers at a public address without a token, because its operator has opened it.
 
 use blackbox::{API_PORT, Lab, Profile, eventually};
 
@@ -20,7 +20,8 @@ const WARNING: &str = "the API answers at the public address 203.0.113.1:7777 wi
 fn open_api_at_a_public_address() {
     let lab = Lab::with_profile(Profile::Public, &["server", "laptop"]);
     let line = join_token(&lab, lab.host(0), "").token();
-    let mut agent = private(&lab, 0, &line).start();
+    let agent = private(&lab, 0, &line).env("SIDECAR_API_TOKEN_READS", "false");
+    let mut agent = agent.start();
     let shell = Shell::new(&lab, 0);
     let address = (lab.host(0).ip, API_PORT).into();
     let await_status = |expected: Option<u16>| {

@@ -3,6 +3,7 @@
 
 mod api;
 mod checks;
+mod closed_host;
 mod cluster;
 mod explain;
 mod firewalld;

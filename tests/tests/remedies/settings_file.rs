@@ -129,7 +129,7 @@ fn join_line_is_ignored_or_not_applied_yet() {
     system.write("");
     system.run("systemctl restart sidecar");
     assert_eq!(
-        system.remedy("", "gossip is in plain text"),
+        system.remedy("", "this host has no key"),
         "sudo sidecar invite"
     );
     system.write(format!("\n{line}\n"));

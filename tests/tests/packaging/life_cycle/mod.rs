@@ -8,6 +8,7 @@ mod compose_files;
 mod daemon_set;
 mod instances;
 mod package;
+mod strangers;
 
 use std::{collections::BTreeSet, net::Ipv4Addr, path::Path};
 
@@ -28,7 +29,7 @@ use crate::{
     keys::join_token::{join_token, private},
 };
 
-const HOSTS: [&str; 2] = ["subject", "peer"];
+const HOSTS: [&str; 3] = ["subject", "peer", "stranger"];
 const WEB_PORT: u16 = 9600;
 /// A service in `tcp` mode that only the peer has.
 const REMOTE_PORT: u16 = 9610;
@@ -60,6 +61,8 @@ struct Restart<'a>(&'static str, Clients, &'a dyn Fn());
 struct Cluster<'lab> {
     site: DockerHost<'lab>,
     peer: Agent,
+    /// A host that is no member.
+    stranger: &'lab Host,
     /// The value of `SIDECAR_JOIN`.
     join: String,
     web: Service,
@@ -87,6 +90,7 @@ impl<'lab> Cluster<'lab> {
         Self {
             site: DockerHost { host, daemon },
             peer: private(lab, 1, &join).services(&targets).start(),
+            stranger: lab.host(2),
             join,
             web: Service::new("web", WEB_PORT, mode),
             _peer_instance: instance,
@@ -103,6 +107,7 @@ impl<'lab> Cluster<'lab> {
         let name = |generation| format!("web-{generation}");
         instances.start(&name(0), self.web);
         self.await_web(&["peer", &name(0)]);
+        strangers::assert_no_port_lists(self.site.host, self.stranger, "remote");
 
         under_load(&self.peer.host, &[WEB_PORT], || {
             self.under_load(|| {

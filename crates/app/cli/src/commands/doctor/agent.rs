@@ -71,12 +71,16 @@ pub(super) async fn check_running_agent(
             }),
         );
     }
+    let settings = AgentSettings::fetch(agent).await;
     problems.extend(rejected_client_warnings(agent).await);
     problems.extend(status::fetch_cluster_warning(agent).await);
     if is_here {
         taken_ports::add_port_owners(agent, &mut problems).await;
-        problems
-            .extend((overview.status.encrypted == Some(false)).then(unencrypted_gossip_warning));
+        if overview.status.encrypted == Some(false) {
+            let is_closed = overview.network == Some(api::schema::NetworkAccess::Closed);
+            let has_key = settings.as_ref().is_none_or(super::join_line::has_key);
+            problems.push(unencrypted_gossip_warning(is_closed && !has_key));
+        }
     }
     let has_failed = |step: &str| {
         let mut failures = problems
@@ -95,7 +99,6 @@ pub(super) async fn check_running_agent(
     let facts = facts.filter(|(step, _)| !has_failed(step));
     findings.extend(facts.map(|(step, what)| DiagnosticStep::ok(step, what)));
     findings.extend(problems.into_iter().map(DiagnosticStep::from));
-    let settings = AgentSettings::fetch(agent).await;
     (
         findings,
         Some(RunningAgentResponses {
@@ -192,9 +195,16 @@ fn is_api_port_taken(endpoint: &AgentEndpoint) -> bool {
         .is_some_and(|owner| !owner.name.starts_with("sidecar"))
 }
 
-fn unencrypted_gossip_warning() -> Problem {
-    Problem::warning("keys", "gossip is in plain text")
-        .with_cause("every host that reaches the gossip port can join and take over services, and there are no tunnels")
+fn unencrypted_gossip_warning(refuses_peers: bool) -> Problem {
+    let (what, cause) = match refuses_peers {
+        true => ("this host has no key", "no other host can join"),
+        false => (
+            "gossip is in plain text",
+            "every host that reaches the gossip port can join and take over services",
+        ),
+    };
+    Problem::warning("keys", what)
+        .with_cause(format!("{cause}, and there are no tunnels"))
         .with_remedy("to encrypt it, start all agents with the join line that this command prints")
         .with_command(JOIN_TOKEN_COMMAND)
 }

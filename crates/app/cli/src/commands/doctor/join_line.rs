@@ -21,6 +21,17 @@ use crate::{
 /// The command that agents of all versions propose for a missing key.
 pub(super) const JOIN_TOKEN_COMMAND: &str = "sidecar join-token";
 
+/// Whether the agent has a gossip key, from any source.
+pub(super) fn has_key(agent: &AgentSettings) -> bool {
+    let names = [
+        TOKEN_ENV_VAR,
+        "SIDECAR_GOSSIP_KEY",
+        "SIDECAR_GOSSIP_KEY_FILE",
+    ];
+    let mut values = names.into_iter().filter_map(|name| agent.value_of(name));
+    values.any(|value| !value.is_empty())
+}
+
 /// Replaces the suggested fix of each finding that proposes a new gossip key, if a key already
 /// exists or may exist. `own` is the configuration from this shell's environment.
 pub(super) fn replace_new_key_advice(
@@ -30,13 +41,7 @@ pub(super) fn replace_new_key_advice(
     packaged: Option<&SystemdService>,
 ) {
     let is_set = |name: &str| agent.value_of(name).is_some_and(|value| !value.is_empty());
-    let has_key = [
-        TOKEN_ENV_VAR,
-        "SIDECAR_GOSSIP_KEY",
-        "SIDECAR_GOSSIP_KEY_FILE",
-    ]
-    .into_iter()
-    .any(is_set);
+    let has_key = has_key(agent);
     for finding in findings
         .iter_mut()
         .filter(|finding| finding.command.as_deref() == Some(JOIN_TOKEN_COMMAND))

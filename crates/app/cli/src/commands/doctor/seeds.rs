@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::api_client::{address::AgentEndpoint, agent::AgentClient};
 
-pub(super) const NO_SEEDS_TEXT: &str = "none are set, so this host waits for others to join it";
+pub(super) const NO_SEEDS_TEXT: &str = "none are set, so this host looks for no cluster";
 /// Maximum number of seeds to check.
 const TESTED_SEEDS_MAX: usize = 16;
 /// Timeout for a connection, and for reading a seed's clock.
