@@ -16,5 +16,5 @@ FROM scratch
 COPY --from=build /layer /
 WORKDIR /sidecar
 # The first label keeps an agent from announcing itself.
-LABEL SidecarDiscover=false org.opencontainers.image.version=0.9.0
+LABEL SidecarDiscover=false org.opencontainers.image.version=0.10.0
 ENTRYPOINT ["/usr/local/bin/sidecar"]

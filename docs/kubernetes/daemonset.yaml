@@ -21,7 +21,7 @@ spec:
       containers:
         - name: sidecar
           # An image with the program in it; see docs/integrations/kubernetes.md.
-          image: registry.example.com/sidecar:0.9.0
+          image: registry.example.com/sidecar:0.10.0
           env:
             # The line of `sidecar join-token`. For a cluster in plain text, set SIDECAR_SEEDS instead.
             - name: SIDECAR_JOIN

@@ -32,7 +32,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "README.md",
-        "packaging/pack deb && sudo apt-get install ./dist/sidecar_0.9.0_amd64.deb",
+        "packaging/pack deb && sudo apt-get install ./dist/sidecar_0.10.0_amd64.deb",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
@@ -57,7 +57,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/start/install.md",
-        "sudo apt-get install ./sidecar_0.9.0_amd64.deb",
+        "sudo apt-get install ./sidecar_0.10.0_amd64.deb",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
