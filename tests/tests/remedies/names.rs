@@ -46,7 +46,7 @@ fn containers_with_glibc_and_musl_find_services_and_other_names() {
             &files,
             &[r#"CMD ["/busybox", "sleep", "3600"]"#],
         );
-        daemon.cli(&format!("run -d --name {name} {name}"));
+        daemon.cli(&format!("run -d --stop-timeout 0 --name {name} {name}"));
         let lookup = format!("docker exec {name} /lookup files.lab");
         shell.retry(&lookup);
         let lookup = format!("{lookup} services.sidecar");

@@ -111,7 +111,9 @@ fn one_printed_line_corrects_all_labels_of_a_container() {
         if !options.to_lowercase().contains("servicenam") {
             options += &format!(" -l ServiceName={name}");
         }
-        docker.daemon.run(&name, &options);
+        docker
+            .daemon
+            .run(&name, &format!("--stop-timeout 0 {options}"));
         containers.push((name, problem));
     }
     let lines: Vec<String> = eventually_by_command("doctor has a line for each", || {
@@ -119,12 +121,12 @@ fn one_printed_line_corrects_all_labels_of_a_container() {
         let is_warning = |problem: &Value| problem["state"] == "warning";
         assert!(problems.iter().all(is_warning), "{problems:#?}");
         let line = |(name, fragment): &(String, &str)| {
-            let start = format!("docker rm -f {name} && docker run -d --name {name} ");
+            let run = format!(" && docker run -d --name {name} ");
             let matching = problems
                 .iter()
                 .filter(|problem| mentions(problem, fragment));
             let mut commands = matching.filter_map(|problem| problem["command"].as_str());
-            let line = commands.find(|command| command.starts_with(&start));
+            let line = commands.find(|command| command.contains(&run));
             line.map(str::to_owned)
                 .ok_or_else(|| format!("none for {name}: {problems:#?}"))
         };
@@ -152,7 +154,8 @@ fn replacement_keeps_options_and_data_and_shows_no_secret() {
          -l ServicePort_9500=80 -l HealthCheck=HttpGet -l HealthCheckHeader_X-Id=s3cret \
          --entrypoint /bin/busybox {IMAGE} sh -c {script}"
     ));
-    daemon.docker(&["exec", "db", "/bin/busybox", "touch", "/data/orders"]);
+    daemon.cli("exec db /bin/busybox touch /data/orders /uploads");
+    let old = daemon.containers(false).remove(0);
     let settings = || {
         let container = daemon.inspect("db");
         let mut settings = json!([container["Config"], container["HostConfig"]]);
@@ -170,13 +173,17 @@ fn replacement_keeps_options_and_data_and_shows_no_secret() {
     await_service(&docker, "db");
     assert_eq!(settings(), before);
     daemon.cli("exec db /bin/busybox ls /data/orders");
-    assert_eq!(daemon.containers(true).len(), 1);
+    let kept = daemon.inspect(&old);
+    assert_eq!(kept["State"]["Running"], false);
+    assert_eq!(kept["HostConfig"]["RestartPolicy"]["Name"], "no");
+    daemon.cli(&format!("cp {old}:/uploads -"));
     expect_no_problems(&shell);
 
-    // A line would lose the first container's option, and Compose would undo it for the second.
+    // A line would lose an option or the files, or Compose would undo it.
     let compose = "-l com.docker.compose.container-number=1";
     for (name, option, remedy) in [
         ("odd", "--tmpfs /scratch", "keep this setting: Tmpfs"),
+        ("passing", "--rm", "--rm deletes them"),
         ("composed", compose, "in its Compose file"),
     ] {
         daemon.run(name, &format!("{option} -l ServiceNam={name}"));

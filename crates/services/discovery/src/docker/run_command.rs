@@ -4,6 +4,9 @@
 //! Others may see the command, so it reads possible secrets from the old container instead of
 //! quoting them. It never drops an option: no command is built for a container with an unknown
 //! setting.
+//!
+//! The old container may hold the only copy of files outside its volumes, so the command keeps it:
+//! stopped, renamed and without a restart policy.
 
 use docker::short_id;
 use problem::shell_quote;
@@ -16,12 +19,11 @@ use super::{correction::ContainerCorrection, labels};
 const RUN_COMMAND_BYTES_MAX: usize = 8 * 1024;
 /// Maps the JSON pointer of a setting to its `docker run` option. `{}` stands for the value, or for
 /// each element of a list.
-const RUN_OPTIONS_BY_SETTING: [(&str, &str); 24] = [
+const RUN_OPTIONS_BY_SETTING: [(&str, &str); 23] = [
     ("/HostConfig/NetworkMode", "--network {}"),
     ("/HostConfig/PublishAllPorts", "-P"),
     ("/HostConfig/Binds", "-v {}"),
     ("/HostConfig/RestartPolicy/Name", "--restart {}"),
-    ("/HostConfig/AutoRemove", "--rm"),
     ("/HostConfig/Init", "--init"),
     ("/HostConfig/ReadonlyRootfs", "--read-only"),
     ("/HostConfig/CapAdd", "--cap-add {}"),
@@ -58,24 +60,38 @@ const DOCKER_DEFAULT_SETTINGS: &str = "NetworkMode=default NetworkMode=bridge Na
 /// Substrings that mark a label or option as secret, whatever its value looks like.
 const SECRET_INDICATING_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "auth", "cred"];
 
+/// Why there is no command that recreates a container.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum NoCommand {
+    /// The container has `--rm`, so stopping it deletes its files.
+    RemovesItself,
+    /// The command could not preserve the setting with this name.
+    LostSetting(String),
+}
+
+impl From<String> for NoCommand {
+    fn from(setting: String) -> Self {
+        Self::LostSetting(setting)
+    }
+}
+
 /// Builds the shell command that replaces a container with a corrected one. `old` and `image` are
 /// the `docker inspect` output of the container and of its image. `name_label` is the label that
 /// holds the service name.
-///
-/// # Errors
-/// Returns the name of a setting that the command could not preserve.
 pub(super) fn recreate_command(
     old: &Value,
     image: &Value,
     correction: &ContainerCorrection,
     name_label: Option<&str>,
-) -> Result<String, String> {
+) -> Result<String, NoCommand> {
+    if old["HostConfig"]["AutoRemove"] == true {
+        return Err(NoCommand::RemovesItself);
+    }
     let mut line = DockerRunCommandBuilder {
         old,
         image,
         id: short_id(str_or_empty(&old["Id"])),
         words: Vec::new(),
-        needs_old: false,
     };
     line.add_options()?;
     line.add_ports(correction);
@@ -90,14 +106,15 @@ pub(super) fn recreate_command(
     );
     let id = line.id;
     if run.len() > RUN_COMMAND_BYTES_MAX || run.contains(char::is_control) {
-        return Err("Labels".to_owned());
-    } else if !line.needs_old {
-        return Ok(format!("docker rm -f {name} && {run}"));
-    } else if old["HostConfig"]["AutoRemove"] == true {
-        return Err("AutoRemove".to_owned());
+        return Err(NoCommand::LostSetting("Labels".to_owned()));
     }
+    // With `always`, a restarted daemon would start the old container beside the new one.
+    let update = match str_or_empty(&old["HostConfig"]["RestartPolicy"]["Name"]) {
+        "" | "no" => String::new(),
+        _ => format!("docker update --restart no {id} && "),
+    };
     Ok(format!(
-        "docker stop {id} && docker rename {id} {name}-{id} && {run} && docker rm {id}"
+        "docker stop {id} && {update}docker rename {id} {name}-{id} && {run}"
     ))
 }
 
@@ -107,9 +124,6 @@ struct DockerRunCommandBuilder<'a> {
     id: &'a str,
     /// The shell-quoted options, image and arguments.
     words: Vec<String>,
-    /// Whether the new container needs volumes or values from the old one. If so, the command
-    /// removes the old container only after the new one has started.
-    needs_old: bool,
 }
 
 impl<'a> DockerRunCommandBuilder<'a> {
@@ -254,7 +268,6 @@ impl<'a> DockerRunCommandBuilder<'a> {
         {
             return Err("Env".to_owned());
         }
-        self.needs_old = true;
         self.words.push("--env-file /dev/stdin".to_owned());
         let format = "'{{range .Config.Env}}{{println .}}{{end}}'";
         Ok(format!("docker inspect -f {format} {} | ", self.id))
@@ -269,9 +282,6 @@ impl<'a> DockerRunCommandBuilder<'a> {
         } else if mounts().count() > array_elements(&self.old["HostConfig"]["Binds"]).count() {
             self.words.push(format!("--volumes-from {}", self.id));
         }
-        // If the old container has mounts, the command must stop that container gracefully, so that
-        // its data is flushed.
-        self.needs_old |= mounts().next().is_some();
         Ok(())
     }
 
@@ -325,7 +335,7 @@ impl<'a> DockerRunCommandBuilder<'a> {
     /// Returns `value`, an argument of the container's command, as a shell word. If `value` may be
     /// a secret, the word does not contain it, but reads it from `place` in the old container with
     /// `docker inspect`. `before` is the preceding argument, which helps to recognise a secret.
-    fn quote_hiding_secrets(&mut self, place: &str, before: &str, value: &str) -> String {
+    fn quote_hiding_secrets(&self, place: &str, before: &str, value: &str) -> String {
         if is_certainly_not_secret(before, value) {
             shell_quote(value)
         } else {
@@ -336,8 +346,7 @@ impl<'a> DockerRunCommandBuilder<'a> {
     /// Returns a `"$(docker inspect …)"` shell substitution that reads a value from the old
     /// container. `place` holds the arguments of the Go template function `index` that select the
     /// value.
-    fn inspect_substitution(&mut self, place: &str) -> String {
-        self.needs_old = true;
+    fn inspect_substitution(&self, place: &str) -> String {
         let format = shell_quote(&format!("{{{{index {place}}}}}"));
         format!("\"$(docker inspect -f {format} {})\"", self.id)
     }

@@ -178,7 +178,9 @@ async fn add_dns_cause_and_fix(
     };
     let creation = network.map(|network| create_network_command(network, "") + " && ");
     problem
-        .with_remedy(format!("{remedy}; files outside of volumes are lost"))
+        .with_remedy(format!(
+            "{remedy}; files outside volumes stay in the old, stopped container"
+        ))
         .with_command(creation.unwrap_or_default() + &line)
 }
 

@@ -14,7 +14,7 @@ fn image() -> Value {
 
 /// Builds the recreate command for a container of [`image`] with these settings, keyed by JSON
 /// pointer.
-fn line(settings: &[(&str, Value)], labels: &[(&str, Option<&str>)]) -> Result<String, String> {
+fn line(settings: &[(&str, Value)], labels: &[(&str, Option<&str>)]) -> Result<String, NoCommand> {
     let mut old = json!({"Id": "a1b2c3d4e5f6a7b8", "Name": "/shop", "Image": "sha256:77",
         "Config": image()["Config"], "Mounts": [],
         "HostConfig": {"NetworkMode": "default", "ShmSize": 67_108_864, "Privileged": false,
@@ -48,7 +48,7 @@ fn keeps_options_and_omits_image_defaults() {
         ("/Config/Entrypoint", json!(["/init", "-v"])),
     ];
     let labels = [("ServiceNam", None), ("ServiceName", Some("Shop-1"))];
-    expect!["docker rm -f shop && docker run -d --name shop --cap-add NET_RAW --cap-add KILL --restart always -p 53:53/udp -p 80 -p '[::1]:81:80' -l team=sales -l ServiceName=Shop-1 --entrypoint /init web -v serve"].assert_eq(&line(&settings, &labels).unwrap());
+    expect!["docker stop a1b2c3d4e5f6 && docker update --restart no a1b2c3d4e5f6 && docker rename a1b2c3d4e5f6 shop-a1b2c3d4e5f6 && docker run -d --name shop --cap-add NET_RAW --cap-add KILL --restart always -p 53:53/udp -p 80 -p '[::1]:81:80' -l team=sales -l ServiceName=Shop-1 --entrypoint /init web -v serve"].assert_eq(&line(&settings, &labels).unwrap());
 }
 
 #[test]
@@ -73,7 +73,13 @@ fn secrets_are_not_printed_and_volumes_are_kept() {
     ];
     let line = line(&settings, &labels).unwrap();
     assert!(!line.contains("hunter"), "{line}");
-    expect![[r#"docker stop a1b2c3d4e5f6 && docker rename a1b2c3d4e5f6 shop-a1b2c3d4e5f6 && docker inspect -f '{{range .Config.Env}}{{println .}}{{end}}' a1b2c3d4e5f6 | docker run -d --name shop -l HealthCheckHeader_X-Id="$(docker inspect -f '{{index .Config.Labels "HealthCheckHeader_X-Id"}}' a1b2c3d4e5f6)" -l users="$(docker inspect -f '{{index .Config.Labels "users"}}' a1b2c3d4e5f6)" -l HealthCheckArgs="$(docker inspect -f '{{index .Config.Labels "HealthCheckArg"}}' a1b2c3d4e5f6)" --env-file /dev/stdin --volumes-from a1b2c3d4e5f6 web db "$(docker inspect -f '{{index .Config.Cmd 1}}' a1b2c3d4e5f6)" "$(docker inspect -f '{{index .Config.Cmd 2}}' a1b2c3d4e5f6)" "$(docker inspect -f '{{index .Config.Cmd 3}}' a1b2c3d4e5f6)" && docker rm a1b2c3d4e5f6"#]].assert_eq(&line);
+    expect![[r#"docker stop a1b2c3d4e5f6 && docker rename a1b2c3d4e5f6 shop-a1b2c3d4e5f6 && docker inspect -f '{{range .Config.Env}}{{println .}}{{end}}' a1b2c3d4e5f6 | docker run -d --name shop -l HealthCheckHeader_X-Id="$(docker inspect -f '{{index .Config.Labels "HealthCheckHeader_X-Id"}}' a1b2c3d4e5f6)" -l users="$(docker inspect -f '{{index .Config.Labels "users"}}' a1b2c3d4e5f6)" -l HealthCheckArgs="$(docker inspect -f '{{index .Config.Labels "HealthCheckArg"}}' a1b2c3d4e5f6)" --env-file /dev/stdin --volumes-from a1b2c3d4e5f6 web db "$(docker inspect -f '{{index .Config.Cmd 1}}' a1b2c3d4e5f6)" "$(docker inspect -f '{{index .Config.Cmd 2}}' a1b2c3d4e5f6)" "$(docker inspect -f '{{index .Config.Cmd 3}}' a1b2c3d4e5f6)""#]].assert_eq(&line);
+}
+
+#[test]
+fn no_command_stops_a_container_that_removes_itself() {
+    let line = line(&[("/HostConfig/AutoRemove", json!(true))], &[]);
+    assert_eq!(line, Err(NoCommand::RemovesItself));
 }
 
 #[test]
@@ -90,13 +96,12 @@ fn no_command_if_a_setting_would_be_lost() {
         ("/HostConfig/OfTomorrow", json!(["x"]), "OfTomorrow"),
         ("/HostConfig/Tmpfs", json!({"/tmp": ""}), "Tmpfs"),
         ("/HostConfig/LogConfig/Config/token", json!("x"), "token"),
-        ("/HostConfig/AutoRemove", json!(true), "AutoRemove"),
         ("/NetworkSettings/Networks/back", json!({}), "Networks"),
         ("/Config/Env", json!(["KEY=a\nb"]), "Env"),
         ("/Config/Labels/a\nb", json!("x"), "Labels"),
     ] {
         let line = line(&[volume.clone(), (pointer, value)], &[]);
-        assert_eq!(line, Err(lost.to_owned()));
+        assert_eq!(line, Err(NoCommand::LostSetting(lost.to_owned())));
     }
     assert!(line(&[], &[("vendor", None)]).is_err());
 }

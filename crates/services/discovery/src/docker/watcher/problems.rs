@@ -21,7 +21,8 @@ use super::{
         compose,
         correction::ContainerCorrection,
         labels::{self, variables},
-        project, run_command,
+        project,
+        run_command::{self, NoCommand},
     },
     DockerWatcher,
 };
@@ -80,8 +81,15 @@ impl DockerWatcher {
             correction,
             self.config.naming.service_name_label(),
         ) {
-            Ok(line) => (format!("{remedy} (files outside volumes are lost)"), line),
-            Err(setting) => (
+            Ok(line) => (
+                format!("{remedy} (files outside volumes stay in the old, stopped container)"),
+                line,
+            ),
+            Err(NoCommand::RemovesItself) => (
+                format!("{remedy}; first copy the files that you need, since --rm deletes them"),
+                String::new(),
+            ),
+            Err(NoCommand::LostSetting(setting)) => (
                 format!("{remedy}, and keep this setting: {setting}"),
                 String::new(),
             ),
