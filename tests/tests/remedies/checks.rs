@@ -64,7 +64,7 @@ fn check_that_does_not_ask_its_container() {
             format!("-l ServiceName={name} -l ServicePort_80={port} -l HealthCheck={kind}");
         docker.daemon.run(
             &name,
-            &format!("{options} {labels} -l 'HealthCheckArgs={args}'"),
+            &format!("--stop-timeout 0 {options} {labels} -l 'HealthCheckArgs={args}'"),
         );
     }
     for (port, (.., problem)) in (9600..).zip(mistakes) {

@@ -8,6 +8,7 @@ mod explain;
 mod firewalld;
 mod host;
 mod host_drain;
+mod image_labels;
 mod keys;
 mod names;
 mod networks;

@@ -265,7 +265,7 @@ impl Agent {
         let (keys, responder) = (gossip.keys.clone(), gossip.responder.clone());
         let is_clone = gossip.clone_query.is_clone;
         let sources = self.initial_sources().await;
-        let source_events_rx = self.start_discovery(&sources);
+        let source_events_rx = self.start_discovery(&sources, &stored);
         let (local_rx, listeners_rx) = self.start_health_checks(source_events_rx, &views_rx);
         let handle = gossip.handle.clone();
         let changes = SharedJournal::new(Journal::new(RETAINED_CHANGES_MAX));

@@ -14,7 +14,7 @@ use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, watch};
 use tracing::info;
 
-use super::Agent;
+use super::{Agent, stored_state::StateFromPreviousRun};
 
 /// Capacity of the queues from discovery to the health checker, and from there to the catalog
 /// writer. Senders wait while a queue is full.
@@ -44,6 +44,7 @@ impl Agent {
     pub(super) fn start_discovery(
         &self,
         sources: &[SourceName],
+        stored: &StateFromPreviousRun,
     ) -> mpsc::Receiver<(SourceName, SourceEvent)> {
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_DEPTH);
         let settings = discovery::DiscoverySettings {
@@ -53,6 +54,10 @@ impl Agent {
                 agent_ports: self.reserved_agent_ports(),
                 bind_ip: self.config.bind_ip,
                 check_diagnostics: health::fix_diagnostics,
+            },
+            docker_images: discovery::docker::ImageLabelPolicy {
+                trusted: self.config.trusted_images.clone(),
+                routed: stored.routed_repositories.clone(),
             },
             docker_hold: self.config.docker_outage_grace_period,
             kubernetes: self.config.kubernetes.clone(),

@@ -14,7 +14,7 @@ use cluster_state::{
     },
 };
 use config::{AgentFlags, Config, ConfigPurpose, NetworkTrust, ValueOrigin, variables::STATE_DIR};
-use discovery::containers_file;
+use discovery::{containers_file, docker::RoutedRepositories};
 use keys::{key_file::GossipKeySource, store::command_proof};
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tracing::info;
@@ -31,6 +31,7 @@ pub(super) struct StateFromPreviousRun {
     pub(super) drains: Option<StoredDrains>,
     pub(super) local_claims: StoredPortClaims,
     pub(super) homes: StoredHomes,
+    pub(super) routed_repositories: Option<RoutedRepositories>,
 }
 
 /// Locks the directories of an agent that does not run as root. The locks last until the returned
@@ -87,6 +88,7 @@ impl Agent {
             let containers = containers_file::load_stored_containers(&directory);
             let homes = homes_file::load(&directory, &config.node_name, address);
             let stored = StateFromPreviousRun {
+                routed_repositories: RoutedRepositories::load(&directory, trust.is_closed()),
                 directory,
                 members,
                 trust,

@@ -42,7 +42,7 @@ use catalog::Locality;
 use cluster_state::join::seeds::JoinLineSource;
 pub use cluster_state::join::seeds::Seed;
 use discovery::{
-    docker::{DaemonEndpoint, ServiceNaming},
+    docker::{DaemonEndpoint, RepositoryPattern, ServiceNaming},
     kubernetes::KubernetesConfig,
 };
 use keys::{
@@ -139,6 +139,8 @@ pub struct Config {
     pub docker: DaemonEndpoint,
     /// How a container's service name is determined (`SERVICES_NAMER` and related variables).
     pub docker_naming: ServiceNaming,
+    /// Repositories whose images' labels count (`SIDECAR_TRUSTED_IMAGES`).
+    pub trusted_images: Vec<RepositoryPattern>,
     /// How long instances are kept while the Docker daemon is unreachable (`SIDECAR_DOCKER_HOLD`);
     /// `None` for no limit.
     pub docker_outage_grace_period: Option<Duration>,
@@ -350,6 +352,7 @@ impl Config {
             docker: reader.read_docker_endpoint(),
             docker_naming: reader.read_service_naming(),
             docker_outage_grace_period: reader.read_setting(&DOCKER_HOLD),
+            trusted_images: reader.read_setting(&TRUSTED_IMAGES),
             kubernetes: reader.read_kubernetes_config(),
             static_file: reader.read_setting(&STATIC_CONFIG_FILE),
             listeners: reader.read_setting(&LISTENERS_URLS),

@@ -10,7 +10,7 @@ use std::{
 };
 
 use api::api_tokens::{self, ApiTokens};
-use discovery::SourceName;
+use discovery::{SourceName, docker::RepositoryPattern};
 use drivers::{
     haproxy::{HaproxyMode, HaproxyPoolCounts},
     kinds::DataPlaneKind,
@@ -224,6 +224,10 @@ table! {
         .help("Directory with ca.pem, cert.pem and key.pem for TLS to Docker; ~/.docker if empty");
     DOCKER_HOLD: Option<Duration> = setting_row("SIDECAR_DOCKER_HOLD", "1h", optional_duration_limit)
         .help("Time to keep services while the Docker daemon is unreachable; 0 for no limit");
+    TRUSTED_IMAGES: Vec<RepositoryPattern> = setting_row("SIDECAR_TRUSTED_IMAGES", "",
+        |text| list(text, "repositories without a tag, such as team/shop or registry.example.org/*", RepositoryPattern::parse))
+        .help("Repositories whose images may name a service and run a health check command through their own labels, \
+               separated by commas; * matches any text");
     SERVICES_NAMER: bool = setting_row("SERVICES_NAMER", "docker_label", is_regex_service_namer)
         .help("Source of service names: docker_label, or regex for a part of the container's name");
     SERVICES_NAME_LABEL: String = setting_row("SERVICES_NAME_LABEL", "ServiceName",

@@ -490,7 +490,7 @@ impl DockerClient {
 
     /// Returns the image reference with which a container was created. This is needed once the tag
     /// has moved to a newer image, because container listings then show only the image ID.
-    async fn image_reference_at_creation(&mut self, id: &str) -> Option<String> {
+    pub async fn image_reference_at_creation(&mut self, id: &str) -> Option<String> {
         if !self.original_image_references.contains_key(id) {
             let image = self.inspect_container_or_log(id).await?.image?;
             self.original_image_references.insert(id.to_owned(), image);

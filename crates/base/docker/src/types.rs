@@ -29,7 +29,7 @@ pub(crate) use self::{
 pub use self::{
     container::{
         Container, ContainerListing, PublishedPort, SERVICE_PORT_LABEL_PREFIX,
-        UndecodableContainer, parse_listing, short_id,
+        UndecodableContainer, is_image_id, parse_listing, short_id,
     },
     description::ContainerInspect,
     event::{DaemonEvent, EventAction, PLACEMENT_VOLUME_PREFIX},

@@ -74,4 +74,7 @@ pub struct TroubleshootingHints {
     /// Whether the discovery source reports that this host cannot reach some of the instance's
     /// ports. That explains a health check that cannot run.
     pub is_unreachable: bool,
+    /// Whether the discovery source reports that it has removed the command of the health check,
+    /// because that comes from an image that is not trusted.
+    pub is_command_refused: bool,
 }

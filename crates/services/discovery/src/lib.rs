@@ -115,8 +115,9 @@ pub struct Instance {
     pub sockets: Vec<SocketAddr>,
     /// The container's own network namespace; `None` if the instance shares the agent's network.
     pub own_network: Option<ContainerNetworkInfo>,
-    /// Whether this is a container with no service name and no Sidecar labels. The user has not
-    /// asked for it to be discovered, so no problems are reported about it.
+    /// Whether this is a container with no service name and no Sidecar labels, or with only those of
+    /// an image that may not name a service. The user has not asked for it to be discovered, so no
+    /// problems are reported about its check.
     pub is_unlabelled: bool,
     /// Whether the instance is stopping or paused. It then only gets traffic if its service has no
     /// other instance.
@@ -359,6 +360,8 @@ pub struct DiscoverySettings {
     pub docker_naming: docker::ServiceNaming,
     /// Agent settings against which container labels are validated.
     pub docker_rules: docker::LabelValidationRules,
+    /// Which images' labels count.
+    pub docker_images: docker::ImageLabelPolicy,
     /// How long containers stay announced while the Docker daemon is unreachable; `None` means
     /// forever.
     pub docker_hold: Option<std::time::Duration>,

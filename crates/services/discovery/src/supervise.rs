@@ -196,15 +196,11 @@ impl DiscoverySupervisor {
         let (hostname, sources_tx) = (settings.hostname, settings.status_tx);
         match source {
             SourceName::Docker => {
-                let jobs = docker::jobs::watch_jobs(
-                    settings.docker.clone(),
-                    resolver.clone(),
-                    settings.jobs_tx,
-                );
                 let config = DockerConfig {
                     endpoint: settings.docker,
                     naming: settings.docker_naming,
                     rules: settings.docker_rules,
+                    images: settings.docker_images,
                     hold: settings.docker_hold,
                     has_gossip_key: settings.has_gossip_key,
                     sources_tx,
@@ -212,6 +208,8 @@ impl DiscoverySupervisor {
                     hostname,
                     advertise_ip,
                 };
+                let jobs =
+                    docker::jobs::watch_jobs(config.clone(), resolver.clone(), settings.jobs_tx);
                 tokio::select! {
                     () = docker::run(config, resolver, events_tx, stop) => {}
                     () = jobs => {}

@@ -557,6 +557,12 @@ impl CheckPlan {
                 .push(Diagnostic::new(text).set_label(KIND_LABEL, meant.unwrap_or("HttpGet")));
             CheckKind::HttpGet
         });
+        if instance.hints.is_command_refused {
+            let reason =
+                "the command is from an image that is not in SIDECAR_TRUSTED_IMAGES".into();
+            self.check = Check::Unusable { reason };
+            return;
+        }
         let check = match self.kind {
             CheckKind::AlwaysSuccessful => Ok(Check::AlwaysSuccessful),
             CheckKind::Docker => kinds::docker_check(instance).map_err(Diagnostic::new),

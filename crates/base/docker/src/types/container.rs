@@ -147,9 +147,7 @@ impl Container {
     /// Whether Docker lists the container's image by its ID instead of its name, as happens once
     /// the tag has moved to another image.
     pub fn is_image_listed_by_id(&self) -> bool {
-        let image = self.image();
-        let id = image.strip_prefix("sha256:").unwrap_or(image);
-        id.len() >= SHORT_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+        is_image_id(self.image())
     }
 
     /// Replaces the image reference.
@@ -527,6 +525,12 @@ impl PublishedPort {
     pub fn ip(&self) -> &str {
         self.ip.as_deref().unwrap_or_default()
     }
+}
+
+/// Whether an image reference is an ID instead of a name.
+pub fn is_image_id(reference: &str) -> bool {
+    let id = reference.strip_prefix("sha256:").unwrap_or(reference);
+    id.len() >= SHORT_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// The short ID, by which users and records name a container: the first 12 characters.

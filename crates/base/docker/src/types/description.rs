@@ -90,7 +90,7 @@ pub struct ContainerConfig {
     pub env: Vec<String>,
     #[serde(default, deserialize_with = "deserialize_strings_lossy")]
     pub entrypoint: Vec<String>,
-    labels: Option<Labels>,
+    pub(super) labels: Option<Labels>,
     /// The stop signal, as a number or a name.
     pub(super) stop_signal: Option<Value>,
     /// The grace period after the stop signal, in seconds.

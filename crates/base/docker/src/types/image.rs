@@ -1,6 +1,7 @@
 //! Description of an image (`GET /images/json`, `GET /images/NAME/json`).
 
 use serde::Deserialize;
+use sys::text::invisible::is_invisible;
 
 use super::description::ContainerConfig;
 
@@ -20,6 +21,24 @@ impl Image {
     /// A label of an inspected image.
     pub fn label(&self, name: &str) -> Option<&str> {
         self.config.as_ref()?.label(name)
+    }
+
+    /// The labels of an inspected image, without the invisible characters around their names and
+    /// values, as in a listed container. Of two with the same name, the container has the later one.
+    pub fn trimmed_labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        let labels = self.config.iter().flat_map(|config| &config.labels);
+        labels.flatten().map(|(name, value)| {
+            let value = value.as_deref().unwrap_or_default();
+            (
+                name.trim_matches(is_invisible),
+                value.trim_matches(is_invisible),
+            )
+        })
+    }
+
+    /// The image's names, with their tags or digests.
+    pub fn references(&self) -> impl Iterator<Item = &String> {
+        self.repo_tags.iter().chain(&self.repo_digests).flatten()
     }
 
     /// The environment variables of an inspected image, as `NAME=value`.

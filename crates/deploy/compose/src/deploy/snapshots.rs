@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use api_types::selection::short_id;
-use discovery::docker::project::ROLLBACK_SNAPSHOT_LABEL;
+use discovery::docker::project::{ROLLBACK_SNAPSHOT_LABEL, SNAPSHOT_REPOSITORY};
 use docker::{ContainerInspect, DaemonError, DockerClient, Filter};
 use problem::Error;
 use serde_json::{Value, json};
@@ -22,8 +22,6 @@ use crate::{
     project::{LocalContainer, MountSource},
 };
 
-/// Name prefix of snapshot images.
-const SNAPSHOT_REPOSITORY: &str = "sidecar-previous";
 /// The image repository name for the tags that protect containers' images from deletion. Each tag
 /// is the ID of the container that uses the image.
 const PINNED_IMAGE_REPOSITORY: &str = "sidecar-in-use";
@@ -186,6 +184,18 @@ impl ContainerSnapshot {
         mounts
     }
 
+    /// Returns the value of [`ROLLBACK_SNAPSHOT_LABEL`] for the restored container. The original
+    /// image is named by its ID, but the agent trusts images by their names.
+    fn restored_label(&self) -> &str {
+        let config = &self.description["Config"];
+        let name = match config["Image"] == *self.image {
+            true => &config["Labels"][ROLLBACK_SNAPSHOT_LABEL],
+            false => &config["Image"],
+        };
+        let is_original = self.image == self.container.image_id;
+        name.as_str().filter(|_| is_original).unwrap_or_default()
+    }
+
     /// Returns the body of the create request, and the additional networks to connect afterwards:
     /// Docker before 25 accepts only one network at creation.
     fn create_request(
@@ -206,7 +216,7 @@ impl ContainerSnapshot {
         if !self.container.is_stand_in {
             settings["Image"] = json!(self.image);
         }
-        settings["Labels"][ROLLBACK_SNAPSHOT_LABEL] = json!("");
+        settings["Labels"][ROLLBACK_SNAPSHOT_LABEL] = json!(self.restored_label());
         let mode = settings["HostConfig"]["NetworkMode"].as_str();
         let mode = mode.unwrap_or_default().to_owned();
         // Clear the hostname and ports that Docker filled in by itself. It rejects them when
@@ -239,6 +249,20 @@ impl ContainerSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn container_of_the_original_image_keeps_that_name_through_rollbacks() {
+        let mut config = json!({ "Image": "team/shop:1" });
+        for _ in 0..2 {
+            let saved = json!({ "Image": "sha256:77", "Config": config }).to_string();
+            let snapshot = ContainerSnapshot::parse("saved", &saved).unwrap();
+            assert_eq!(snapshot.restored_label(), "");
+            (config, _) = snapshot
+                .with_original_image()
+                .create_request(&BTreeMap::new());
+            assert_eq!(config["Labels"][ROLLBACK_SNAPSHOT_LABEL], "team/shop:1");
+        }
+    }
 
     #[test]
     fn snapshots_of_released_versions_give_their_container() {

@@ -15,6 +15,8 @@ pub(super) const PROJECT_OVERRIDE_LABEL: &str = "SidecarProject";
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 /// Compose's label with the name of the service in the Compose file.
 pub const SERVICE_LABEL: &str = "com.docker.compose.service";
+/// Compose's label with a hash of the service's definition.
+pub(super) const CONFIG_HASH_LABEL: &str = "com.docker.compose.config-hash";
 /// Compose's label with the directory of the first Compose file.
 pub const WORKING_DIRECTORY_LABEL: &str = "com.docker.compose.project.working_dir";
 /// Label with the service's dependencies: comma-separated entries such as

@@ -10,14 +10,16 @@ use std::{
     time::Duration,
 };
 
-use docker::{Container, DaemonEndpoint, DaemonError, DockerClient, EventAction};
+use docker::{Container, DaemonError, DockerClient, EventAction};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
 
 use super::{
-    compose, labels,
+    DockerConfig, compose,
+    image_labels::ImageLabelFilter,
+    labels,
     project::{self, JOB_LABEL, SERVICE_NAME_LABEL},
 };
 use net::resolver::Resolver;
@@ -67,13 +69,14 @@ struct JobContainer {
 
 /// Watches the job containers and publishes their state on `jobs_tx`. Never returns.
 pub(crate) async fn watch_jobs(
-    endpoint: DaemonEndpoint,
+    config: DockerConfig,
     resolver: Resolver,
     jobs_tx: watch::Sender<LocalComposeJobs>,
 ) {
-    let mut client = DockerClient::new(endpoint, resolver);
+    let mut filter = config.image_label_filter();
+    let mut client = DockerClient::new(config.endpoint, resolver);
     loop {
-        let Err(error) = update_jobs_from_events(&mut client, &jobs_tx).await;
+        let Err(error) = update_jobs_from_events(&mut client, &mut filter, &jobs_tx).await;
         tracing::debug!(%error, "cannot follow the containers of jobs");
         jobs_tx.send_if_modified(|jobs| std::mem::take(&mut jobs.is_current));
         sleep(DOCKER_API_RETRY_DELAY).await;
@@ -82,6 +85,7 @@ pub(crate) async fn watch_jobs(
 
 async fn update_jobs_from_events(
     client: &mut DockerClient,
+    filter: &mut ImageLabelFilter,
     jobs_tx: &watch::Sender<LocalComposeJobs>,
 ) -> Result<Infallible, DaemonError> {
     client.negotiate_api_version().await?;
@@ -99,7 +103,9 @@ async fn update_jobs_from_events(
             listed.remove(id);
             jobs_tx.send_modify(|jobs| jobs.apply_listing(&listed, None));
         }
-        let current = job_containers(&listing?);
+        let mut containers = listing?;
+        filter.filter_all(client, &mut containers).await?;
+        let current = job_containers(&containers);
         let earlier = std::mem::replace(&mut listed, current);
         let started = match &action {
             EventAction::Started(id) => listed.get(id).or_else(|| earlier.get(id)),

@@ -40,7 +40,7 @@ use crate::{
 };
 
 pub(super) const CHECK_KIND_LABEL: &str = "HealthCheck";
-const CHECK_ARGS_LABEL: &str = "HealthCheckArgs";
+pub(super) const CHECK_ARGS_LABEL: &str = "HealthCheckArgs";
 /// Prefix of the labels that add an HTTP header to the health check. The header's name follows the
 /// prefix.
 pub(super) const CHECK_HEADER_PREFIX: &str = "HealthCheckHeader_";
@@ -52,7 +52,7 @@ const PROXY_MODE_LABEL: &str = "ProxyMode";
 const WEIGHT_LABEL: &str = "Weight";
 const LOCALITY_LABEL: &str = "Locality";
 const DISCOVER_LABEL: &str = "SidecarDiscover";
-const WEBHOOK_PORT_LABEL: &str = "SidecarListener";
+pub(super) const WEBHOOK_PORT_LABEL: &str = "SidecarListener";
 pub(super) const NETWORK_LABEL: &str = "SidecarNetwork";
 
 /// The fixed label names, i.e. all but the service name label and the port labels. `Backup` is left

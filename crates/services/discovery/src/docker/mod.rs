@@ -19,6 +19,7 @@
 //! - `images` lists the images that project services run.
 //! - `stand_in_callers` decides when a stand-in may exit.
 //! - `watcher::callers` and `control_groups` identify the containers that call services.
+//! - `image_labels` removes the labels that an image may not set.
 //! - `labels` interprets a container's labels.
 //! - `correction` and `run_command` suggest fixes for wrong labels.
 //!
@@ -32,6 +33,7 @@ mod correction;
 pub mod placement;
 
 mod diagnose;
+mod image_labels;
 pub mod images;
 pub mod inventory;
 pub mod jobs;
@@ -69,6 +71,7 @@ pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
     clients::{BridgeOnlyContainer, ProxyAddressReachability, client_containers},
     diagnose::{ContainerDiagnosis, diagnose_containers},
+    image_labels::{ImageLabelPolicy, RepositoryPattern, RoutedRepositories},
     labels::LabelValidationRules,
     names::ServiceNaming,
 };
@@ -83,6 +86,8 @@ pub struct DockerConfig {
     pub naming: ServiceNaming,
     /// Agent settings against which labels are validated.
     pub rules: LabelValidationRules,
+    /// Which images' labels count.
+    pub images: ImageLabelPolicy,
     /// How long instances stay announced while the daemon is unreachable; `None` means forever.
     pub hold: Option<Duration>,
     /// This host's name in instance records.
@@ -101,6 +106,10 @@ pub struct DockerConfig {
 }
 
 impl DockerConfig {
+    fn image_label_filter(&self) -> image_labels::ImageLabelFilter {
+        image_labels::ImageLabelFilter::new(self.images.clone(), &self.naming)
+    }
+
     fn conversion_context(&self) -> labels::ConversionContext<'_> {
         labels::ConversionContext {
             hostname: &self.hostname,

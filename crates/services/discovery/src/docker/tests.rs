@@ -2,7 +2,7 @@
 //! event.
 
 mod callers;
-mod fake_daemon;
+pub(super) mod fake_daemon;
 mod networks;
 mod outages;
 mod states;

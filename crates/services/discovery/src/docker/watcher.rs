@@ -46,8 +46,8 @@ use self::{
     },
 };
 use super::{
-    DockerConfig, observation::ForcedReadSchedule, placement::ComposeProjects,
-    rechecks::RefreshSchedule, stop, summary,
+    DockerConfig, image_labels::ImageLabelFilter, observation::ForcedReadSchedule,
+    placement::ComposeProjects, rechecks::RefreshSchedule, stop, summary,
 };
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 
@@ -75,6 +75,9 @@ const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(5);
 pub(super) struct DockerWatcher {
     config: DockerConfig,
     client: DockerClient,
+    image_labels: ImageLabelFilter,
+    /// Reports images that the daemon does not describe.
+    images: ProblemReporter,
     events_tx: SourceSender,
     report: StatusReporter,
     /// Reports containers that have crashed or are in a restart loop.
@@ -132,6 +135,8 @@ impl DockerWatcher {
         Self {
             client: DockerClient::new(config.endpoint.clone(), resolver),
             report: StatusReporter::new(SourceName::Docker, config.sources_tx.clone()),
+            image_labels: config.image_label_filter(),
+            images: ProblemReporter::default(),
             exits: ProblemReporter::default(),
             projects: ProblemReporter::default(),
             compose_projects: ComposeProjects::default(),
@@ -494,7 +499,7 @@ impl DockerWatcher {
         let ContainerListing {
             containers,
             undecodable,
-        } = self.client.list_containers().await?;
+        } = Box::pin(self.list_all()).await?;
         self.latest_listing = Instant::now();
         let (stopped, containers): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(Container::is_stopped);
@@ -537,6 +542,23 @@ impl DockerWatcher {
             self.send(SourceEvent::InitApply(instance.clone())).await?;
         }
         self.send(SourceEvent::InitDone).await
+    }
+
+    /// Lists all containers, without the inherited labels that do not count.
+    async fn list_all(&mut self) -> Result<ContainerListing, DaemonError> {
+        let (client, filter) = (&mut self.client, &mut self.image_labels);
+        let mut listing = client.list_containers().await?;
+        filter.record_routed(client, &listing.containers).await?;
+        filter.filter_all(client, &mut listing.containers).await?;
+        Ok(listing)
+    }
+
+    /// Like [`Self::list_all`] for one container. The listing is empty if that is not running.
+    async fn list_one(&mut self, id: &str) -> Result<ContainerListing, DaemonError> {
+        let (client, filter) = (&mut self.client, &mut self.image_labels);
+        let mut listing = client.list_running_by_id(id).await?;
+        Box::pin(filter.filter(client, &mut listing.containers)).await?;
+        Ok(listing)
     }
 
     /// Updates the tracked state of the containers from the latest listing, and drops the
@@ -594,7 +616,7 @@ impl DockerWatcher {
     /// Fetches one container and announces its current state, or schedules a full listing if that
     /// fails.
     async fn announce_container(&mut self, id: &str) -> Result<(), SessionEnd> {
-        let listing = match self.client.list_running_by_id(id).await {
+        let listing = match self.list_one(id).await {
             Ok(listing) => listing,
             Err(error) => {
                 tracing::debug!(container = short_id(id), %error, "cannot inspect a container");
@@ -674,6 +696,8 @@ impl DockerWatcher {
     fn publish_state(&mut self) {
         self.report.set_instance_count(self.announced.len());
         self.report.record_container_names(self.announced.values());
+        self.images
+            .replace_problems(self.image_labels.undescribed_problem());
         self.publish_exit_problems();
         self.publish_compose_projects();
         self.publish_ip_ownership();

@@ -19,23 +19,27 @@ use crate::{Instance, SourceEvent, SourceName};
 /// Timeout for expected events.
 pub(super) const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) const A: &str = "aaaaaaaaaaaa0000000000000000000000000000000000000000000000000000";
-pub(super) const B: &str = "bbbbbbbbbbbb0000000000000000000000000000000000000000000000000000";
+pub(in crate::docker) const A: &str =
+    "aaaaaaaaaaaa0000000000000000000000000000000000000000000000000000";
+pub(in crate::docker) const B: &str =
+    "bbbbbbbbbbbb0000000000000000000000000000000000000000000000000000";
 
 /// Data that the test and the daemon's task share.
-pub(super) struct FakeDaemonState {
+pub(in crate::docker) struct FakeDaemonState {
     /// Containers, as the daemon lists them.
     pub(super) containers: Mutex<Vec<Value>>,
+    /// Inspections of images.
+    pub(in crate::docker) images: Mutex<Vec<Value>>,
     /// The daemon's software, and whether it reports `live-restore`.
     pub(super) settings: Mutex<(&'static str, bool)>,
     /// Request lines, in order.
-    pub(super) requests: Mutex<Vec<String>>,
+    pub(in crate::docker) requests: Mutex<Vec<String>>,
     streams_tx: mpsc::Sender<UnixStream>,
     /// The numbers of requests served: for the settings, and all others.
     answers_tx: watch::Sender<(usize, usize)>,
 }
 
-pub(super) struct FakeDaemon {
+pub(in crate::docker) struct FakeDaemon {
     state: Arc<FakeDaemonState>,
     /// The event connections, in the order they were opened.
     streams_rx: mpsc::Receiver<UnixStream>,
@@ -52,12 +56,13 @@ impl Deref for FakeDaemon {
 }
 
 impl FakeDaemon {
-    pub(super) fn start(containers: Vec<Value>) -> Self {
+    pub(in crate::docker) fn start(containers: Vec<Value>) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(directory.path().join("docker.sock")).unwrap();
         let (streams_tx, streams_rx) = mpsc::channel(8);
         let state = Arc::new(FakeDaemonState {
             containers: Mutex::new(containers),
+            images: Mutex::default(),
             settings: Mutex::new(("Docker/20.10.24", false)),
             requests: Mutex::default(),
             streams_tx,
@@ -71,7 +76,7 @@ impl FakeDaemon {
         }
     }
 
-    pub(super) fn endpoint(&self) -> DaemonEndpoint {
+    pub(in crate::docker) fn endpoint(&self) -> DaemonEndpoint {
         DaemonEndpoint::Unix(self.socket())
     }
 
@@ -108,7 +113,7 @@ impl FakeDaemon {
         stream.expect("a subscription in time").unwrap()
     }
 
-    pub(super) fn socket(&self) -> PathBuf {
+    pub(in crate::docker) fn socket(&self) -> PathBuf {
         self.directory.path().join("docker.sock")
     }
 
@@ -163,7 +168,10 @@ async fn respond(mut stream: UnixStream, state: &FakeDaemonState) {
     }
     let (software, live_restore) = *state.settings.lock().await;
     let containers = state.containers.lock().await.clone();
-    let (status, body) = match response_body(path, &containers, live_restore) {
+    let mut images = state.images.lock().await.clone().into_iter();
+    let image = images
+        .find(|image| path == format!("/v1.41/images/{}/json", image["Id"].as_str().unwrap()));
+    let (status, body) = match image.or_else(|| response_body(path, &containers, live_restore)) {
         Some(body) => ("200 OK", body.to_string()),
         None => ("404 Not Found", json!({"message": "not found"}).to_string()),
     };
@@ -415,6 +423,7 @@ fn config(endpoint: DaemonEndpoint) -> DockerConfig {
         endpoint,
         naming: ServiceNaming::default(),
         rules: LabelValidationRules::default(),
+        images: ImageLabelPolicy::default(),
         hold: None,
         hostname: "node-a".into(),
         advertise_ip,

@@ -141,8 +141,14 @@ impl DockerWatcher {
                 .iter()
                 .any(|other| other.network_namespace_owner() == Some(&container.id));
         let (remedy, command) = self.suggest_fix(container, &correction, has_users).await;
-        let config_error = problems::config_problem(container, &mapped.warnings);
-        let mut faults = Vec::from_iter(
+        let ignored = self.image_labels.ignored(&container.id);
+        let is_command_refused = ignored.is_some_and(|ignored| ignored.has_command);
+        // The image's other labels lack the service that they describe. That is no further mistake.
+        let is_unwanted = ignored.is_some() && !self.is_discoverable_service(container);
+        let config_error =
+            problems::config_problem(container, &mapped.warnings).filter(|_| !is_unwanted);
+        let mut faults = Vec::from_iter(self.image_labels.ignored_problem(container));
+        faults.extend(
             config_error.map(|problem| problem.with_remedy(&remedy).with_command(&command)),
         );
         let mut unreachable =
@@ -165,6 +171,7 @@ impl DockerWatcher {
 
         let mut instance = mapped.instance?;
         instance.is_leaving |= is_stopping || is_paused;
+        instance.is_unlabelled |= is_unwanted;
         self.add_observed_sockets(container, &mut instance);
         instance.hints = TroubleshootingHints {
             inspect_command: problems::logs_command(container),
@@ -173,6 +180,7 @@ impl DockerWatcher {
             is_new: container.is_up_under_a_minute(),
             is_restarting: self.is_in_restart_loop(id),
             is_unreachable,
+            is_command_refused,
         };
         if let Some(previous) = self.announced.get(id) {
             keep_previous_port_order(&mut instance, previous);

@@ -138,7 +138,7 @@ impl DockerWatcher {
                 .inspect_container_details(id)
                 .await
                 .is_ok_and(|container| container.is_restarted)
-            && let Ok(listing) = self.client.list_running_by_id(id).await
+            && let Ok(listing) = self.list_one(id).await
             && let Some(container) = listing.containers.first()
         {
             self.record_container_restart(container, code).await;
