@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use api_types::selection::short_id;
-use discovery::docker::project::{ROLLBACK_SNAPSHOT_LABEL, SNAPSHOT_REPOSITORY};
+use discovery::docker::project::ROLLBACK_SNAPSHOT_LABEL;
 use docker::{ContainerInspect, DaemonError, DockerClient, Filter};
 use problem::Error;
 use serde_json::{Value, json};
@@ -22,6 +22,8 @@ use crate::{
     project::{LocalContainer, MountSource},
 };
 
+/// Name prefix of snapshot images.
+const SNAPSHOT_REPOSITORY: &str = "sidecar-previous";
 /// The image repository name for the tags that protect containers' images from deletion. Each tag
 /// is the ID of the container that uses the image.
 const PINNED_IMAGE_REPOSITORY: &str = "sidecar-in-use";
@@ -184,16 +186,17 @@ impl ContainerSnapshot {
         mounts
     }
 
-    /// Returns the value of [`ROLLBACK_SNAPSHOT_LABEL`] for the restored container. The original
-    /// image is named by its ID, but the agent trusts images by their names.
-    fn restored_label(&self) -> &str {
-        let config = &self.description["Config"];
-        let name = match config["Image"] == *self.image {
-            true => &config["Labels"][ROLLBACK_SNAPSHOT_LABEL],
-            false => &config["Image"],
-        };
-        let is_original = self.image == self.container.image_id;
-        name.as_str().filter(|_| is_original).unwrap_or_default()
+    /// Returns the value of [`ROLLBACK_SNAPSHOT_LABEL`] for the restored container. It names the
+    /// image that was deployed, by which the agent decides which labels count.
+    fn restored_label(&self) -> String {
+        let (config, id) = (&self.description["Config"], &self.container.image_id);
+        let name = config["Image"].as_str().unwrap_or_default();
+        // Only a restored container passes its label on. Any other may have it from its image.
+        let was_restored = name == id || name.split('/').next() == Some(SNAPSHOT_REPOSITORY);
+        match config["Labels"][ROLLBACK_SNAPSHOT_LABEL].as_str() {
+            Some(label) if was_restored => label.to_owned(),
+            _ => format!("{id} {name}"),
+        }
     }
 
     /// Returns the body of the create request, and the additional networks to connect afterwards:
@@ -251,16 +254,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn container_of_the_original_image_keeps_that_name_through_rollbacks() {
-        let mut config = json!({ "Image": "team/shop:1" });
-        for _ in 0..2 {
-            let saved = json!({ "Image": "sha256:77", "Config": config }).to_string();
-            let snapshot = ContainerSnapshot::parse("saved", &saved).unwrap();
-            assert_eq!(snapshot.restored_label(), "");
-            (config, _) = snapshot
-                .with_original_image()
-                .create_request(&BTreeMap::new());
-            assert_eq!(config["Labels"][ROLLBACK_SNAPSHOT_LABEL], "team/shop:1");
+    fn restored_container_names_the_deployed_image_through_further_rollbacks() {
+        let labels = json!({ ROLLBACK_SNAPSHOT_LABEL: "from the image" });
+        let mut config = json!({ "Image": "team/shop:1", "Labels": labels });
+        for (id, uses_original) in [
+            ("sha256:77", false),
+            ("sha256:88", true),
+            ("sha256:88", false),
+        ] {
+            let saved = json!({ "Image": id, "Config": config }).to_string();
+            let mut snapshot = ContainerSnapshot::parse("sidecar-previous/0a:1", &saved).unwrap();
+            if uses_original {
+                snapshot = snapshot.with_original_image();
+            }
+            (config, _) = snapshot.create_request(&BTreeMap::new());
+            assert_eq!(
+                config["Labels"][ROLLBACK_SNAPSHOT_LABEL],
+                "sha256:77 team/shop:1"
+            );
         }
     }
 

@@ -30,11 +30,9 @@ pub const BYPASSES_STAND_IN_LABEL: &str = "SidecarDirect";
 /// value lists the job's dependencies, comma-separated.
 pub const JOB_LABEL: &str = "SidecarComposeJob";
 /// Label of a rollback snapshot. Its value describes the container that the snapshot was taken
-/// from. On a container that a rollback created from a snapshot, the label is empty. If the rollback
-/// used the ID of the original image instead, it holds that image's name.
+/// from. On a container created by a rollback, the value is the ID and the name of the image that was
+/// deployed, with a space between them. Version 0.9.0 left it empty.
 pub const ROLLBACK_SNAPSHOT_LABEL: &str = "SidecarPrevious";
-/// Name prefix of snapshot images.
-pub const SNAPSHOT_REPOSITORY: &str = "sidecar-previous";
 /// Label of a helper container that forwards connections from an IP address that a service had
 /// temporarily during a deploy. The value is the Compose project and service, as in `shop/web`.
 pub const ADDRESS_FORWARDER_LABEL: &str = "SidecarForwarder";

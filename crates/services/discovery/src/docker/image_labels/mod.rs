@@ -11,8 +11,8 @@
 //! became closed are exempt from the second.
 //!
 //! A rollback snapshot has all labels of the container that it saved. The restored container is
-//! therefore compared with that container's image: it keeps its own labels, and a rollback does not
-//! make the image's labels count. If that image is gone, all labels count.
+//! therefore compared with the image that was deployed: it keeps its own labels, and a rollback does
+//! not make the image's labels count. If that image is gone, all labels count.
 
 mod problems;
 mod repository;
@@ -27,9 +27,7 @@ use std::{
     time::Duration,
 };
 
-use docker::{
-    Container, ContainerInspect, DaemonError, DockerClient, is_image_id, short_id, with_timeout,
-};
+use docker::{Container, DaemonError, DockerClient, is_image_id, short_id, with_timeout};
 use problem::Problem;
 use tokio::time::Instant;
 
@@ -39,16 +37,13 @@ use self::{repository::repository, rules::ImageLabels};
 use super::{
     labels::{self, CHECK_ARGS_LABEL},
     names::ServiceNaming,
-    project::{ROLLBACK_SNAPSHOT_LABEL, SNAPSHOT_REPOSITORY},
+    project::ROLLBACK_SNAPSHOT_LABEL,
 };
 
 /// Delay before an image that the daemon did not describe is requested again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Time limit, per listing, for those repeated requests.
 const RETRY_TIME_LIMIT: Duration = Duration::from_secs(2);
-/// Maximum length of a chain of snapshots of restored containers. Each adds a layer, and Docker
-/// allows fewer layers than this.
-const SNAPSHOT_DEPTH_MAX: usize = 128;
 
 /// Which images' labels count on this host.
 #[derive(Debug, Clone, Default)]
@@ -261,48 +256,38 @@ impl ImageLabelFilter {
             return Ok(None);
         }
         let mut reference = container.image().to_owned();
-        let mut id = container.image_id.as_ref().unwrap_or(&reference).clone();
+        let id = container.image_id.as_deref().unwrap_or(container.image());
         if container.is_image_listed_by_id() {
             let created_with = client.image_reference_at_creation(&container.id).await;
             reference = created_with.unwrap_or(reference);
         }
-        let mut mark = container.label(ROLLBACK_SNAPSHOT_LABEL).map(str::to_owned);
-        for depth in 0..SNAPSHOT_DEPTH_MAX {
-            if self.policy.trusts(repository(&reference)) {
-                break;
-            }
-            let description = self.describe(client, &id, &container.id).await?;
-            match &*description {
-                Description::Known { labels: image, .. } => {
-                    // Any image can have this label. Only a rollback gives it another value.
-                    let saved = image.get(ROLLBACK_SNAPSHOT_LABEL);
-                    let own = mark.take().filter(|mark| Some(mark) != saved);
-                    if let Some(own) = own.as_ref().filter(|own| !own.is_empty()) {
-                        reference.clone_from(own);
-                    }
-                    if own.is_some()
-                        && reference.split('/').next() == Some(SNAPSHOT_REPOSITORY)
-                        && let Some(saved) = saved
-                        && let Ok(saved) =
-                            serde_json::from_slice::<ContainerInspect>(saved.as_bytes())
-                    {
-                        let config = saved.config;
-                        mark = config.label(ROLLBACK_SNAPSHOT_LABEL).map(str::to_owned);
-                        (id, reference) = (saved.image, config.image.unwrap_or_default());
-                        continue;
+        if self.policy.trusts(repository(&reference)) {
+            return Ok(None);
+        }
+        let mut description = self.describe(client, id, &container.id).await?;
+        // Any image can have this label. Only a rollback gives a container another value.
+        if let Description::Known { labels: image, .. } = &*description
+            && let Some(mark) = rules::own_label(container, image, ROLLBACK_SNAPSHOT_LABEL)
+        {
+            match mark.split_once(' ') {
+                Some((id, name)) => {
+                    name.clone_into(&mut reference);
+                    description = self.describe(client, id, &container.id).await?;
+                    if matches!(*description, Description::Refused { .. }) {
+                        return Ok(None);
                     }
                 }
-                Description::Refused { .. } if depth > 0 => break,
-                Description::Refused { .. } | Description::Unreadable => {}
+                // A snapshot that 0.9.0 has restored.
+                None if image.contains_key(ROLLBACK_SNAPSHOT_LABEL) => return Ok(None),
+                None => {}
             }
-            let repositories = repositories(&reference, &description);
-            let is_trusted = repositories.iter().any(|name| self.policy.trusts(name));
-            return Ok((!is_trusted).then_some(Origin {
-                repositories,
-                description,
-            }));
         }
-        Ok(None)
+        let repositories = repositories(&reference, &description);
+        let is_trusted = repositories.iter().any(|name| self.policy.trusts(name));
+        Ok((!is_trusted).then_some(Origin {
+            repositories,
+            description,
+        }))
     }
 
     /// Returns the description of the image `id`, which the container `container_id` uses.

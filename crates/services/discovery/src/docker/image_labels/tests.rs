@@ -192,28 +192,26 @@ async fn labels_count_only_if_a_working_daemon_refuses_the_image() {
 #[tokio::test]
 async fn restored_container_is_compared_with_the_image_before_its_snapshot() {
     let all = "ServiceName=web HealthCheck=External HealthCheckArgs=touch";
-    let saved = json!({"Image": "cc77", "Config": {"Image": "vendor/tool:1"}});
-    let snapshot = format!("{all} SidecarPrevious={saved}");
-    let (name, restored) = ("sidecar-previous/0a1b:1", "SidecarPrevious=");
-    let by_id = format!("SidecarPrevious={name}");
-    let both = "HealthCheckArgs ServiceName";
-    for (reference, own, original, trusted, expected) in [
-        (name, restored, Some(""), "team/*", ""),
-        (B, &by_id, Some(""), "team/*", ""),
-        (name, restored, None, "team/*", ""),
-        (name, restored, Some(all), "vendor/tool", ""),
-        (name, restored, Some(all), "team/*", both),
-        // A rollback to the original image, which has lost its tag.
-        (B, "SidecarPrevious=team/shop:1", None, "team/*", ""),
-        // Images that pose as snapshots.
-        (name, "", None, "team/*", both),
-        ("vendor/tool:1", restored, None, "team/*", both),
+    let snapshot = format!("{all} SidecarPrevious=saved");
+    let (restored, both) = ("cc77 vendor/tool:1", "HealthCheckArgs ServiceName");
+    for (labels, mark, original, trusted, expected) in [
+        (&*snapshot, restored, Some(""), "team/*", ""),
+        (&snapshot, restored, None, "team/*", ""),
+        (&snapshot, restored, Some(all), "vendor/tool", ""),
+        (&snapshot, restored, Some(all), "team/*", both),
+        // Restored by 0.9.0, from a snapshot and from the original image.
+        (&snapshot, "", None, "team/*", ""),
+        (all, "", None, "team/*", both),
+        // An image that poses as a snapshot.
+        (&snapshot, "saved", None, "team/*", both),
     ] {
-        let mut images = vec![image(B, &snapshot)];
+        let mut images = vec![image(B, labels)];
         images.extend(original.map(|labels| image("cc77", labels)));
         let mut host = Host::new(policy(true, &[trusted]), images).await;
-        let removed = host.removed(&container(reference, &snapshot, own)).await;
-        assert_eq!(removed, expected, "{reference} {own} {original:?}");
+        let mut container = container("sidecar-previous/0a1b:1", labels, "");
+        container.set_label(ROLLBACK_SNAPSHOT_LABEL, Some(mark));
+        let removed = host.removed(&container).await;
+        assert_eq!(removed, expected, "{labels} {mark} {original:?}");
     }
 }
 
