@@ -186,6 +186,19 @@ impl ContainerSnapshot {
         mounts
     }
 
+    /// Returns the value of [`ROLLBACK_SNAPSHOT_LABEL`] for the restored container. It names the
+    /// image that was deployed, by which the agent decides which labels count.
+    fn restored_label(&self) -> String {
+        let (config, id) = (&self.description["Config"], &self.container.image_id);
+        let name = config["Image"].as_str().unwrap_or_default();
+        // Only a restored container passes its label on. Any other may have it from its image.
+        let was_restored = name == id || name.split('/').next() == Some(SNAPSHOT_REPOSITORY);
+        match config["Labels"][ROLLBACK_SNAPSHOT_LABEL].as_str() {
+            Some(label) if was_restored => label.to_owned(),
+            _ => format!("{id} {name}"),
+        }
+    }
+
     /// Returns the body of the create request, and the additional networks to connect afterwards:
     /// Docker before 25 accepts only one network at creation.
     fn create_request(
@@ -206,7 +219,7 @@ impl ContainerSnapshot {
         if !self.container.is_stand_in {
             settings["Image"] = json!(self.image);
         }
-        settings["Labels"][ROLLBACK_SNAPSHOT_LABEL] = json!("");
+        settings["Labels"][ROLLBACK_SNAPSHOT_LABEL] = json!(self.restored_label());
         let mode = settings["HostConfig"]["NetworkMode"].as_str();
         let mode = mode.unwrap_or_default().to_owned();
         // Clear the hostname and ports that Docker filled in by itself. It rejects them when
@@ -239,6 +252,28 @@ impl ContainerSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restored_container_names_the_deployed_image_through_further_rollbacks() {
+        let labels = json!({ ROLLBACK_SNAPSHOT_LABEL: "from the image" });
+        let mut config = json!({ "Image": "team/shop:1", "Labels": labels });
+        for (id, uses_original) in [
+            ("sha256:77", false),
+            ("sha256:88", true),
+            ("sha256:88", false),
+        ] {
+            let saved = json!({ "Image": id, "Config": config }).to_string();
+            let mut snapshot = ContainerSnapshot::parse("sidecar-previous/0a:1", &saved).unwrap();
+            if uses_original {
+                snapshot = snapshot.with_original_image();
+            }
+            (config, _) = snapshot.create_request(&BTreeMap::new());
+            assert_eq!(
+                config["Labels"][ROLLBACK_SNAPSHOT_LABEL],
+                "sha256:77 team/shop:1"
+            );
+        }
+    }
 
     #[test]
     fn snapshots_of_released_versions_give_their_container() {

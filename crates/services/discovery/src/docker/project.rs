@@ -30,7 +30,8 @@ pub const BYPASSES_STAND_IN_LABEL: &str = "SidecarDirect";
 /// value lists the job's dependencies, comma-separated.
 pub const JOB_LABEL: &str = "SidecarComposeJob";
 /// Label of a rollback snapshot. Its value describes the container that the snapshot was taken
-/// from. On a container created by a rollback, the label is present but empty.
+/// from. On a container created by a rollback, the value is the ID and the name of the image that was
+/// deployed, with a space between them. Version 0.9.0 left it empty.
 pub const ROLLBACK_SNAPSHOT_LABEL: &str = "SidecarPrevious";
 /// Label of a helper container that forwards connections from an IP address that a service had
 /// temporarily during a deploy. The value is the Compose project and service, as in `shop/web`.
