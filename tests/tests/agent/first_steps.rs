@@ -160,8 +160,7 @@ fn failed_joins_are_logged_with_their_remedy() {
     await_lines(&good, &["has no gossip key in common"]);
 
     let variables = [("SIDECAR_GOSSIP_KEY", ""), ("SIDECAR_BIND_IP", "10.88.0.1")];
-    let address =
-        "cannot be added … it belongs to another host … set SIDECAR_BIND_IP to an address";
+    let address = "a seed has the bind address … set SIDECAR_BIND_IP to an address";
     let open = start(3, &variables);
     await_lines(&open, &[key, address]);
     await_lines(&good, &["does not encrypt its gossip"]);

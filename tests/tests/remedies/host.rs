@@ -96,6 +96,70 @@ fn agent_without_the_privilege_to_add_the_bind_address() {
     expect_served(&lab);
 }
 
+/// Puts the first host into a LAN whose router has the bind address.
+const ENTER_OFFICE: &str = "ip address add 192.168.168.20/24 dev eth0 &&
+    ip route add 203.0.113.0/24 via 192.168.168.168 dev eth0";
+const GATEWAY_PROBLEM: &str = "a gateway has the bind address";
+
+fn has_bind_address(shell: &Shell) -> bool {
+    let addresses = shell.run("ip address show lo");
+    addresses.contains(&PROXY_IP.to_string())
+}
+
+#[test]
+fn bind_address_of_a_gateway_is_not_added_or_kept() {
+    for was_added_earlier in [false, true] {
+        let lab = Lab::new(&["solo"]);
+        let (host, shell) = (lab.host(0), Shell::new(&lab, 0));
+        let _responder = plane::respond(host, PORT, "web");
+        shell.run(ENTER_OFFICE);
+        if was_added_earlier {
+            shell.run(&format!("ip address add {PROXY_IP}/32 dev lo"));
+        }
+        let mut agent = with_service(&lab).start();
+        let expect_served_at = |ip: Ipv4Addr| {
+            eventually("the service responds", WAIT_TIMEOUT, || {
+                let response = host.get((ip, SERVICE_PORT).into(), "/");
+                plane::contains(response.map_err(plane::describe)?.body, "web")
+            });
+        };
+        plane::wait_ready(&agent);
+        expect_served_at(Ipv4Addr::LOCALHOST);
+        assert!(!has_bind_address(&shell));
+        assert_parts(shell.advice("doctor", GATEWAY_PROBLEM), "SIDECAR_BIND_IP");
+
+        shell.restart_with(&mut agent, "SIDECAR_BIND_IP=192.168.169.169");
+        shell.expect_gone("doctor", GATEWAY_PROBLEM);
+        expect_served_at(Ipv4Addr::new(192, 168, 169, 169));
+    }
+}
+
+#[test]
+fn running_agent_leaves_the_bind_address_to_a_new_gateway_for_as_long_as_it_exists() {
+    let lab = Lab::new(&["solo"]);
+    let (_agent, shell) = (with_service(&lab).start(), Shell::new(&lab, 0));
+    let _responder = plane::respond(lab.host(0), PORT, "web");
+    plane::wait_served(lab.host(0), SERVICE_PORT, "web");
+    shell.run(ENTER_OFFICE);
+    assert_parts(shell.advice("doctor", GATEWAY_PROBLEM), "SIDECAR_BIND_IP");
+    assert!(!has_bind_address(&shell));
+    // The subnet alone is no reason.
+    shell.run("ip route del 203.0.113.0/24");
+    shell.expect_gone("doctor", GATEWAY_PROBLEM);
+    plane::wait_served(lab.host(0), SERVICE_PORT, "web");
+}
+
+#[test]
+fn bind_address_of_a_gateway_without_the_privilege_to_remove_it() {
+    let lab = Lab::new(&["solo"]);
+    let shell = Shell::new(&lab, 0);
+    shell.run(ENTER_OFFICE);
+    shell.run(&format!("ip address add {PROXY_IP}/32 dev lo"));
+    let _agent = plane::without_capabilities(&lab, with_service(&lab), "-net_admin").start();
+    shell.corrects("doctor", "lo has it too");
+    assert!(!has_bind_address(&shell));
+}
+
 #[test]
 fn service_port_of_another_program() {
     let lab = Lab::new(&["solo"]);

@@ -5,8 +5,12 @@
 //! has the address, this module adds it to the loopback interface: by netlink on Linux, and with
 //! `ifconfig` on macOS.
 //!
-//! The address is never removed: an agent that stops cannot know which other programs use it
+//! An agent that stops leaves the address in place, as it cannot know which other programs use it
 //! (another agent, HAProxy or Envoy on this host, established connections).
+//!
+//! The address of a gateway is never added. The host would lose its routes, and would answer its
+//! neighbours' ARP requests in place of their router. On Linux, the address is also taken off the
+//! loopback interface for as long as a gateway has it: routes can arrive after the agent's start.
 
 #[cfg(any(test, not(target_os = "linux")))]
 mod ifconfig;
@@ -22,8 +26,13 @@ use tracing::{info, warn};
 
 use crate::interfaces::interfaces;
 
+/// The default of `SIDECAR_BIND_IP`.
+pub const DEFAULT_BIND_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 168, 168));
+
 /// Interval between checks that the host still has the bind address.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CHOOSE_ADDRESS_REMEDY: &str =
+    "set SIDECAR_BIND_IP to an address that no machine has, the same on every host";
 
 /// Adds `wanted`, the address at which clients reach services, to this host if possible. Returns
 /// the address on which the data plane should listen.
@@ -62,10 +71,67 @@ pub async fn keep_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
         reporter.replace_problems(
             startup_problem
                 .clone()
+                .or_else(|| yield_to_gateway(bind))
                 .or_else(|| restore_if_missing(bind, may_restore)),
         );
         tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
     }
+}
+
+/// If a gateway has the address `bind`, takes it off the loopback interface and returns a problem.
+#[cfg(target_os = "linux")]
+fn yield_to_gateway(bind: IpAddr) -> Option<Problem> {
+    use crate::linux::rtnetlink::{is_in_attached_subnet, remove_from_loopback};
+    // This runs periodically, and a router can have a million routes. So look at subnets first.
+    if !is_in_attached_subnet(bind).unwrap_or(false) || !is_gateway(bind) {
+        return None;
+    }
+    let problem = foreign_address_problem(bind, "a gateway");
+    match is_on_loopback(bind).then(|| remove_from_loopback(bind)) {
+        Some(Err(error)) => Some(
+            problem
+                .with_cause(format!(
+                    "lo has it too, which cuts off this host and its neighbours; removing it failed: {error}"
+                ))
+                .with_remedy(format!("{CHOOSE_ADDRESS_REMEDY}, and run"))
+                .with_command(format!("sudo ip address del {bind} dev lo")),
+        ),
+        // Another interface has the address, so this host is that gateway itself.
+        None if host_has_address(bind) => None,
+        _ => Some(problem.with_cause("services are unreachable in this network")),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn yield_to_gateway(_: IpAddr) -> Option<Problem> {
+    None
+}
+
+/// Whether a route of this host leads through `address`. `false` if the routes cannot be read.
+fn is_gateway(address: IpAddr) -> bool {
+    #[cfg(target_os = "linux")]
+    {
+        crate::linux::gateways::is_gateway(address).unwrap_or(false)
+    }
+    #[cfg(not(target_os = "linux"))]
+    {
+        ifconfig::is_gateway(std::process::Command::new("/usr/sbin/netstat"), address)
+    }
+}
+
+/// Returns a problem if this host lacks the address `wanted`, and must not add it because a gateway
+/// has it.
+pub fn gateway_problem(wanted: IpAddr) -> Option<Problem> {
+    (!host_has_address(wanted) && is_gateway(wanted))
+        .then(|| foreign_address_problem(wanted, "a gateway"))
+}
+
+/// Builds the problem report for a bind address that is not added, because it belongs to `owner`.
+pub fn foreign_address_problem(wanted: IpAddr, owner: &str) -> Problem {
+    let used = loopback_of_same_family(wanted);
+    Problem::failed("bind-ip", format!("{owner} has the bind address {wanted}"))
+        .with_cause(format!("it is not added, so services are at {used}"))
+        .with_remedy(CHOOSE_ADDRESS_REMEDY)
 }
 
 /// Checks once that this host still has the address `bind`, and adds it again if `may_restore` is
@@ -126,10 +192,15 @@ pub fn reachable_ip_for_bound(ip: IpAddr, advertised: IpAddr) -> IpAddr {
 /// whether it was added. Wildcard and loopback addresses can always be bound, and are never added.
 ///
 /// # Errors
-/// The host lacks the address, and this process cannot add it.
+/// A gateway has the address, or the host lacks it and this process cannot add it.
 pub fn ensure_on_loopback(wanted: IpAddr) -> Result<bool, Problem> {
+    // An earlier agent may have added the address. If it stays, `keep_assigned` reports that.
+    let _ = yield_to_gateway(wanted);
     if host_has_address(wanted) {
         return Ok(false);
+    }
+    if let Some(problem) = gateway_problem(wanted) {
+        return Err(problem);
     }
     add_to_loopback(wanted).map_err(|reason| cannot_add_problem(wanted, &reason))?;
     Ok(true)

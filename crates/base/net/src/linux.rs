@@ -5,6 +5,7 @@
 
 pub mod bridge_client;
 pub(crate) mod bridge_port;
+pub(crate) mod gateways;
 pub mod job_lock;
 pub mod netlink;
 pub mod nft;

@@ -1,4 +1,4 @@
-//! Adds addresses to the loopback interface of macOS, which has no netlink.
+//! Adds addresses to the loopback interface of macOS, which has no netlink, and finds its gateways.
 
 use std::{net::IpAddr, process::Command};
 
@@ -23,6 +23,17 @@ pub(super) fn add_alias(mut command: Command, user: Uid, wanted: IpAddr) -> Resu
     }
 }
 
+/// Returns whether the `netstat` of `command` lists a route that leaves through `address`.
+pub(super) fn is_gateway(mut command: Command, address: IpAddr) -> bool {
+    let output = run_blocking_with_input(command.arg("-rn").env_clear(), "");
+    let routes = output.map(|output| output.stdout).unwrap_or_default();
+    String::from_utf8_lossy(&routes).lines().any(|route| {
+        let columns = Vec::from_iter(route.split_whitespace());
+        matches!(columns[..], [_, gateway, flags, ..]
+            if flags.contains('G') && gateway.parse() == Ok(address))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -42,6 +53,16 @@ mod tests {
         ] {
             let script = format!("IFS=,; [ \"$*\" = {arguments} ]");
             assert_eq!(add(&script, 0, address), Ok(()));
+        }
+    }
+
+    #[test]
+    fn alias_of_lo0_is_no_gateway() {
+        let routes = "echo default 10.0.0.1 UGScg en0; echo 192.168.168.168 192.168.168.168 UH lo0";
+        for (address, expected) in [("10.0.0.1", true), ("192.168.168.168", false)] {
+            let mut command = Command::new("/bin/sh");
+            command.args(["-c", routes, "netstat"]);
+            assert_eq!(is_gateway(command, address.parse().unwrap()), expected);
         }
     }
 

@@ -50,14 +50,14 @@ const IFA_F_NODAD: u8 = 0x02;
 /// `_DEPRECATED` and `_TENTATIVE`.
 const UNSTABLE_ADDRESS_FLAGS: u8 = 0x01 | 0x08 | 0x20 | 0x40;
 /// Message type that looks up a route.
-const RTM_GETROUTE: u16 = 26;
+pub(super) const RTM_GETROUTE: u16 = 26;
 /// Size of `struct rtmsg`: family, lengths of the prefixes, type of service, table, origin, scope,
 /// type, flags.
-const ROUTE_HEADER_BYTES: usize = 12;
+pub(super) const ROUTE_HEADER_BYTES: usize = 12;
 /// Route attributes: destination, output interface, gateway, and gateway of the other address
 /// family.
 const RTA_DST: u16 = 1;
-const RTA_OIF: u16 = 4;
+pub(super) const RTA_OIF: u16 = 4;
 pub(super) const RTA_GATEWAY: u16 = 5;
 const RTA_VIA: u16 = 18;
 /// Route attribute with the preferred source address.
@@ -98,6 +98,12 @@ pub fn addresses() -> Result<Vec<IpAddr>, NetlinkError> {
         .iter()
         .map(|address| address.ip)
         .collect())
+}
+
+/// Returns whether `ip` is in the subnet of an interface other than loopback.
+pub(crate) fn is_in_attached_subnet(ip: IpAddr) -> Result<bool, NetlinkError> {
+    let mut addresses = dump_interface_addresses()?.into_iter();
+    Ok(addresses.any(|address| address.interface != LOOPBACK_INDEX && address.subnet_contains(ip)))
 }
 
 /// Asks for the route to `destination`, as `ip route get` does.
@@ -179,6 +185,15 @@ struct InterfaceAddress {
 }
 
 impl InterfaceAddress {
+    fn subnet_contains(&self, ip: IpAddr) -> bool {
+        let common_bits = match (self.ip, ip) {
+            (IpAddr::V4(own), IpAddr::V4(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
+            (IpAddr::V6(own), IpAddr::V6(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
+            _ => return false,
+        };
+        common_bits >= self.prefix_bits.into()
+    }
+
     fn has_routable_subnet(&self) -> bool {
         let is_link_local = matches!(self.ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let (_, all_bits) = family_and_prefix_length(self.ip);
@@ -253,6 +268,12 @@ pub fn add_to_loopback(address: IpAddr) -> Result<(), NetlinkError> {
     add_address(address, LOOPBACK_INDEX)
 }
 
+/// Removes an address that [`add_to_loopback`] has added.
+pub(crate) fn remove_from_loopback(address: IpAddr) -> Result<(), NetlinkError> {
+    let message = encode_address_message(address, LOOPBACK_INDEX);
+    send_change_request(RTM_DELADDR, 0, &message)
+}
+
 /// Creates a dummy interface with this address, unless it exists.
 pub(crate) fn add_dummy_interface(
     name: &str,
@@ -292,12 +313,16 @@ pub(super) fn encode_link_header(index: u32, flags: u32) -> Vec<u8> {
 }
 
 fn add_address(address: IpAddr, index: u32) -> Result<(), NetlinkError> {
+    create_if_missing(RTM_NEWADDR, &encode_address_message(address, index))
+}
+
+fn encode_address_message(address: IpAddr, index: u32) -> Vec<u8> {
     // Skips duplicate address detection, which would delay binding an IPv6 address for a moment.
     let mut message = encode_address_header(address, IFA_F_NODAD, index);
     let mut attributes = AttributeWriter::new(&mut message);
     attributes.put_bytes(IFA_ADDRESS, &encode_ip_bytes(address));
     attributes.put_bytes(IFA_LOCAL, &encode_ip_bytes(address));
-    create_if_missing(RTM_NEWADDR, &message)
+    message
 }
 
 /// Sends a request that creates an interface or address. Succeeds if it already exists.

@@ -82,6 +82,11 @@ fn check_advertised_address(config: &Config) -> Result<DiagnosticStep, Problem> 
 /// Reports whether the bind address of services exists or can be added.
 fn check_bind_ip(config: &Config) -> DiagnosticStep {
     let wanted = config.bind_ip;
+    if config.proxy != DataPlaneKind::None
+        && let Some(problem) = bind_address::gateway_problem(wanted)
+    {
+        return problem.into();
+    }
     let what = match bind_address::check_can_add_address() {
         _ if config.proxy == DataPlaneKind::None => NO_DATA_PLANE_TEXT.to_owned(),
         _ if bind_address::host_has_address(wanted) => format!("{wanted} is on an interface"),
