@@ -1,4 +1,4 @@
-//! Clients of private services: the host and its containers, and no other machine.
+//! Clients of private services, and of all services of a closed host: the host and its containers, and no other machine.
 
 use std::{
     io::{Read as _, Write as _},
@@ -89,7 +89,7 @@ fn other_machines_are_refused_without_net_admin_until_the_setting_names_them() {
     let agent = without_capabilities(&lab, private(&lab, 0, &token), "-net_admin");
     let mut agent = agent.services(&PUBLISHED.targets()).start();
     PRIVATE.wait_served(gateway);
-    PUBLISHED.wait_served(other);
+    PUBLISHED.wait_served(gateway);
     assert!(!explain(gateway, PRIVATE.web).contains(SETTING));
     assert!(!cli(gateway, "doctor").1.contains(SETTING));
 
@@ -132,6 +132,79 @@ fn other_machines_are_refused_without_net_admin_until_the_setting_names_them() {
 }
 
 #[test]
+fn host_refuses_other_machines_at_all_ports_from_its_first_key_on() {
+    let lab = Lab::new(&["gateway", "other"]);
+    let (gateway, other, container) = (lab.host(0), lab.host(1), container(&lab));
+    let _servers = serve(gateway);
+    route_through(other, gateway);
+    let agent = AgentBuilder::new(&lab, 0).env("SIDECAR_SEEDS", &gateway.ip.to_string());
+    let mut agent = agent.services(&PUBLISHED.targets()).start();
+    PUBLISHED.wait_served(other);
+    let of_container = connect_echo(&container, PUBLISHED.echo).unwrap();
+
+    stop(&mut agent, Signal::USR1);
+    agent.set_env("SIDECAR_GOSSIP_KEY", cli_ok(gateway, "keygen").trim());
+    start_again(&mut agent);
+    wait("the refusal names the setting", || {
+        let response = other.get(proxied(PUBLISHED.web), "/").map_err(describe)?;
+        equals(response.status, 403)?;
+        contains(response.body, SETTING)
+    });
+    let remedy = format!("{SETTING}={}", other.ip);
+    wait("explain has the fix", || {
+        contains(explain(gateway, PUBLISHED.web), &remedy)
+    });
+    expect_refusal(&agent, PUBLISHED.echo, || {
+        assert!(connect_echo(other, PUBLISHED.echo).is_err());
+    });
+    expect_dropped(&udp_socket(other, 0, REPLY), proxied(PUBLISHED.udp), &agent);
+    assert_eq!(ping(&of_container), Ok(()));
+    PUBLISHED.wait_served(gateway);
+    PUBLISHED.wait_served(&container);
+    let routes = get_json(&agent, "/api/v2/routes").unwrap();
+    assert_ne!(routes["routes"][0]["private"], true, "{routes}");
+
+    stop(&mut agent, Signal::USR1);
+    agent.set_env(SETTING, &other.ip.to_string());
+    start_again(&mut agent);
+    PUBLISHED.wait_served(other);
+}
+
+#[test]
+fn fresh_host_serves_pods_of_each_network_layout_and_no_other_machine() {
+    let lab = Lab::new(&["node", "other"]);
+    let (node, other, pod) = (lab.host(0), lab.host(1), lab.add_network_behind(0));
+    let _servers = serve(node);
+    route_through(other, node);
+    let agent = AgentBuilder::new(&lab, 0).env_remove("SIDECAR_SEEDS");
+    let agent = agent.services(&PUBLISHED.targets()).start();
+    let calico = "ip addr flush dev behind; echo 1 >/proc/sys/net/ipv4/conf/behind/proxy_arp
+        ip addr add 172.31.0.1/32 dev lo; ip route add 172.31.0.2 dev behind";
+    let ptp = "ip addr del 172.31.0.1/32 dev lo; ip addr add 172.31.0.1/32 dev behind";
+    // The route to the pods has the node's own address as its gateway.
+    let cilium = "ip route del 172.31.0.2; ip route add 172.31.0.0/24 via 172.31.0.1 dev behind";
+    let flannel = "ip addr flush dev behind; ip link add cni0 up type bridge
+        ip link set behind master cni0; ip addr add 172.31.0.1/24 dev cni0";
+    for (number, layout) in (2..).zip([calico, ptp, cilium, flannel]) {
+        node.output(&["sh", "-ec", layout]);
+        ip(&pod, "neigh flush all");
+        // A new address, so that the proxy has no route to it in its cache.
+        let address = format!("172.31.0.{}", number + 10);
+        ip(&pod, &format!("addr add {address}/24 dev eth0"));
+        ip(
+            &pod,
+            &format!("route replace default via 172.31.0.1 src {address}"),
+        );
+        if [calico, ptp].contains(&layout) {
+            ip(node, &format!("route add {address} dev behind"));
+        }
+        PUBLISHED.wait_served(&pod);
+    }
+    PUBLISHED.expect_refused(other, &agent);
+}
+
+/// The operator has chosen a bind address for other machines.
+#[test]
 fn open_connection_of_another_machine_ends_when_its_route_turns_private() {
     let lab = Lab::new(&["gateway", "vault", "other"]);
     let (gateway, other) = (lab.host(0), lab.host(2));
@@ -139,7 +212,8 @@ fn open_connection_of_another_machine_ends_when_its_route_turns_private() {
     let _servers = [serve(gateway), serve(lab.host(1))];
     let mut vault = start_vault(&lab, 1, &token);
     let agent = private(&lab, 0, &token).services(&PUBLISHED.targets());
-    let agent = agent.start();
+    let agent = agent.env("SIDECAR_BIND_IP", "").start();
+    ip(gateway, &format!("addr add {PROXY_IP}/32 dev lo"));
     route_through(other, gateway);
     let container = container(&lab);
     PUBLISHED.wait_served(other);
@@ -242,21 +316,6 @@ fn ip(host: &Host, arguments: &str) {
 fn route_through(machine: &Host, gateway: &Host) {
     let route = format!("route replace {PROXY_IP} via {}", gateway.ip);
     ip(machine, &route);
-}
-
-/// A network namespace behind a bridge of the first host.
-fn container(lab: &Lab) -> Arc<Host> {
-    let container = lab.add_network_behind(0);
-    for arguments in [
-        "addr flush dev behind",
-        "link add docker0 type bridge",
-        "link set behind master docker0",
-        "addr add 172.31.0.1/24 dev docker0",
-        "link set docker0 up",
-    ] {
-        ip(lab.host(0), arguments);
-    }
-    container
 }
 
 fn explain(host: &Host, port: u16) -> String {

@@ -30,7 +30,7 @@ fn wait_echo(client: &UdpSocket, length: usize) {
 fn datagrams_above_the_mtu_pass_in_both_directions() {
     let lab = Lab::new(&["solo"]);
     // Its network has the MTU 1500.
-    let client = udp_socket(&lab.add_network_behind(0), 0, REPLY);
+    let client = udp_socket(&container(&lab), 0, REPLY);
     let _agent = serve(&lab);
     for length in [1, 1472, 1473, 4000, 20_000] {
         wait_echo(&client, length);

@@ -7,6 +7,7 @@ use std::{
 };
 
 use api::schema;
+use config::NetworkTrust;
 #[cfg(target_os = "linux")]
 use drivers::worker;
 use drivers::{
@@ -40,6 +41,7 @@ impl Agent {
         &self,
         views_rx: &watch::Receiver<Arc<RoutingView>>,
         state_directory: Option<&Path>,
+        trust: NetworkTrust,
     ) -> (DataPlaneRunner, schema::DataPlaneInfo) {
         let planes = DataPlaneRunner {
             ports_released: CancellationToken::new(),
@@ -71,6 +73,7 @@ impl Agent {
         if self.needs_builtin_proxy() {
             self.start_builtin_proxy(
                 bind_ip.unwrap_or(self.config.bind_ip),
+                trust,
                 stand_ins.clone(),
                 &planes,
                 predecessor_rx,
@@ -149,11 +152,12 @@ impl Agent {
     fn start_builtin_proxy(
         &self,
         bind: IpAddr,
+        trust: NetworkTrust,
         stand_in_directory: Option<PathBuf>,
         planes: &DataPlaneRunner,
         predecessor_rx: watch::Receiver<PreviousProxy>,
     ) {
-        let builtin = self.create_builtin_proxy(bind, stand_in_directory);
+        let builtin = self.create_builtin_proxy(bind, trust, stand_in_directory);
         match self.config.proxy.builtin_proxy_port_scope() {
             BuiltinProxyPortScope::All => {
                 sys::task::spawn_tracked(&self.tasks, planes.start_control_loop(builtin))
@@ -203,6 +207,7 @@ impl Agent {
     fn create_builtin_proxy(
         &self,
         bind: IpAddr,
+        trust: NetworkTrust,
         stand_in_directory: Option<PathBuf>,
     ) -> impl DataPlane + use<> {
         let options = builtin::BuiltinProxyOptions {
@@ -214,6 +219,8 @@ impl Agent {
             gossip_port: self.config.gossip_bind.port(),
             gossip_ip: Some(self.config.gossip_bind.ip()).filter(|ip| !ip.is_unspecified()),
             private_clients: self.config.private_clients.clone(),
+            // An operator who has chosen another address may have done so for other machines.
+            restricts_all_ports: trust.is_closed() && bind == bind_address::DEFAULT_BIND_IP,
             stand_in_directory,
             spares_failing: !self.config.proxy_avoids_failing,
         };
@@ -276,8 +283,8 @@ impl Agent {
     }
 
     /// Returns the IP address at which to serve the services, and adds it to this host if
-    /// necessary. A seed's address is never added, because this host could then no longer reach
-    /// that seed.
+    /// necessary. The address of a seed or a gateway is never added, because this host could then
+    /// no longer reach it.
     fn set_up_bind_ip(&self, wanted: IpAddr, plane: &str) -> IpAddr {
         let wanted = self
             .config
@@ -286,15 +293,9 @@ impl Agent {
         let mut seeds = self.config.seeds.iter();
         let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
         let (bind, problem) = if is_seed && !bind_address::host_has_address(wanted) {
-            let problem = bind_address::cannot_add_problem(
-                wanted,
-                "a seed has this address, so it belongs to another host",
-            );
-            let remedy =
-                "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
             (
                 bind_address::loopback_of_same_family(wanted),
-                Some(problem.with_remedy(remedy).with_command("")),
+                Some(bind_address::foreign_address_problem(wanted, "a seed")),
             )
         } else {
             bind_address::assign_or_fall_back(wanted, plane)

@@ -290,6 +290,7 @@ impl Agent {
         let (planes, plane) = self.start_data_planes(
             &self.start_api_route_rewriter(&views_rx),
             stored.directory.path(),
+            stored.trust,
         );
         let forget_companion_tx = self.start_companion_plane(&planes, &stored.directory).await;
         let are_routes_applied_rx = self.start_route_acks(&planes, writer.routed_tx.clone());

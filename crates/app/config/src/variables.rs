@@ -80,7 +80,7 @@ table! {
         .help("Tunnel all traffic between hosts, even to published ports; needs a gossip key. Defaults to true with a \
                join line from `sidecar join-token --private`");
     PRIVATE_CLIENTS: Vec<AllowedClient> = setting_row("SIDECAR_PRIVATE_CLIENTS", "", allowed_clients)
-        .help("Interfaces (`virbr0`, `tap*`) and networks whose clients may use private services, besides this host \
+        .help("Interfaces (`virbr0`, `tap*`) and networks whose clients may use restricted services, besides this host \
                and its containers");
     GOSSIP_LABEL: String = setting_row("SIDECAR_GOSSIP_LABEL", "", |text| bounded_string(text, LABEL_BYTES_MAX))
         .help("Label that prefixes gossip messages; messages with another label are ignored. Not supported by Go \

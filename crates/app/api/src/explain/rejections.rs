@@ -1,7 +1,7 @@
 //! Explanation steps for clients that the built-in proxy has rejected. There are two kinds:
 //!
-//! - Other machines that connect to a private route. Such a route leads through a tunnel, or to an
-//!   address that is valid only on the instance's own host.
+//! - Other machines that connect to a restricted port: that of a private route, or any port at the
+//!   default bind address of a closed host.
 //! - Clients that do not speak HTTP to a route in `http` mode.
 
 use std::net::IpAddr;
@@ -13,8 +13,8 @@ use sys::text::pluralize;
 use super::ExplainContext;
 use crate::schema::{BuiltinProxyStats, Mode, ProxyPort, Route};
 
-/// Returns a warning about the latest clients that the proxy has rejected because `route` is
-/// private, that is, closed to clients on other machines.
+/// Returns a warning about the latest clients that the proxy has rejected because the port of
+/// `route` is closed to other machines.
 pub fn rejected_clients_warning(route: &Route, proxy: &BuiltinProxyStats) -> Option<Problem> {
     let (ports, protocol) = match route.mode {
         Mode::Udp => (&proxy.udp_ports, "UDP port"),
@@ -22,7 +22,7 @@ pub fn rejected_clients_warning(route: &Route, proxy: &BuiltinProxyStats) -> Opt
     };
     let (service, number) = (&route.service, route.service_port);
     let port = ports.iter().find(|port| port.service_port == number)?;
-    let last = port.last_refused.filter(|_| route.private)?;
+    let last = port.last_refused?;
     let clients = port.refused_earlier.iter().chain([&last]);
     let clients = Vec::from_iter(clients.map(IpAddr::to_string));
     let what = format!(
@@ -31,7 +31,7 @@ pub fn rejected_clients_warning(route: &Route, proxy: &BuiltinProxyStats) -> Opt
         port.refused_total
     );
     let warning = Problem::warning("clients", what)
-        .with_cause("a private service accepts only this host and its containers")
+        .with_cause("it accepts only this host and its containers")
         .with_remedy("to allow them, add their addresses, network or interface to this setting, and restart the agent")
         .with_command(format!("{PRIVATE_CLIENTS_ENV_VAR}={}", clients.join(",")));
     Some(warning)
@@ -127,19 +127,19 @@ mod tests {
     }
 
     #[test]
-    fn warning_names_the_clients_and_the_setting_while_the_route_is_private() {
+    fn warning_names_the_clients_and_the_setting() {
         let proxy = from_value(json!({
             // A proxy of 0.4.0 knows only the last client.
             "ports": [{"service_port": 53, "last_refused": "10.8.0.2"}],
             "udp_ports": [{"service_port": 53, "last_refused": "10.8.0.4", "refused_earlier": ["10.8.0.3"]}],
         }));
         let proxy: BuiltinProxyStats = proxy.unwrap();
-        for (mode, private, clients) in [
-            ("tcp", true, Some("10.8.0.2")),
-            ("udp", true, Some("10.8.0.3,10.8.0.4")),
-            ("tcp", false, None),
+        for (mode, port, clients) in [
+            ("tcp", 53, Some("10.8.0.2")),
+            ("udp", 53, Some("10.8.0.3,10.8.0.4")),
+            ("tcp", 54, None),
         ] {
-            let route = from_value(json!({"service_port": 53, "mode": mode, "private": private}));
+            let route = from_value(json!({"service_port": port, "mode": mode}));
             let warning = rejected_clients_warning(&route.unwrap(), &proxy);
             let expected = clients.map(|clients| format!("{PRIVATE_CLIENTS_ENV_VAR}={clients}"));
             assert_eq!(warning.map(|warning| warning.command), expected);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use sys::log::repeated_failure::FailureStreak;
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
 
 use super::{
@@ -26,6 +26,7 @@ use super::{
         ephemeral_ports::EphemeralPortCache,
         udp_sessions::{UdpSessionLimiter, UdpSessionPermit},
     },
+    listen::refusal::EXPLAINED_REFUSALS_MAX,
     meter_registry::CallMeterRegistry,
     metrics::port_counters::GaugeGuard,
     served_port::ServedPort,
@@ -44,6 +45,10 @@ pub(super) struct ProxyState {
     /// See [`BuiltinProxyOptions::spares_failing`].
     pub(super) spares_failing: bool,
     pub(super) client_acl: ClientAcl,
+    /// See [`BuiltinProxyOptions::restricts_all_ports`].
+    pub(super) restricts_all_ports: bool,
+    /// Permits for responses to refused clients.
+    pub(super) explained_refusals: Arc<Semaphore>,
     pub(super) capacity: ClientConnectionLimiter,
     pub(super) local_ports: EphemeralPortCache,
     pub(super) sessions: Arc<UdpSessionLimiter>,
@@ -92,6 +97,8 @@ impl ProxyState {
             limits,
             spares_failing: options.spares_failing,
             client_acl: ClientAcl::new(&options.private_clients),
+            restricts_all_ports: options.restricts_all_ports,
+            explained_refusals: Arc::new(Semaphore::new(EXPLAINED_REFUSALS_MAX)),
             retiring: CancelFlag::default(),
             closing: CancelFlag::default(),
             access_log: options.access_log.as_ref().and_then(open),

@@ -1,11 +1,11 @@
 //! Access control for private routes, which accept only this host, its containers, and the
-//! [`AllowedClient`]s.
+//! [`AllowedClient`]s. At the default bind address of a closed host, it applies to all routes.
 //!
 //! Without this check, any machine on the network could add a route to the proxy's bind address via
-//! this host, and reach unpublished ports and tunnels without a key. The check is in the proxy
-//! because firewall rules need a privilege and get flushed by other programs. The proxy queries the
-//! kernel rather than the agent, because it outlives the agent, and a new container network must
-//! work immediately.
+//! this host. It would reach unpublished ports and tunnels without a key, and servers whose firewall
+//! admits only this host. The check is in the proxy because firewall rules need a privilege and get
+//! flushed by other programs. The proxy queries the kernel rather than the agent, because it
+//! outlives the agent, and a new container network must work immediately.
 //!
 //! The module [`rules`] makes the decision, and [`route_cache`] briefly caches the kernel's routes
 //! and interfaces. A [`PortAccessControlState`] holds the state of one port.
@@ -64,7 +64,7 @@ impl ClientAcl {
         verdict.unwrap_or_else(|error| {
             let is_first = lock(&self.failure).record_failure(now);
             if is_first {
-                tracing::warn!(client = %client.ip(), %error, "cannot find the interface of a client; private services refuse it");
+                tracing::warn!(client = %client.ip(), %error, "cannot find the interface of a client, so it is refused");
             }
             false
         })

@@ -36,6 +36,10 @@ impl PortAccessControlState {
         self.is_private.fetch_or(is_private, Release);
         replace_endpoints();
         self.is_private.store(is_private, Release);
+        if !is_private {
+            // These clients are admitted now, so nothing should suggest a setting for them.
+            lock(&self.refused_clients).clear();
+        }
     }
 
     /// Returns whether the route is private, so that its clients have to pass access control.
@@ -79,6 +83,16 @@ mod tests {
         }
         assert_eq!(gate.refused_clients(), [2, 3, 4, 6, 7, 8, 9, 5].map(client));
         assert_eq!(gate.refused_count(), 12);
+    }
+
+    #[test]
+    fn gate_forgets_its_clients_when_it_opens() {
+        let gate = PortAccessControlState::default();
+        gate.record_refusal([10, 0, 0, 1].into());
+        for (is_private, remembered) in [(true, 1), (false, 0)] {
+            gate.switch_route(is_private, || {});
+            assert_eq!(gate.refused_clients().len(), remembered);
+        }
     }
 
     #[test]

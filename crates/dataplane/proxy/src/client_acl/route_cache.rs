@@ -16,6 +16,10 @@ use net::interfaces::{self, Interface, NextHop};
 pub(super) const TOPOLOGY_CACHE_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of cached next hops. Further addresses are looked up every time.
 pub(super) const CACHED_NEXT_HOPS_MAX: usize = 4096;
+/// The Open vSwitch ports through which pods reach their node, with Antrea, Kube-OVN, OVN-Kubernetes
+/// and OpenShift SDN. The kernel does not show what is behind such a port, so only its name tells it
+/// from an uplink.
+const POD_GATEWAYS: [&str; 4] = ["antrea-gw0", "ovn0", "ovn-k8s-mp0", "tun0"];
 
 /// Source of routes and interfaces, so that tests can replace the kernel.
 pub(super) trait TopologySource {
@@ -50,6 +54,8 @@ pub(super) struct InterfaceAclProperties {
     pub(super) name: String,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) leads_to_containers: bool,
+    /// Whether it is one of the [`POD_GATEWAYS`]. Pods may be behind a virtual router there.
+    pub(super) is_pod_gateway: bool,
 }
 
 /// Cache of the kernel's recent responses about routes and interfaces.
@@ -129,6 +135,8 @@ fn classify_interfaces(
             name: interface.name.clone(),
             addresses: interface.addresses.clone(),
             leads_to_containers: interfaces::leads_only_to_local_containers(interface, all, host),
+            is_pod_gateway: interface.kind == "openvswitch"
+                && POD_GATEWAYS.contains(&&*interface.name),
         };
         (interface.index, client_interface)
     };

@@ -137,7 +137,8 @@ impl<K: TopologySource> ClientAclEvaluator<'_, K> {
             return Ok(false);
         };
         let mut allowed = self.allowed.iter();
-        Ok(allowed.any(|allowed| allowed.matches_interface(&interface.name)))
+        Ok(interface.is_pod_gateway
+            || allowed.any(|allowed| allowed.matches_interface(&interface.name)))
     }
 
     fn is_container_interface(&mut self, index: u32) -> io::Result<bool> {

@@ -231,6 +231,25 @@ fn first_port_of_a_bridge_decides_at_once() {
 }
 
 #[test]
+fn pods_behind_open_vswitch_are_admitted_unlike_its_uplinks() {
+    for (name, kind, next_hop, expected) in [
+        ("antrea-gw0", "openvswitch", NextHop::Direct(20), true),
+        ("ovn0", "openvswitch", NextHop::Routed(20), true),
+        ("br-ex", "openvswitch", NextHop::Direct(20), false),
+        ("tun0", "tun", NextHop::Direct(20), false),
+    ] {
+        let mut topology = topology();
+        let kernel = &mut topology.kernel;
+        kernel.interfaces.push(interface(20, name, kind, None));
+        kernel.routes.insert(0, ("10.16.0.0/16", next_hop));
+        for client in [connection("10.16.0.2"), datagram("10.16.0.2", 20, BIND)] {
+            let verdict = admits(client, "", &mut topology);
+            assert_eq!(verdict.unwrap(), expected, "{name}");
+        }
+    }
+}
+
+#[test]
 fn number_of_kept_ways_is_bounded() {
     let mut topology = topology();
     for _ in 0..2 {

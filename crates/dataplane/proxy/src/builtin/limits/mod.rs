@@ -28,6 +28,9 @@ pub struct BuiltinProxyOptions {
     /// this host and its containers.
     #[serde(default)]
     pub private_clients: Vec<AllowedClient>,
+    /// Whether all service ports admit only the clients of private routes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restricts_all_ports: bool,
     /// Directory of the Unix socket on which stand-in containers pass their ports to the proxy.
     #[serde(default)]
     pub stand_in_directory: Option<PathBuf>,

@@ -20,6 +20,7 @@ use tokio_util::{
     task::{AbortOnDropHandle, TaskTracker},
 };
 
+use super::refusal::refuse;
 use crate::{
     builtin::{
         http,
@@ -351,7 +352,7 @@ fn spawn_connection(
         ingress: None,
     };
     if is_private && !check_private_route_access(origin, port, shared) {
-        close_with_reset(client);
+        refuse(client, port.mode(), shared);
         return None;
     }
     let caller = ConnectedClient {

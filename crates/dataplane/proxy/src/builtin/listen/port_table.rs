@@ -276,6 +276,7 @@ impl PortTable {
         self.recently_removed.remove(&key);
         let mut port = ServedPort::new(SocketAddr::new(self.bind, key.1));
         port.spares_failing = self.shared.spares_failing;
+        port.is_always_restricted = self.shared.restricts_all_ports;
         let port = Arc::new(port);
         port.apply_route(route);
         let listener = self.adopt_inherited_socket(key, &port);

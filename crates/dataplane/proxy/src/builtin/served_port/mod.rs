@@ -39,6 +39,8 @@ pub(super) struct ServedPort {
     pub(super) address: SocketAddr,
     pub(super) pool: EndpointPool,
     pub(super) access_control: PortAccessControlState,
+    /// Whether clients have to pass access control even if the route is not private.
+    pub(super) is_always_restricted: bool,
     pub(super) counts: PortCounters,
     pub(super) protocol: ObservedServiceProtocol,
     pub(super) availability_tx: watch::Sender<ExpectedAvailability>,
@@ -78,6 +80,7 @@ impl ServedPort {
             address,
             pool: EndpointPool::default(),
             access_control: PortAccessControlState::default(),
+            is_always_restricted: false,
             counts: PortCounters::default(),
             protocol: ObservedServiceProtocol::default(),
             availability_tx: watch::Sender::default(),
@@ -201,7 +204,8 @@ impl ServedPort {
                 is_spared: self.spares_failing || endpoint.is_watched,
             }
         };
-        self.access_control.switch_route(route.is_private, || {
+        let is_restricted = route.is_private || self.is_always_restricted;
+        self.access_control.switch_route(is_restricted, || {
             self.pool.replace_instances(&weights, &settings);
         });
         let has_roles = balancing.is_some_and(routes::LoadBalancingSettings::may_have_backups);

@@ -86,7 +86,7 @@ pub(in crate::builtin) fn check_private_route_access(
         tracing::warn!(
             service = port.service_name(), port = port.address.port(), client = %origin.ip(),
             remedy = format!("to admit it, add it to {PRIVATE_CLIENTS_ENV_VAR}"),
-            "a private service refuses another machine; further refusals at this port are only counted"
+            "the proxy refuses another machine; further refusals at this port are only counted"
         );
     }
     false
