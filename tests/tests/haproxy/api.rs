@@ -162,6 +162,83 @@ fn redeploying_agent_or_companion_fails_no_request() {
 }
 
 #[test]
+fn post_only_makes_a_following_companion_ask_its_agent() {
+    let lab = Lab::new(&["front", "far"]);
+    let (front, haproxy) = (lab.host(0), Haproxy::new(&lab, "run"));
+    let _services = Responder::on_each(&lab, 8300);
+    let (near, far) = (front.ip, lab.host(1).ip);
+    let agent = Responder::start(lab.host(1), any(7777));
+    let announce = |state: Value| {
+        agent.set("/api/state.json", MockResponse::ok(&state.to_string()));
+        state.to_string()
+    };
+    // Without a watch, only a post can cause a second fetch.
+    agent.set("/watch", MockResponse::status(404));
+    announce(state(1, &[("web", PORT, far)]));
+    let _companion = companion(&lab, &runtime(&haproxy), &["--follow", &far.to_string()]);
+    wait_served(front, PORT, "far");
+
+    let current = announce(state(2, &[("web", PORT, far), ("more", OTHER, far)]));
+    post_event(front, 9, &[("foreign", PORT, near)]);
+    wait_served(front, OTHER, "far");
+    assert_eq!(stored_state(front), (200, current));
+    serves(front, PORT, "far").unwrap();
+}
+
+#[test]
+fn companion_sends_its_token_and_keeps_a_closed_catalog_from_strangers() {
+    const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+    let lab = Lab::new(&["front", "far", "stranger"]);
+    let (front, haproxy) = (lab.host(0), Haproxy::new(&lab, "run"));
+    let _services = Responder::on_each(&lab, 8300);
+    let mut agent = AgentBuilder::new(&lab, 1)
+        .env("SIDECAR_API_TOKEN", TOKEN)
+        .env("SIDECAR_API_TOKEN_READS", "true")
+        .services(&[target("web", "http", 8300, PORT)])
+        .start();
+    let follow = lab.host(1).ip.to_string();
+    let start = |settings: &[&str]| {
+        let mut variables = runtime(&haproxy);
+        variables.extend(settings.iter().map(ToString::to_string));
+        companion(&lab, &variables, &["--follow", &follow])
+    };
+    let end = |mut companion: Process| {
+        companion.signal(Signal::TERM);
+        companion.wait_for_exit(WAIT_TIMEOUT);
+    };
+    let wait_state = |client: &Host, status: u16, text: &str| {
+        wait(&format!("{} gets {status}", client.name), || {
+            let response = client.get((front.ip, API).into(), "/state");
+            let response = response.map_err(describe)?;
+            equals(response.status, status)?;
+            contains(response.body, text)
+        });
+    };
+    let refused = start(&[]);
+    wait("the log names the token", || {
+        contains(refused.log(), "set SIDECAR_API_TOKEN")
+    });
+    end(refused);
+
+    let token = format!("SIDECAR_API_TOKEN={TOKEN}");
+    let following = start(&[&token]);
+    wait_served(front, PORT, "far");
+    wait_state(lab.host(2), 200, "web");
+
+    stop(&mut agent, Signal::USR1);
+    agent.set_env("SIDECAR_GOSSIP_KEY", "AAAAAAAAAAAAAAAAAAAAAA==");
+    agent.restart();
+    let setting = "SIDECAR_API_TOKEN_READS=false";
+    wait_state(lab.host(2), 403, setting);
+    wait_state(front, 200, "web");
+    wait_state(&container(&lab), 200, "web");
+    end(following);
+
+    let _admitting = start(&[&token, setting]);
+    wait_state(lab.host(2), 200, "web");
+}
+
+#[test]
 fn fetches_state_at_start_and_applies_only_newer_events() {
     let lab = Lab::new(&["front", "far"]);
     let (front, haproxy) = (lab.host(0), Haproxy::new(&lab, "classic"));

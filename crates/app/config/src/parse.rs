@@ -180,7 +180,11 @@ pub(super) fn locality_name(text: &str) -> Parsed<String> {
     accept_text_if(text, Locality::is_valid_name(text), &expected)
 }
 
-pub(super) fn boolean(text: &str) -> Parsed<bool> {
+/// Parses a boolean.
+///
+/// # Errors
+/// If `text` is none of Go's spellings of `true` and `false`.
+pub fn boolean(text: &str) -> Parsed<bool> {
     required_value(text, "true or false", parse_bool)
 }
 

@@ -4,7 +4,7 @@
 //! An invalid posted state gets status 500.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, Once},
     time::Instant,
 };
 
@@ -12,17 +12,19 @@ use axum::{
     Router,
     body::Bytes,
     extract::{DefaultBodyLimit, State as Shared},
-    http::{StatusCode, header},
+    http::{StatusCode, header, request::Parts},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
 use drivers::haproxy::HaproxyConfigState;
+use proxy::client_acl::ClientAcl;
 use serde_json::json;
 use tokio::sync::mpsc;
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::{
     mirror::{CatalogMirror, CatalogUpdateOutcome, PostedCatalogChange},
+    readers,
     source::STATE_DOCUMENT_BYTES_MAX,
 };
 
@@ -35,6 +37,10 @@ pub(super) struct HandlerState {
     pub(super) changes_tx: mpsc::Sender<()>,
     /// Notified when the local copy may have missed a change, so that the state is fetched again.
     pub(super) refetch_tx: mpsc::Sender<()>,
+    /// Whether this process follows an agent, and so takes no state from anybody else.
+    pub(super) is_following: bool,
+    /// The clients that may read the state of a closed agent; `None` admits all.
+    pub(super) readers: Option<Arc<ClientAcl>>,
 }
 
 impl HandlerState {
@@ -42,6 +48,11 @@ impl HandlerState {
         // A poisoned lock is safe to use: the mirrored state is only ever replaced as a whole, so a
         // panic cannot leave it half updated.
         sys::lock(&self.mirror)
+    }
+
+    fn may_read(&self, request: &Parts, mirror: &CatalogMirror) -> bool {
+        let acl = self.readers.as_ref().filter(|_| mirror.is_agent_closed);
+        acl.is_none_or(|acl| readers::is_local(request, acl))
     }
 
     pub(super) fn router(self) -> Router {
@@ -55,6 +66,11 @@ impl HandlerState {
 }
 
 async fn handle_posted_catalog(Shared(api): Shared<HandlerState>, body: Bytes) -> Response {
+    if api.is_following {
+        // If the channel is full, a notification is already pending.
+        let _ = api.refetch_tx.try_send(());
+        return json_response(StatusCode::OK, String::new());
+    }
     // Parse on a blocking thread, because the document may have many megabytes.
     let read = sys::task::spawn_blocking(move || {
         PostedCatalogChange::decode(&String::from_utf8_lossy(&body), Instant::now())
@@ -75,7 +91,7 @@ async fn handle_posted_catalog(Shared(api): Shared<HandlerState>, body: Bytes) -
     json_response(StatusCode::OK, String::new())
 }
 
-async fn handle_health(Shared(api): Shared<HandlerState>) -> Response {
+async fn handle_health(Shared(api): Shared<HandlerState>, request: Parts) -> Response {
     let haproxy = api.reports.haproxy_status().unwrap_or_default();
     let mut errors = Vec::new();
     if haproxy.is_running == Some(false) || haproxy.state == HaproxyConfigState::Waiting {
@@ -88,21 +104,27 @@ async fn handle_health(Shared(api): Shared<HandlerState>) -> Response {
         return error_response(&errors);
     }
     let mirror = api.lock_catalog_mirror();
+    let service = api
+        .may_read(&request, &mirror)
+        .then_some(&mirror.last_service_changed);
     let document = json!({
         "message": "Healthy!",
         "last_changed": mirror.last_changed().to_string(),
-        "last_service_changed": mirror.last_service_changed,
+        "last_service_changed": service,
     });
     json_response(StatusCode::OK, document.to_string())
 }
 
-async fn handle_get_catalog(Shared(api): Shared<HandlerState>) -> Response {
-    let document = api
-        .lock_catalog_mirror()
-        .raw_state_json()
-        .map(str::to_owned);
-    match document {
-        Some(document) => json_response(StatusCode::OK, document),
+async fn handle_get_catalog(Shared(api): Shared<HandlerState>, request: Parts) -> Response {
+    static FIRST_REFUSAL: Once = Once::new();
+    let mirror = api.lock_catalog_mirror();
+    if !api.may_read(&request, &mirror) {
+        FIRST_REFUSAL.call_once(|| warn!("refused a request for /state: {}", readers::REFUSAL));
+        let document = json!({ "errors": [readers::REFUSAL] });
+        return json_response(StatusCode::FORBIDDEN, document.to_string());
+    }
+    match mirror.raw_state_json() {
+        Some(document) => json_response(StatusCode::OK, document.to_owned()),
         None => error_response(&["No currently stored state".to_owned()]),
     }
 }

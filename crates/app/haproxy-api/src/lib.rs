@@ -4,7 +4,8 @@
 //! The agent either posts its state to `POST /update` as a webhook (module [`api`]), or this
 //! process watches the agent and fetches the state (module [`source`]). [`mirror`] keeps the newest
 //! state, and [`drivers::haproxy`] applies it, as in the agent. An agent on the same host learns
-//! through [`drivers::companion`] what HAProxy serves.
+//! through [`drivers::companion`] what HAProxy serves. [`readers`] keeps the copy of a closed
+//! agent's state from strangers.
 //!
 //! The last applied state stays in force until a new valid one arrives. An agent that is
 //! unreachable, not ready or sends invalid data therefore takes nothing out of service. When this
@@ -12,6 +13,7 @@
 
 mod api;
 mod mirror;
+mod readers;
 pub mod settings;
 mod source;
 mod unpublished;
@@ -36,7 +38,7 @@ use net::{
     resolver::Resolver,
 };
 use problem::ProblemReporter;
-use proxy::plane::DataPlaneRunner;
+use proxy::{client_acl::ClientAcl, plane::DataPlaneRunner};
 use routes::{RouteDeriver, RoutingView};
 use sys::process::{raise_descriptor_limit, signals::Signals};
 use tokio::{
@@ -50,7 +52,7 @@ use self::{
     api::HandlerState,
     mirror::{CatalogMirror, CatalogUpdateOutcome},
     settings::Settings,
-    source::CatalogFetchClient,
+    source::{AgentClient, CatalogFetchClient},
     unpublished::UnroutableServicePort,
 };
 
@@ -87,8 +89,13 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         reports: planes.reports.clone(),
         changes_tx,
         refetch_tx: refetch_tx.clone(),
+        is_following: settings.follow.is_some(),
+        readers: (settings.restricts_reads).then(|| Arc::new(ClientAcl::new(&[]))),
     };
-    let client = HttpClient::new(Dialer::new(Resolver::default()));
+    let client = AgentClient {
+        http: HttpClient::new(Dialer::new(Resolver::default())),
+        authorization: settings.authorization,
+    };
     let fetched_from = match &settings.follow {
         Some(authority) => Some(format!("http://{authority}/api/state.json")),
         None => settings.state_url.clone(),
@@ -169,11 +176,9 @@ async fn refetch_state_on_request(
             let document = source
                 .fetch_state_with_retry(|| api.lock_catalog_mirror().alive_instance_count())
                 .await;
-            if api
-                .lock_catalog_mirror()
-                .apply_fetched_catalog(document, before)
-                == CatalogUpdateOutcome::Accepted
-            {
+            let mut mirror = api.lock_catalog_mirror();
+            mirror.is_agent_closed = source.is_agent_closed;
+            if mirror.apply_fetched_catalog(document, before) == CatalogUpdateOutcome::Accepted {
                 break;
             }
         }

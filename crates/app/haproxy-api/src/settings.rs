@@ -14,11 +14,12 @@ use anyhow::{anyhow, bail, ensure};
 use clap::Args;
 use config::{
     ConfigError, FlagValues, SettingsReader,
-    parse::{from_str, log_level, optional_text, optional_value, required_value},
+    parse::{boolean, from_str, log_level, optional_text, optional_value, required_value},
     row::{SettingRow, setting_row},
     variables as agent,
 };
 use drivers::haproxy::HaproxyConfig;
+use net::http_client::HeaderValue;
 use serde::Deserialize;
 use sys::{files::user_file, text::invisible};
 
@@ -50,6 +51,11 @@ const FOLLOWED_AGENT_ADDRESS: SettingRow<Option<String>> =
     });
 const STATE_URL: SettingRow<Option<String>> =
     setting_row("HAPROXY_API_SIDECAR_STATE_URL", "", optional_text);
+const AUTHORIZATION: SettingRow<Option<HeaderValue>> =
+    setting_row("SIDECAR_API_TOKEN", "", |text| {
+        optional_value(text, "printable ASCII without spaces", bearer_header)
+    });
+const RESTRICTS_READS: SettingRow<bool> = setting_row("SIDECAR_API_TOKEN_READS", "true", boolean);
 
 type EnvironmentVariables = BTreeMap<String, String>;
 
@@ -69,6 +75,10 @@ pub struct Settings {
     /// `HOST:PORT` of the agent to watch for changes. If `None`, this process waits for an agent to
     /// post its state.
     pub follow: Option<String>,
+    /// The header `Authorization` for requests to the agent, if there is a token.
+    pub authorization: Option<HeaderValue>,
+    /// Whether other machines are kept from reading the state of a closed agent.
+    pub restricts_reads: bool,
     /// Services that HAProxy serves; empty for all.
     pub subscribe: Vec<String>,
     /// Warnings to log at the start.
@@ -207,6 +217,8 @@ fn merge_setting_sources(
         (LOGGING_LEVEL.variable, server.logging_level),
         (FOLLOWED_AGENT_ADDRESS.variable, None),
         (STATE_URL.variable, sidecar.state_url),
+        (AUTHORIZATION.variable, None),
+        (RESTRICTS_READS.variable, None),
         (agent::BIND_IP.variable, haproxy.bind_ip),
         (agent::HAPROXY_TEMPLATE_FILE.variable, haproxy.template),
         (agent::HAPROXY_CONFIG_FILE.variable, haproxy.config_file),
@@ -246,6 +258,8 @@ fn merge_setting_sources(
         log_level: reader.read_setting(&LOGGING_LEVEL),
         follow: reader.read_setting(&FOLLOWED_AGENT_ADDRESS),
         state_url: reader.read_setting(&STATE_URL),
+        authorization: reader.read_setting(&AUTHORIZATION),
+        restricts_reads: reader.read_setting(&RESTRICTS_READS),
         bind_ip: reader.read_setting(&agent::BIND_IP),
         haproxy: reader.read_haproxy_config(),
         subscribe: subscribe.unwrap_or(sidecar.subscribe),
@@ -253,6 +267,13 @@ fn merge_setting_sources(
     };
     ensure!(reader.errors.is_empty(), combine_errors(&reader.errors));
     Ok(settings)
+}
+
+fn bearer_header(token: &str) -> Option<HeaderValue> {
+    let mut header = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
+    header.set_sensitive(true);
+    let is_printable = token.bytes().all(|byte| byte.is_ascii_graphic());
+    is_printable.then_some(header)
 }
 
 /// Returns the authority (`HOST:PORT`) of an agent's address, with the default port if it has none.
@@ -342,6 +363,17 @@ mod tests {
         let error = settings("[haproxy]\nbind_ip = \"y\"", &[port]).unwrap_err();
         assert!(error.contains("BIND_PORT=\"x\""), "{error}");
         assert!(error.contains("SIDECAR_BIND_IP=\"y\""), "{error}");
+    }
+
+    #[test]
+    fn token_becomes_a_header_and_no_error_shows_it() {
+        let with = |token| settings("", &[("SIDECAR_API_TOKEN", token)]);
+        let header = with("s3cret").unwrap().authorization;
+        assert_eq!(header.unwrap(), "Bearer s3cret");
+        assert_eq!(with("").unwrap().authorization, None);
+        let error = with("two s3crets").unwrap_err();
+        assert!(error.starts_with("SIDECAR_API_TOKEN"), "{error}");
+        assert!(!error.contains("s3cret"), "{error}");
     }
 
     #[test]

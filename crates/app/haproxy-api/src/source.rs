@@ -3,9 +3,16 @@
 
 use std::time::{Duration, Instant};
 
+use axum::http::header::AUTHORIZATION;
 use bytes::Bytes;
-use net::http_client::{HeaderMap, HttpClient, HttpError, without_credentials};
+use net::{
+    connector::Deadline,
+    http_client::{
+        HeaderMap, HeaderValue, HttpClient, HttpError, StreamingResponse, without_credentials,
+    },
+};
 use problem::{Problem, ProblemReporter};
+use serde::Deserialize;
 use sys::{backoff::Backoff, text::pluralize};
 use tokio::{sync::mpsc, time::timeout};
 use tracing::{info, warn};
@@ -27,6 +34,47 @@ const AGENT_RETRY_BACKOFF: Backoff =
 /// How long this process waits for a restarted agent to learn the cluster state, if the agent has
 /// no readiness endpoint. Go Sidecar has no such endpoint, and joins the cluster within this time.
 const AGENT_STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const TOKEN_REMEDY: &str = "set SIDECAR_API_TOKEN to a token of the agent";
+
+/// Sends requests to an agent, with the token if there is one.
+#[derive(Clone)]
+pub(super) struct AgentClient {
+    pub(super) http: HttpClient,
+    pub(super) authorization: Option<HeaderValue>,
+}
+
+impl AgentClient {
+    async fn open(&self, url: &str) -> Result<StreamingResponse, HttpError> {
+        let Some(authorization) = self.authorization.clone() else {
+            return self.http.get_streaming(url, STATE_FETCH_TIMEOUT).await;
+        };
+        let headers = HeaderMap::from_iter([(AUTHORIZATION, authorization)]);
+        let deadline = Deadline::after(STATE_FETCH_TIMEOUT);
+        self.http
+            .open_without_redirects(url, false, None, headers, deadline)
+            .await
+    }
+
+    /// Returns the status and the body of the response.
+    async fn get(&self, url: &str) -> Result<(u16, Bytes), HttpError> {
+        let deadline = Deadline::after(STATE_FETCH_TIMEOUT);
+        let response = self.open(url).await?;
+        let status = response.status;
+        let body = response.read_body(STATE_DOCUMENT_BYTES_MAX, deadline);
+        Ok((status, body.await?))
+    }
+}
+
+/// Whether an agent that responds with this status wants a token, or another one.
+fn is_refusal(status: u16) -> bool {
+    matches!(status, 401 | 403)
+}
+
+/// The part of `/api/v2/local` that says whether the agent is closed. 0.9.0 lacks it.
+#[derive(Deserialize)]
+struct LocalStatus {
+    network: String,
+}
 
 /// Error of a fetch.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +102,9 @@ pub(super) enum FetchError {
 
 /// HTTP client that fetches the catalog state from one agent.
 pub(super) struct CatalogFetchClient {
-    client: HttpClient,
+    client: AgentClient,
+    /// Whether the agent was closed at the latest fetch.
+    pub(super) is_agent_closed: bool,
     /// URL from which the state is fetched.
     url: String,
     /// When the agent started responding; `None` while it is unreachable.
@@ -65,9 +115,10 @@ pub(super) struct CatalogFetchClient {
 }
 
 impl CatalogFetchClient {
-    pub(super) fn new(client: HttpClient, url: &str) -> Self {
+    pub(super) fn new(client: AgentClient, url: &str) -> Self {
         Self {
             client,
+            is_agent_closed: false,
             url: url.to_owned(),
             responding_since: None,
             was_unreachable: false,
@@ -96,10 +147,7 @@ impl CatalogFetchClient {
         let reports_readiness = self.check_readiness().await?;
         let responding_since = *self.responding_since.get_or_insert_with(Instant::now);
         let url = without_credentials(&self.url);
-        let (status, bytes) = self
-            .client
-            .get_body(&self.url, STATE_DOCUMENT_BYTES_MAX, STATE_FETCH_TIMEOUT)
-            .await?;
+        let (status, bytes) = self.client.get(&self.url).await?;
         if status != 200 {
             return Err(FetchError::Status { url, status });
         }
@@ -116,7 +164,21 @@ impl CatalogFetchClient {
         {
             return Err(FetchError::Settling { healthy, previous });
         }
+        // Go Sidecar, which has no readiness endpoint, is always open.
+        self.is_agent_closed = reports_readiness && self.check_closed().await?;
         Ok(document)
+    }
+
+    /// Asks the agent whether it is closed. That changes when it gets a key.
+    async fn check_closed(&self) -> Result<bool, FetchError> {
+        let url = url_on_same_server(&self.url, "/api/v2/local").unwrap_or_default();
+        Ok(match self.client.get(&url).await? {
+            (200, body) => sys::json::decode::<LocalStatus>(&String::from_utf8_lossy(&body))
+                .is_ok_and(|local| local.network != "open"),
+            (404, _) => false,
+            // An agent that does not say, as under a name outside `SIDECAR_API_HOSTS`, may be closed.
+            _ => true,
+        })
     }
 
     /// Asks the agent whether it is ready. Returns `true` if it is, and `false` if the agent has no
@@ -127,6 +189,7 @@ impl CatalogFetchClient {
         };
         let response = self
             .client
+            .http
             .get(&url, HeaderMap::new(), STATE_FETCH_TIMEOUT)
             .await?;
         let reason = String::from_utf8_lossy(&response.body_preview);
@@ -150,7 +213,12 @@ impl CatalogFetchClient {
                 Err(error) => {
                     let problem =
                         Problem::failed("source", "cannot get the state, keeping the previous one");
-                    let remedy = "check that the agent is running and ready, and that --follow and the state URL point to it";
+                    let remedy = match error {
+                        FetchError::Status { status, .. } if is_refusal(status) => TOKEN_REMEDY,
+                        _ => {
+                            "check that the agent is running and ready, and that --follow and the state URL point to it"
+                        }
+                    };
                     reporter.replace_problems([problem.with_cause(&error).with_remedy(remedy)]);
                     if matches!(error, FetchError::NotReady(_) | FetchError::Settling { .. }) {
                         retries.reset();
@@ -185,7 +253,7 @@ fn url_on_same_server(url: &str, path: &str) -> Option<String> {
 /// Watches an agent, and notifies `refetch_tx` of possible changes: at the start of each watch and
 /// after each message. Retries for ever.
 pub(super) async fn watch_agent_for_changes(
-    client: HttpClient,
+    client: AgentClient,
     authority: String,
     idle_max: Duration,
     refetch_tx: mpsc::Sender<()>,
@@ -195,7 +263,12 @@ pub(super) async fn watch_agent_for_changes(
     let mut retries = AGENT_RETRY_BACKOFF;
     let mut reporter = ProblemReporter::default();
     loop {
-        let reason = match client.get_streaming(&url, STATE_FETCH_TIMEOUT).await {
+        let response = client.open(&url).await;
+        let remedy = match &response {
+            Ok(response) if is_refusal(response.status) => TOKEN_REMEDY,
+            _ => "check that --follow is the API address of a running sidecar agent",
+        };
+        let reason = match response {
             Ok(response) if response.status != 200 => format!("status {}", response.status),
             Ok(mut response) => {
                 info!(url = public_url, "watching the agent for changes");
@@ -215,7 +288,6 @@ pub(super) async fn watch_agent_for_changes(
             Err(error) => error.to_string(),
         };
         let what = format!("cannot watch {public_url} for changes, retrying");
-        let remedy = "check that --follow is the API address of a running sidecar agent";
         reporter.replace_problems([Problem::warning("source", what)
             .with_cause(reason)
             .with_remedy(remedy)]);
@@ -233,8 +305,11 @@ mod tests {
 
     use super::*;
 
-    fn client() -> HttpClient {
-        HttpClient::new(Dialer::new(Resolver::default()))
+    fn client() -> AgentClient {
+        AgentClient {
+            http: HttpClient::new(Dialer::new(Resolver::default())),
+            authorization: None,
+        }
     }
 
     #[test]
@@ -295,8 +370,26 @@ mod tests {
     const EMPTY: &str = r#"{"Servers":{},"LastChanged":"2026-01-01T00:00:00Z"}"#;
 
     #[tokio::test]
+    async fn each_fetch_learns_whether_the_agent_is_closed() {
+        let cases = [
+            ((200, r#"{"network":"closed"}"#), true),
+            ((200, r#"{"network":"open"}"#), false),
+            ((403, ""), true),
+            ((200, "{}"), false),
+            ((404, ""), false),
+        ];
+        let responses = cases.map(|(local, _)| [(200, "ready"), (200, EMPTY), local]);
+        let mut source = CatalogFetchClient::new(client(), &server(responses.concat()).await);
+        for (local, expected) in cases {
+            source.fetch_state(None).await.unwrap();
+            assert_eq!(source.is_agent_closed, expected, "{local:?}");
+        }
+    }
+
+    #[tokio::test]
     async fn states_of_an_unready_agent_are_rejected() {
-        let url = server(vec![(503, "join"), (200, "ready"), (200, EMPTY)]).await;
+        let responses = vec![(503, "join"), (200, "ready"), (200, EMPTY), (200, "{}")];
+        let url = server(responses).await;
         let mut source = CatalogFetchClient::new(client(), &url);
         let error = source.fetch_state(Some(3)).await.unwrap_err();
         assert!(matches!(error, FetchError::NotReady(awaited) if awaited == "join"));

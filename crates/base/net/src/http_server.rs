@@ -4,10 +4,15 @@
 //! This replaces `axum::serve` and tonic's server, because each of them would compile another copy
 //! of hyper's HTTP/1.1 and HTTP/2 code into every calling crate.
 
-use std::pin::pin;
+use std::{net::SocketAddr, pin::pin};
 
 use axum::{Router, serve::Listener};
 use futures_util::future::BoxFuture;
+use hyper::{
+    Request,
+    body::Incoming,
+    service::{Service as _, service_fn},
+};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto::Builder,
@@ -27,7 +32,7 @@ pub fn http1_and_http2_config() -> HttpVersionsConfig {
 }
 
 /// Serves until `shutdown` is cancelled, and then waits for the open requests. Dropping the future
-/// closes only the listener.
+/// closes only the listener. Each request has the client's [`SocketAddr`] as an extension.
 pub fn serve(
     mut listener: TcpListener,
     router: Router,
@@ -37,12 +42,12 @@ pub fn serve(
     Box::pin(async move {
         let connections = TaskTracker::new();
         // This `accept` pauses after an error, such as a lack of descriptors, and tries again.
-        while let Some((stream, _)) = shutdown
+        while let Some(client) = shutdown
             .run_until_cancelled(Listener::accept(&mut listener))
             .await
         {
             let connection =
-                serve_connection(stream, router.clone(), protocols.clone(), shutdown.clone());
+                serve_connection(client, router.clone(), protocols.clone(), shutdown.clone());
             sys::task::spawn_tracked(&connections, connection);
         }
         drop(listener);
@@ -52,14 +57,18 @@ pub fn serve(
 }
 
 async fn serve_connection(
-    stream: TcpStream,
+    (stream, client): (TcpStream, SocketAddr),
     router: Router,
     protocols: HttpVersionsConfig,
     shutdown: CancellationToken,
 ) {
     // This fails only if the connection is already closed.
     let _ = stream.set_nodelay(true);
-    let service = TowerToHyperService::new(router);
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(client);
+        router.call(request)
+    });
     let mut connection = pin!(protocols.serve_connection(TokioIo::new(stream), service));
     // Connection errors are ignored, as they affect only this client.
     if shutdown
