@@ -21,28 +21,28 @@ services:
   host1:
     <<: *agent
     hostname: host1
-    ports: ["7777:7777", "9500:9500"]
+    ports: ["127.0.0.1:7777:7777", "127.0.0.1:9500:9500"]
     links: ["hello1:hello"] # the name in playground.json
   host2:
     <<: *agent
     hostname: host2
-    ports: ["7778:7777", "9501:9500"]
+    ports: ["127.0.0.1:7778:7777", "127.0.0.1:9501:9500"]
     links: ["hello2:hello"]
   host3:
     <<: *agent
     hostname: host3
-    ports: ["7779:7777", "9502:9500"]
+    ports: ["127.0.0.1:7779:7777", "127.0.0.1:9502:9500"]
     links: ["hello3:hello"]
   hello1:
     image: sidecar
     build: .. # for all six containers, if the image is missing
     command: [sample-service, --listen, "0.0.0.0:8080", --name, hello from host1]
-    ports: ["8081:8080"]
+    ports: ["127.0.0.1:8081:8080"]
   hello2:
     image: sidecar
     command: [sample-service, --listen, "0.0.0.0:8080", --name, hello from host2]
-    ports: ["8082:8080"]
+    ports: ["127.0.0.1:8082:8080"]
   hello3:
     image: sidecar
     command: [sample-service, --listen, "0.0.0.0:8080", --name, hello from host3]
-    ports: ["8083:8080"]
+    ports: ["127.0.0.1:8083:8080"]

@@ -102,7 +102,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/guides/databases.md",
-        "sidecar exec db pg_dump -U postgres -d postgres --clean --if-exists > ~/backup.sql",
+        r#"sidecar exec db sh -c 'pg_dump -U "${POSTGRES_USER:-postgres}" -d "$POSTGRES_DB" --clean --if-exists' > ~/backup.sql"#,
         "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
     ),
     (

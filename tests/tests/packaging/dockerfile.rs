@@ -108,6 +108,11 @@ fn playground_builds_its_image_and_follows_failed_checks_and_restarts() {
     compose("up --detach");
     await_samples(docker_host.host, service_ports, &all);
     assert!(docker_host.browse("/ui/").contains("<html"));
+    for port in [7777, 7778, 7779, 8081, 8082, 8083, 9500, 9501, 9502] {
+        let host = docker_host.host;
+        let is_public = host.connect((host.ip, port).into()).is_ok();
+        assert!(!is_public, "{port} is open to other machines");
+    }
 
     for change in ["restart hello2", "up --detach --force-recreate"] {
         compose(change);

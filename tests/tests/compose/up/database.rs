@@ -127,6 +127,27 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
 }
 
 #[test]
+fn backup_of_the_manual_has_the_database_that_the_container_names() {
+    on_hosts(|lab, checkout, [one], [daemon]| {
+        let variables = ["ENV PGHOST=127.0.0.1", "ENV POSTGRES_DB=shop"];
+        daemon.import(&Image::postgres(lab), "postgres", &variables);
+        checkout.write("sidecar.yaml", "hosts: {one: [db, web]}");
+        checkout.write("compose.yaml", SHOP);
+        checkout.run(UP);
+        // The lab's image does not read the variable.
+        wait("the database exists", || {
+            sql(one, "db", "127.0.0.1", "create database shop")
+        });
+        one.run("docker exec shop-db-1 psql -U postgres shop -c 'create table orders ()'");
+        let manual = Page::read("docs/guides/databases.md");
+        let backup = manual.section("## Backing up a database")[0].text.clone();
+        let backup = backup.replace("~/", "../");
+        let dump = checkout.run(&format!("exec </dev/null; {backup}\ncat ../backup.sql"));
+        assert_says(&dump, &["CREATE TABLE public.orders"]);
+    });
+}
+
+#[test]
 fn redis_is_restored_as_the_manual_says() {
     on_hosts(|lab, checkout, [one], [daemon]| {
         let [shell, server, client] = ["busybox", "redis-server", "redis-cli"].map(require);
