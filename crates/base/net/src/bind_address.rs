@@ -81,9 +81,14 @@ pub async fn keep_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
 /// If a gateway has the address `bind`, takes it off the loopback interface and returns a problem.
 #[cfg(target_os = "linux")]
 fn yield_to_gateway(bind: IpAddr) -> Option<Problem> {
-    use crate::linux::rtnetlink::{is_in_attached_subnet, remove_from_loopback};
+    use crate::{
+        interface::LOOPBACK_INDEX,
+        linux::rtnetlink::{remove_from_loopback, subnets},
+    };
     // This runs periodically, and a router can have a million routes. So look at subnets first.
-    if !is_in_attached_subnet(bind).unwrap_or(false) || !is_gateway(bind) {
+    let mut subnets = subnets().ok()?.into_iter();
+    let is_near = subnets.any(|(index, subnet)| index != LOOPBACK_INDEX && subnet.contains(&bind));
+    if !is_near || !is_gateway(bind) {
         return None;
     }
     let problem = foreign_address_problem(bind, "a gateway");

@@ -7,6 +7,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use ipnet::IpNet;
+
 use super::netlink::{
     AF_INET, AF_INET6, NETLINK_ROUTE, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL,
     NetlinkError,
@@ -100,10 +102,16 @@ pub fn addresses() -> Result<Vec<IpAddr>, NetlinkError> {
         .collect())
 }
 
-/// Returns whether `ip` is in the subnet of an interface other than loopback.
-pub(crate) fn is_in_attached_subnet(ip: IpAddr) -> Result<bool, NetlinkError> {
-    let mut addresses = dump_interface_addresses()?.into_iter();
-    Ok(addresses.any(|address| address.interface != LOOPBACK_INDEX && address.subnet_contains(ip)))
+/// Lists the addresses of all interfaces with their prefix lengths, each after the index of its
+/// interface.
+pub(crate) fn subnets() -> Result<Vec<(u32, IpNet)>, NetlinkError> {
+    let subnet = |address: InterfaceAddress| {
+        let subnet = IpNet::new(address.ip, address.prefix_bits).ok()?;
+        Some((address.interface, subnet.trunc()))
+    };
+    Ok(Vec::from_iter(
+        dump_interface_addresses()?.into_iter().filter_map(subnet),
+    ))
 }
 
 /// Asks for the route to `destination`, as `ip route get` does.
@@ -185,15 +193,6 @@ struct InterfaceAddress {
 }
 
 impl InterfaceAddress {
-    fn subnet_contains(&self, ip: IpAddr) -> bool {
-        let common_bits = match (self.ip, ip) {
-            (IpAddr::V4(own), IpAddr::V4(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
-            (IpAddr::V6(own), IpAddr::V6(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
-            _ => return false,
-        };
-        common_bits >= self.prefix_bits.into()
-    }
-
     fn has_routable_subnet(&self) -> bool {
         let is_link_local = matches!(self.ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let (_, all_bits) = family_and_prefix_length(self.ip);
