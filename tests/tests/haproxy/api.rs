@@ -224,17 +224,32 @@ fn companion_sends_its_token_and_keeps_a_closed_catalog_from_strangers() {
     let following = start(&[&token]);
     wait_served(front, PORT, "far");
     wait_state(lab.host(2), 200, "web");
+    let wait_statistics = |client: &Host, status: u16| {
+        wait(
+            &format!("{} gets {status} from HAProxy", client.name),
+            || {
+                let response = client.get((front.ip, 3212).into(), "/;csv");
+                equals(response.map_err(describe)?.status, status)
+            },
+        );
+    };
+    wait_statistics(lab.host(2), 200);
 
     stop(&mut agent, Signal::USR1);
     agent.set_env("SIDECAR_GOSSIP_KEY", "AAAAAAAAAAAAAAAAAAAAAA==");
     agent.restart();
     let setting = "SIDECAR_API_TOKEN_READS=false";
     wait_state(lab.host(2), 403, setting);
-    wait_state(front, 200, "web");
-    wait_state(&container(&lab), 200, "web");
+    wait_statistics(lab.host(2), 403);
+    for client in [front, &container(&lab)] {
+        wait_state(client, 200, "web");
+        wait_statistics(client, 200);
+    }
+    serves(front, PORT, "far").unwrap();
     end(following);
 
     let _admitting = start(&[&token, setting]);
+    wait_statistics(lab.host(2), 200);
     wait_state(lab.host(2), 200, "web");
 }
 

@@ -6,13 +6,14 @@ use std::{
     sync::Arc,
 };
 
-use api::schema;
+use api::{http::Readers, schema};
 use config::NetworkTrust;
 #[cfg(target_os = "linux")]
 use drivers::worker;
 use drivers::{
     companion::{self, CompanionPlane, ForgetRequest},
     envoy::{self, EnvoyPlane},
+    haproxy::HaproxyConfig,
     kinds::{BuiltinProxyPortScope, DataPlaneKind, DataPlaneSetup},
     takeover::{self, FallbackPlane, StartupPortTakeover},
 };
@@ -56,8 +57,8 @@ impl Agent {
             self.spawn_until_shutdown(forward);
         }
         let (predecessor_tx, predecessor_rx) = watch::channel(PreviousProxy::Absent);
-        let bind_ip =
-            (kind != DataPlaneKind::None).then(|| self.start_external_data_plane(kind, &others));
+        let bind_ip = (kind != DataPlaneKind::None)
+            .then(|| self.start_external_data_plane(kind, &others, trust));
         match bind_ip {
             Some(bind) => {
                 self.spawn_until_shutdown(drivers::closed_ports::run(planes.clone(), bind));
@@ -122,7 +123,12 @@ impl Agent {
     /// Starts the data plane `kind`, and returns the address that was chosen for it to serve the
     /// services at. For the built-in proxy, this function only chooses the address;
     /// `start_builtin_proxy` starts that proxy.
-    fn start_external_data_plane(&self, kind: DataPlaneKind, planes: &DataPlaneRunner) -> IpAddr {
+    fn start_external_data_plane(
+        &self,
+        kind: DataPlaneKind,
+        planes: &DataPlaneRunner,
+        trust: NetworkTrust,
+    ) -> IpAddr {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind == DataPlaneKind::Envoy);
         let bind = self.set_up_bind_ip(of_envoy.unwrap_or(config.bind_ip), kind.display_name());
@@ -133,7 +139,11 @@ impl Agent {
             gossip_port: config.gossip_bind.port(),
             reserved_ports: self.reserved_agent_ports(),
             control_group: config.control_group.clone(),
-            haproxy: config.haproxy.clone(),
+            haproxy: HaproxyConfig {
+                restricts_statistics: trust.is_closed()
+                    && trust.readers(config) != Readers::Everybody,
+                ..config.haproxy.clone()
+            },
             envoy_admin: envoy::EnvoyAdminClient::new(
                 config.envoy.admin.clone(),
                 HttpClient::new(Dialer::new(self.resolver.clone())),

@@ -19,7 +19,7 @@ use axum::{
 use drivers::haproxy::HaproxyConfigState;
 use proxy::client_acl::ClientAcl;
 use serde_json::json;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
 use super::{
@@ -39,8 +39,9 @@ pub(super) struct HandlerState {
     pub(super) refetch_tx: mpsc::Sender<()>,
     /// Whether this process follows an agent, and so takes no state from anybody else.
     pub(super) is_following: bool,
-    /// The clients that may read the state of a closed agent; `None` admits all.
-    pub(super) readers: Option<Arc<ClientAcl>>,
+    /// Whether only `readers` may see the services, because the agent is closed.
+    pub(super) is_restricted_rx: watch::Receiver<bool>,
+    pub(super) readers: Arc<ClientAcl>,
 }
 
 impl HandlerState {
@@ -50,9 +51,10 @@ impl HandlerState {
         sys::lock(&self.mirror)
     }
 
-    fn may_read(&self, request: &Parts, mirror: &CatalogMirror) -> bool {
-        let acl = self.readers.as_ref().filter(|_| mirror.is_agent_closed);
-        acl.is_none_or(|acl| readers::is_local(request, acl))
+    /// Call it with the mirror locked: the restriction is set before the state to which it applies.
+    fn may_read(&self, request: &Parts) -> bool {
+        let is_restricted = *self.is_restricted_rx.borrow();
+        !is_restricted || readers::is_local(request, &self.readers)
     }
 
     pub(super) fn router(self) -> Router {
@@ -105,7 +107,7 @@ async fn handle_health(Shared(api): Shared<HandlerState>, request: Parts) -> Res
     }
     let mirror = api.lock_catalog_mirror();
     let service = api
-        .may_read(&request, &mirror)
+        .may_read(&request)
         .then_some(&mirror.last_service_changed);
     let document = json!({
         "message": "Healthy!",
@@ -118,7 +120,7 @@ async fn handle_health(Shared(api): Shared<HandlerState>, request: Parts) -> Res
 async fn handle_get_catalog(Shared(api): Shared<HandlerState>, request: Parts) -> Response {
     static FIRST_REFUSAL: Once = Once::new();
     let mirror = api.lock_catalog_mirror();
-    if !api.may_read(&request, &mirror) {
+    if !api.may_read(&request) {
         FIRST_REFUSAL.call_once(|| warn!("refused a request for /state: {}", readers::REFUSAL));
         let document = json!({ "errors": [readers::REFUSAL] });
         return json_response(StatusCode::FORBIDDEN, document.to_string());

@@ -83,6 +83,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     let (changes_tx, changes_rx) = mpsc::channel(1);
     let (refetch_tx, refetch_rx) = mpsc::channel(1);
     let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("", "")));
+    let (is_restricted_tx, is_restricted_rx) = watch::channel(false);
     let planes = DataPlaneRunner::new(views_rx, shutdown.clone());
     let api = HandlerState {
         mirror: Arc::new(Mutex::new(CatalogMirror::new(settings.subscribe.clone()))),
@@ -90,7 +91,8 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         changes_tx,
         refetch_tx: refetch_tx.clone(),
         is_following: settings.follow.is_some(),
-        readers: (settings.restricts_reads).then(|| Arc::new(ClientAcl::new(&[]))),
+        is_restricted_rx: is_restricted_rx.clone(),
+        readers: Arc::new(ClientAcl::new(&[])),
     };
     let client = AgentClient {
         http: HttpClient::new(Dialer::new(Resolver::default())),
@@ -113,9 +115,10 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
             Some(_) => Duration::ZERO,
             None => STATE_REFETCH_INTERVAL_MIN,
         };
+        let is_restricted_tx = settings.restricts_reads.then_some(is_restricted_tx);
         sys::task::spawn_in_join_set(
             &mut sources,
-            refetch_state_on_request(source, api.clone(), refetch_rx, every),
+            refetch_state_on_request(source, api.clone(), refetch_rx, every, is_restricted_tx),
         );
         let _ = refetch_tx.try_send(());
     }
@@ -134,10 +137,9 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     let (bind, problem) = bind_address::assign_or_fall_back(settings.bind_ip, "HAProxy");
     sys::task::spawn_in_join_set(&mut sources, bind_address::keep_assigned(bind, problem));
     let reserved = vec![settings.http_bind.port()];
-    sys::task::spawn_tracked(
-        &tasks,
-        planes.start_control_loop(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)),
-    );
+    let haproxy = HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)
+        .restricting_statistics(is_restricted_rx);
+    sys::task::spawn_tracked(&tasks, planes.start_control_loop(haproxy));
     let setup = CompanionSetup {
         address: listener.local_addr()?,
         bind_ip: bind,
@@ -163,12 +165,14 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Fetches the state whenever `refetch_rx` signals that the mirror may be outdated.
+/// Fetches the state whenever `refetch_rx` signals that the mirror may be outdated. Tells
+/// `is_restricted_tx` whether the agent is closed.
 async fn refetch_state_on_request(
     mut source: CatalogFetchClient,
     api: HandlerState,
     mut refetch_rx: mpsc::Receiver<()>,
     every: Duration,
+    is_restricted_tx: Option<watch::Sender<bool>>,
 ) {
     while refetch_rx.recv().await.is_some() {
         loop {
@@ -176,8 +180,10 @@ async fn refetch_state_on_request(
             let document = source
                 .fetch_state_with_retry(|| api.lock_catalog_mirror().alive_instance_count())
                 .await;
+            if let Some(is_restricted_tx) = &is_restricted_tx {
+                is_restricted_tx.send_replace(source.is_agent_closed);
+            }
             let mut mirror = api.lock_catalog_mirror();
-            mirror.is_agent_closed = source.is_agent_closed;
             if mirror.apply_fetched_catalog(document, before) == CatalogUpdateOutcome::Accepted {
                 break;
             }

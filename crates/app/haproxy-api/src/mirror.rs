@@ -66,8 +66,6 @@ pub(super) struct CatalogMirror {
     current: Option<DecodedCatalog>,
     /// The JSON of the instance whose change triggered the last accepted post.
     pub(super) last_service_changed: Value,
-    /// Whether the agent keeps its catalog from strangers, as of the latest fetch.
-    pub(super) is_agent_closed: bool,
     /// Number of accepted states.
     pub(super) accepted_count: u64,
 }
@@ -142,7 +140,6 @@ impl CatalogMirror {
             subscribed: subscribed.into_iter().collect(),
             current: None,
             last_service_changed: Value::Null,
-            is_agent_closed: false,
             accepted_count: 0,
         }
     }

@@ -70,9 +70,9 @@ fn is_refusal(status: u16) -> bool {
     matches!(status, 401 | 403)
 }
 
-/// The part of `/api/v2/local` that says whether the agent is closed. 0.9.0 lacks it.
+/// The part of `/api/v2/overview` that says whether the agent is closed. 0.9.0 lacks it.
 #[derive(Deserialize)]
-struct LocalStatus {
+struct Overview {
     network: String,
 }
 
@@ -171,10 +171,10 @@ impl CatalogFetchClient {
 
     /// Asks the agent whether it is closed. That changes when it gets a key.
     async fn check_closed(&self) -> Result<bool, FetchError> {
-        let url = url_on_same_server(&self.url, "/api/v2/local").unwrap_or_default();
+        let url = url_on_same_server(&self.url, "/api/v2/overview").unwrap_or_default();
         Ok(match self.client.get(&url).await? {
-            (200, body) => sys::json::decode::<LocalStatus>(&String::from_utf8_lossy(&body))
-                .is_ok_and(|local| local.network != "open"),
+            (200, body) => sys::json::decode::<Overview>(&String::from_utf8_lossy(&body))
+                .is_ok_and(|overview| overview.network != "open"),
             (404, _) => false,
             // An agent that does not say, as under a name outside `SIDECAR_API_HOSTS`, may be closed.
             _ => true,
@@ -378,11 +378,11 @@ mod tests {
             ((200, "{}"), false),
             ((404, ""), false),
         ];
-        let responses = cases.map(|(local, _)| [(200, "ready"), (200, EMPTY), local]);
+        let responses = cases.map(|(overview, _)| [(200, "ready"), (200, EMPTY), overview]);
         let mut source = CatalogFetchClient::new(client(), &server(responses.concat()).await);
-        for (local, expected) in cases {
+        for (overview, expected) in cases {
             source.fetch_state(None).await.unwrap();
-            assert_eq!(source.is_agent_closed, expected, "{local:?}");
+            assert_eq!(source.is_agent_closed, expected, "{overview:?}");
         }
     }
 

@@ -4,7 +4,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use problem::ProblemReporter;
 use routes::RoutingView;
-use tokio::{task::JoinSet, time::Instant};
+use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use super::{
     HaproxyConfig, HaproxyConfigState, HaproxyMode, HaproxyStatus,
@@ -39,6 +39,8 @@ pub struct HaproxyPlane {
     mode: ActiveMode,
     view: Option<Arc<RoutingView>>,
     syslog_due: Instant,
+    /// Overrides [`HaproxyConfig::restricts_statistics`].
+    restricts_statistics_rx: Option<watch::Receiver<bool>>,
     _missing_capability: ProblemReporter,
     _tasks: JoinSet<()>,
 }
@@ -97,13 +99,32 @@ impl HaproxyPlane {
             mode,
             view: None,
             syslog_due: Instant::now(),
+            restricts_statistics_rx: None,
             _missing_capability: missing_capability,
             _tasks: tasks,
         }
     }
 
+    /// Restricts the statistics page while `restricts_rx` says so. A companion learns that from its
+    /// agent, which can close at any time.
+    #[must_use]
+    pub fn restricting_statistics(mut self, restricts_rx: watch::Receiver<bool>) -> Self {
+        self.restricts_statistics_rx = Some(restricts_rx);
+        self
+    }
+
     async fn reconcile(&mut self, mut scope: ReconcileScope) -> NextCheckTime {
         let (view, haproxy) = (self.view.as_ref()?, &mut self.haproxy);
+        let config = &mut haproxy.process.config;
+        if let Some(restricts) = self.restricts_statistics_rx.as_ref().map(|rx| *rx.borrow())
+            && restricts != config.restricts_statistics
+        {
+            Arc::make_mut(config).restricts_statistics = restricts;
+            if let ActiveMode::Runtime(mode) = &mut self.mode {
+                mode.reconfigure(config, haproxy.bind);
+            }
+            scope = ReconcileScope::Change;
+        }
         if self.syslog_due <= Instant::now() {
             self.syslog_due = Instant::now() + SYSLOG_PROBE_INTERVAL;
             let search = sys::task::spawn_blocking(syslog::is_syslog_listening);

@@ -139,6 +139,12 @@ impl RuntimeMode {
         Err(HaproxyError::RestartBackoff)
     }
 
+    /// Makes the next pass compare the running HAProxy with these settings, as at the start.
+    pub(in crate::haproxy) fn reconfigure(&mut self, config: &HaproxyConfig, bind: IpAddr) {
+        self.layout_inputs = StartupLayoutInputs::new(config, bind);
+        self.layout = None;
+    }
+
     async fn reconcile_once(
         &mut self,
         haproxy: &mut ManagedHaproxy,
