@@ -36,18 +36,18 @@ services:
 
 fn compose_file() -> String {
     format!(
-        "volumes: {{ rows: {{}}, seed: {{ external: true }} }}
+        "volumes: {{ rows: {{}}, cache: {{}}, seed: {{ external: true }} }}
 x-box: &box {{ image: {IMAGE}, stop_signal: SIGKILL }}
 services:
   web:
     <<: *box
     image: lab/web:${{RELEASE}}
     command: /bin/busybox sh /start
-    volumes: ['./start:/start:ro']
+    volumes: ['./start:/start:ro', 'cache:/cache:ro']
     ports: ['8080:80']
     depends_on: {{ migrate: {{ condition: service_completed_successfully }} }}
   migrate: {{ <<: *box, command: /bin/busybox true, depends_on: [db] }}
-  admin: {{ <<: *box, profiles: [tools] }}
+  admin: {{ <<: *box, profiles: [tools], volumes: ['cache:/cache'] }}
   db: {{ <<: *box, environment: [PGDATA=/data/pg], volumes: ['rows:/data', 'seed:/seed:ro'] }}
 "
     )
@@ -108,7 +108,7 @@ fn record(result: &Path) -> io::Result<()> {
     checkout.write("start", "exec /bin/busybox httpd -f -h /www\n");
     checkout.run(&format!(
         "cp sidecar.yaml {result}; echo TAG=1 >production.env; printf '%s\\n' production.env assets >.gitignore
-        touch notes; mkdir assets; echo logo >assets/logo; ln -s start run
+        touch notes obsolete; mkdir assets; echo logo >assets/logo; ln -s start run
         git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm first
         sed -i 's/UNSET/UNSET, DROPPED/' sidecar.yaml; RELEASE=one DROPPED=kept sidecar up --watch 0s
         sidecar up --dry-run --recreate db
@@ -129,7 +129,8 @@ fn record(result: &Path) -> io::Result<()> {
     checkout.write("compose.yaml", &broken);
     checkout.run("! RELEASE=one sidecar up --move-data");
     // After a rollback, the host still has both versions of the mounted file, and the variable that is no longer listed.
-    checkout.run("git checkout .; echo 'exit 3' >start; ! RELEASE=two sidecar up");
+    // It also remembers the deleted file.
+    checkout.run("git checkout .; rm obsolete; echo 'exit 3' >start; ! RELEASE=two sidecar up");
     hosts[0].run(&format!(
         "cd ../sidecar-projects/shop; cp -r start .sidecar-up {result}/deployed; rm {result}/deployed/.sidecar-up/.gitignore
         cp {directory}/state-one/deploys.json {result}/state"

@@ -63,3 +63,14 @@ pub(super) fn is_trusted(stream: &UnixStream) -> bool {
         .peer_cred()
         .is_ok_and(|peer| trusted.contains(&peer.uid()))
 }
+
+#[cfg(test)]
+mod tests {
+    use sys::release_fixtures::{assert_messages_round_trip, distinct_lines_across_releases};
+
+    #[test]
+    fn messages_of_released_companions_round_trip() {
+        let recorded = distinct_lines_across_releases("companion.jsonl");
+        assert_messages_round_trip::<super::Message>(recorded);
+    }
+}

@@ -331,3 +331,16 @@ fn listening_addresses() -> BTreeSet<SocketAddr> {
     }
     BTreeSet::new()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_file_of_each_release_round_trips() {
+        sys::release_fixtures::assert_state_round_trips(COMPANION_FILE, |directory| {
+            let stored = directory.load_json::<StoredCompanion>(COMPANION_FILE);
+            COMPANION_FILE.encode(&stored.unwrap())
+        });
+    }
+}
