@@ -6,12 +6,14 @@ use std::{
     sync::Arc,
 };
 
-use api::schema;
+use api::{http::Readers, schema};
+use config::NetworkTrust;
 #[cfg(target_os = "linux")]
 use drivers::worker;
 use drivers::{
     companion::{self, CompanionPlane, ForgetRequest},
     envoy::{self, EnvoyPlane},
+    haproxy::HaproxyConfig,
     kinds::{BuiltinProxyPortScope, DataPlaneKind, DataPlaneSetup},
     takeover::{self, FallbackPlane, StartupPortTakeover},
 };
@@ -40,6 +42,7 @@ impl Agent {
         &self,
         views_rx: &watch::Receiver<Arc<RoutingView>>,
         state_directory: Option<&Path>,
+        trust: NetworkTrust,
     ) -> (DataPlaneRunner, schema::DataPlaneInfo) {
         let planes = DataPlaneRunner {
             ports_released: CancellationToken::new(),
@@ -54,8 +57,8 @@ impl Agent {
             self.spawn_until_shutdown(forward);
         }
         let (predecessor_tx, predecessor_rx) = watch::channel(PreviousProxy::Absent);
-        let bind_ip =
-            (kind != DataPlaneKind::None).then(|| self.start_external_data_plane(kind, &others));
+        let bind_ip = (kind != DataPlaneKind::None)
+            .then(|| self.start_external_data_plane(kind, &others, trust));
         match bind_ip {
             Some(bind) => {
                 self.spawn_until_shutdown(drivers::closed_ports::run(planes.clone(), bind));
@@ -71,6 +74,7 @@ impl Agent {
         if self.needs_builtin_proxy() {
             self.start_builtin_proxy(
                 bind_ip.unwrap_or(self.config.bind_ip),
+                trust,
                 stand_ins.clone(),
                 &planes,
                 predecessor_rx,
@@ -119,7 +123,12 @@ impl Agent {
     /// Starts the data plane `kind`, and returns the address that was chosen for it to serve the
     /// services at. For the built-in proxy, this function only chooses the address;
     /// `start_builtin_proxy` starts that proxy.
-    fn start_external_data_plane(&self, kind: DataPlaneKind, planes: &DataPlaneRunner) -> IpAddr {
+    fn start_external_data_plane(
+        &self,
+        kind: DataPlaneKind,
+        planes: &DataPlaneRunner,
+        trust: NetworkTrust,
+    ) -> IpAddr {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind == DataPlaneKind::Envoy);
         let bind = self.set_up_bind_ip(of_envoy.unwrap_or(config.bind_ip), kind.display_name());
@@ -130,7 +139,11 @@ impl Agent {
             gossip_port: config.gossip_bind.port(),
             reserved_ports: self.reserved_agent_ports(),
             control_group: config.control_group.clone(),
-            haproxy: config.haproxy.clone(),
+            haproxy: HaproxyConfig {
+                restricts_statistics: trust.is_closed()
+                    && trust.readers(config) != Readers::Everybody,
+                ..config.haproxy.clone()
+            },
             envoy_admin: envoy::EnvoyAdminClient::new(
                 config.envoy.admin.clone(),
                 HttpClient::new(Dialer::new(self.resolver.clone())),
@@ -149,11 +162,12 @@ impl Agent {
     fn start_builtin_proxy(
         &self,
         bind: IpAddr,
+        trust: NetworkTrust,
         stand_in_directory: Option<PathBuf>,
         planes: &DataPlaneRunner,
         predecessor_rx: watch::Receiver<PreviousProxy>,
     ) {
-        let builtin = self.create_builtin_proxy(bind, stand_in_directory);
+        let builtin = self.create_builtin_proxy(bind, trust, stand_in_directory);
         match self.config.proxy.builtin_proxy_port_scope() {
             BuiltinProxyPortScope::All => {
                 sys::task::spawn_tracked(&self.tasks, planes.start_control_loop(builtin))
@@ -203,6 +217,7 @@ impl Agent {
     fn create_builtin_proxy(
         &self,
         bind: IpAddr,
+        trust: NetworkTrust,
         stand_in_directory: Option<PathBuf>,
     ) -> impl DataPlane + use<> {
         let options = builtin::BuiltinProxyOptions {
@@ -214,6 +229,8 @@ impl Agent {
             gossip_port: self.config.gossip_bind.port(),
             gossip_ip: Some(self.config.gossip_bind.ip()).filter(|ip| !ip.is_unspecified()),
             private_clients: self.config.private_clients.clone(),
+            // An operator who has chosen another address may have done so for other machines.
+            restricts_all_ports: trust.is_closed() && bind == bind_address::DEFAULT_BIND_IP,
             stand_in_directory,
             spares_failing: !self.config.proxy_avoids_failing,
         };
@@ -276,8 +293,8 @@ impl Agent {
     }
 
     /// Returns the IP address at which to serve the services, and adds it to this host if
-    /// necessary. A seed's address is never added, because this host could then no longer reach
-    /// that seed.
+    /// necessary. The address of a seed or a gateway is never added, because this host could then
+    /// no longer reach it.
     fn set_up_bind_ip(&self, wanted: IpAddr, plane: &str) -> IpAddr {
         let wanted = self
             .config
@@ -286,15 +303,9 @@ impl Agent {
         let mut seeds = self.config.seeds.iter();
         let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
         let (bind, problem) = if is_seed && !bind_address::host_has_address(wanted) {
-            let problem = bind_address::cannot_add_problem(
-                wanted,
-                "a seed has this address, so it belongs to another host",
-            );
-            let remedy =
-                "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
             (
                 bind_address::loopback_of_same_family(wanted),
-                Some(problem.with_remedy(remedy).with_command("")),
+                Some(bind_address::foreign_address_problem(wanted, "a seed")),
             )
         } else {
             bind_address::assign_or_fall_back(wanted, plane)

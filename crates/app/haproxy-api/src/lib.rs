@@ -4,7 +4,8 @@
 //! The agent either posts its state to `POST /update` as a webhook (module [`api`]), or this
 //! process watches the agent and fetches the state (module [`source`]). [`mirror`] keeps the newest
 //! state, and [`drivers::haproxy`] applies it, as in the agent. An agent on the same host learns
-//! through [`drivers::companion`] what HAProxy serves.
+//! through [`drivers::companion`] what HAProxy serves. [`readers`] keeps the copy of a closed
+//! agent's state from strangers.
 //!
 //! The last applied state stays in force until a new valid one arrives. An agent that is
 //! unreachable, not ready or sends invalid data therefore takes nothing out of service. When this
@@ -12,6 +13,7 @@
 
 mod api;
 mod mirror;
+mod readers;
 pub mod settings;
 mod source;
 mod unpublished;
@@ -36,7 +38,7 @@ use net::{
     resolver::Resolver,
 };
 use problem::ProblemReporter;
-use proxy::plane::DataPlaneRunner;
+use proxy::{client_acl::ClientAcl, plane::DataPlaneRunner};
 use routes::{RouteDeriver, RoutingView};
 use sys::process::{raise_descriptor_limit, signals::Signals};
 use tokio::{
@@ -50,7 +52,7 @@ use self::{
     api::HandlerState,
     mirror::{CatalogMirror, CatalogUpdateOutcome},
     settings::Settings,
-    source::CatalogFetchClient,
+    source::{AgentClient, CatalogFetchClient},
     unpublished::UnroutableServicePort,
 };
 
@@ -81,14 +83,21 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     let (changes_tx, changes_rx) = mpsc::channel(1);
     let (refetch_tx, refetch_rx) = mpsc::channel(1);
     let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("", "")));
+    let (is_restricted_tx, is_restricted_rx) = watch::channel(false);
     let planes = DataPlaneRunner::new(views_rx, shutdown.clone());
     let api = HandlerState {
         mirror: Arc::new(Mutex::new(CatalogMirror::new(settings.subscribe.clone()))),
         reports: planes.reports.clone(),
         changes_tx,
         refetch_tx: refetch_tx.clone(),
+        is_following: settings.follow.is_some(),
+        is_restricted_rx: is_restricted_rx.clone(),
+        readers: Arc::new(ClientAcl::new(&[])),
     };
-    let client = HttpClient::new(Dialer::new(Resolver::default()));
+    let client = AgentClient {
+        http: HttpClient::new(Dialer::new(Resolver::default())),
+        authorization: settings.authorization,
+    };
     let fetched_from = match &settings.follow {
         Some(authority) => Some(format!("http://{authority}/api/state.json")),
         None => settings.state_url.clone(),
@@ -106,9 +115,10 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
             Some(_) => Duration::ZERO,
             None => STATE_REFETCH_INTERVAL_MIN,
         };
+        let is_restricted_tx = settings.restricts_reads.then_some(is_restricted_tx);
         sys::task::spawn_in_join_set(
             &mut sources,
-            refetch_state_on_request(source, api.clone(), refetch_rx, every),
+            refetch_state_on_request(source, api.clone(), refetch_rx, every, is_restricted_tx),
         );
         let _ = refetch_tx.try_send(());
     }
@@ -127,10 +137,9 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     let (bind, problem) = bind_address::assign_or_fall_back(settings.bind_ip, "HAProxy");
     sys::task::spawn_in_join_set(&mut sources, bind_address::keep_assigned(bind, problem));
     let reserved = vec![settings.http_bind.port()];
-    sys::task::spawn_tracked(
-        &tasks,
-        planes.start_control_loop(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)),
-    );
+    let haproxy = HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)
+        .restricting_statistics(is_restricted_rx);
+    sys::task::spawn_tracked(&tasks, planes.start_control_loop(haproxy));
     let setup = CompanionSetup {
         address: listener.local_addr()?,
         bind_ip: bind,
@@ -156,12 +165,14 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Fetches the state whenever `refetch_rx` signals that the mirror may be outdated.
+/// Fetches the state whenever `refetch_rx` signals that the mirror may be outdated. Tells
+/// `is_restricted_tx` whether the agent is closed.
 async fn refetch_state_on_request(
     mut source: CatalogFetchClient,
     api: HandlerState,
     mut refetch_rx: mpsc::Receiver<()>,
     every: Duration,
+    is_restricted_tx: Option<watch::Sender<bool>>,
 ) {
     while refetch_rx.recv().await.is_some() {
         loop {
@@ -169,11 +180,11 @@ async fn refetch_state_on_request(
             let document = source
                 .fetch_state_with_retry(|| api.lock_catalog_mirror().alive_instance_count())
                 .await;
-            if api
-                .lock_catalog_mirror()
-                .apply_fetched_catalog(document, before)
-                == CatalogUpdateOutcome::Accepted
-            {
+            if let Some(is_restricted_tx) = &is_restricted_tx {
+                is_restricted_tx.send_replace(source.is_agent_closed);
+            }
+            let mut mirror = api.lock_catalog_mirror();
+            if mirror.apply_fetched_catalog(document, before) == CatalogUpdateOutcome::Accepted {
                 break;
             }
         }
