@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::fixtures::{
     agent::{cli, cli_ok, output_of},
     check::{ensure, wait},
-    plane::{Plane, balances, describe, proxied, target, wait_closed},
+    plane::{Plane, balances, describe, proxied, respond, target, wait_closed},
     source::assert_parts,
 };
 
@@ -103,7 +103,7 @@ fn instances_whose_checks_all_time_out_keep_their_requests_until_a_check_says_no
 }
 
 #[test]
-fn primary_that_is_cut_off_from_its_standby_loses_its_grace_period() {
+fn primary_beside_a_standby_has_no_grace_period() {
     let lab = Lab::new(&["primary", "standby"]);
     let servers = Responder::on_each(&lab, 8000);
     servers[1].set("/health", MockResponse::status(503));
@@ -111,10 +111,28 @@ fn primary_that_is_cut_off_from_its_standby_loses_its_grace_period() {
     await_statuses(&agents, &[("primary", Alive), ("standby", Unhealthy)]);
 
     servers[0].set_raw("/health", "");
+    assert_grace_period_ends_early(&lab, Instant::now());
+}
+
+#[test]
+fn instance_on_a_host_that_has_lost_a_member_loses_its_grace_period() {
+    let lab = Lab::new(&["primary", "other"]);
+    let server = respond(lab.host(0), 8000, "primary");
+    let agents = [
+        AgentBuilder::new(&lab, 0).services(&[web()]).start(),
+        AgentBuilder::new(&lab, 1).start(),
+    ];
+    await_statuses(&agents, &[("primary", Alive)]);
+
+    server.set_raw("/health", "");
     let last_pass = Instant::now();
-    await_statuses(&agents, &[("primary", Unhealthy), ("standby", Unhealthy)]);
+    await_statuses(&agents, &[("primary", Unhealthy)]);
     balances(lab.host(0), WEB, &["primary"]).unwrap();
     lab.set_link_up(1, false);
+    assert_grace_period_ends_early(&lab, last_pass);
+}
+
+fn assert_grace_period_ends_early(lab: &Lab, last_pass: Instant) {
     wait("the primary gets no requests", || {
         let response = lab.host(0).get(proxied(WEB), "/").map_err(describe)?;
         ensure(response.status == 503, response)

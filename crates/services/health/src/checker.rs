@@ -397,6 +397,10 @@ impl<P: Probe> HealthChecker<P> {
             Err(failure) if failure.is_timeout() => monitored.grace.expire(now),
             Err(_) => monitored.grace.end(),
         }
+        if !was_late && monitored.is_late() && peers::has_standby(&self.catalog, &monitored.record)
+        {
+            monitored.grace.end();
+        }
         let is_damped = monitored.state.damped_until().is_some();
         if monitored.has_dns_names {
             let is_failing = !healthy && monitored.state.status == Status::Unhealthy;

@@ -5,7 +5,8 @@
 //! [late](catalog::InstanceRecord::is_late) for a short time. Routes use it if no instance is healthy.
 //!
 //! A timeout can also be how the check of an isolated primary says no. The grace period is
-//! therefore short, and any answer that fails the check ends it.
+//! therefore short. Any answer that fails the check ends it, and so does any sign that a standby may
+//! take over (`checker::peers`).
 
 use std::time::Duration;
 

@@ -4,14 +4,16 @@
 //! penalty: damping would keep all but one away after that cause has gone, and overload the last.
 //!
 //! An instance that another one has replaced loses its [grace period](crate::timeout_grace). It may
-//! be a former primary, whose writes would be lost. So does one that is cut off from a possible
-//! standby, since it would not learn of a promotion.
+//! be a former primary, whose writes would be lost. A promotion comes before the standby's next
+//! check, so an instance beside a standby has no grace period at all. Nor has any instance between
+//! the loss of a member and its next passed check: this host may be the one that is cut off, and a
+//! standby may start where it cannot see it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use catalog::{InstanceDiff, InstanceRecord, Snapshot, Status};
 
-use super::HealthChecker;
+use super::{HealthChecker, MonitoredInstance};
 use crate::LocalInstanceUpdate;
 
 impl<P> HealthChecker<P> {
@@ -21,6 +23,11 @@ impl<P> HealthChecker<P> {
         catalog: Arc<Snapshot>,
     ) -> Vec<LocalInstanceUpdate> {
         let older = std::mem::replace(&mut self.catalog, catalog);
+        let mut updates = Vec::new();
+        if has_lost_member(&older, &self.catalog) {
+            let all = self.monitored.values_mut();
+            updates.extend(all.filter_map(MonitoredInstance::end_grace_period));
+        }
         let mut by_service = BTreeMap::<&str, Vec<InstanceDiff<'_>>>::new();
         for change in self.catalog.changes_since(&older) {
             if let Some(after) = change.after
@@ -31,7 +38,6 @@ impl<P> HealthChecker<P> {
                 by_service.entry(&after.name).or_default().push(change);
             }
         }
-        let mut updates = Vec::new();
         if by_service.is_empty() {
             return updates;
         }
@@ -49,16 +55,47 @@ impl<P> HealthChecker<P> {
                 monitored.state.clear_flap_penalty();
             }
             let was_late = monitored.is_late();
-            if changes.iter().any(|change| {
-                is_takeover(change, &monitored.record, was_late)
-                    || is_standby_cut_off(change, &self.catalog)
-            }) {
-                monitored.grace.end();
-                updates.extend(was_late.then(|| monitored.to_local_instance_update()));
+            if changes
+                .iter()
+                .any(|change| is_takeover(change, &monitored.record, was_late))
+            {
+                updates.extend(monitored.end_grace_period());
             }
         }
         updates
     }
+}
+
+impl MonitoredInstance {
+    /// Returns an update if the instance was late.
+    fn end_grace_period(&mut self) -> Option<LocalInstanceUpdate> {
+        let was_late = self.is_late();
+        self.grace.end();
+        was_late.then(|| self.to_local_instance_update())
+    }
+}
+
+/// Whether a member of the `older` catalog has died since.
+fn has_lost_member(older: &Snapshot, catalog: &Snapshot) -> bool {
+    let mut departed = catalog.departed.iter();
+    !catalog.departed.ptr_eq(&older.departed)
+        && departed.any(|(name, host)| host.is_dead() && older.members.contains_key(name))
+}
+
+/// Whether the service of `own` has an instance that may be its standby.
+pub(super) fn has_standby(catalog: &Snapshot, own: &InstanceRecord) -> bool {
+    catalog
+        .instances()
+        .any(|other| is_peer(other, own) && may_be_standby(other))
+}
+
+/// Whether the instance fails its check as a standby does, rather than by the timeouts of a peak.
+fn may_be_standby(instance: &InstanceRecord) -> bool {
+    instance.status == Status::Unhealthy && !instance.is_late()
+}
+
+fn is_peer(other: &InstanceRecord, own: &InstanceRecord) -> bool {
+    other.name == own.name && (&other.hostname, &other.id) != (&own.hostname, &own.id)
 }
 
 /// Whether several instances of the service `name` are unhealthy, and none is alive.
@@ -74,17 +111,15 @@ fn have_all_instances_failed(catalog: &Snapshot, name: &str) -> bool {
     unhealthy > 1
 }
 
-/// Whether this change of another instance's status shows that it may have replaced `own`.
+/// Whether this change of another instance's status shows that it may replace `own`.
 fn is_takeover(change: &InstanceDiff<'_>, own: &InstanceRecord, is_own_late: bool) -> bool {
-    let is_other =
-        |after: &&Arc<InstanceRecord>| (&after.hostname, &after.id) != (&own.hostname, &own.id);
-    let Some(after) = change.after.filter(is_other) else {
+    let Some(after) = change.after.filter(|after| is_peer(after, own)) else {
         return false;
     };
     match change.before {
         // It has had the traffic of `own`, and shows no sign of a common peak.
         Some(before) if before.is_alive() => is_own_late && !after.is_late(),
-        _ if !after.is_alive() => false,
+        _ if !after.is_alive() => is_own_late && may_be_standby(after),
         // It has served all along.
         Some(before) if before.is_late() => false,
         // A standby may be promoted before the first check of the primary has timed out.
@@ -92,16 +127,4 @@ fn is_takeover(change: &InstanceDiff<'_>, own: &InstanceRecord, is_own_late: boo
         // A new instance beside a healthy one only adds capacity.
         _ => is_own_late,
     }
-}
-
-/// Whether the change is the loss of a host whose instance was failing its check, as a standby does.
-fn is_standby_cut_off(change: &InstanceDiff<'_>, catalog: &Snapshot) -> bool {
-    change
-        .before
-        .zip(change.after)
-        .is_some_and(|(before, after)| {
-            before.status == Status::Unhealthy
-                && !before.is_late()
-                && catalog.is_tombstoned_by_host_death(after)
-        })
 }

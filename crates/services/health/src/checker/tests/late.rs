@@ -108,16 +108,73 @@ async fn instance_that_stops_or_moves_is_no_longer_late() {
 async fn takeover_ends_the_grace_period() {
     let mut late = record("b", Unhealthy);
     late.tags.mark_as_late();
-    for (before, is_takeover) in [
-        (record("b", Unhealthy), true),
-        (record("b", Unknown), true),
-        (late, false),
-    ] {
+    for (before, is_takeover) in [(record("b", Unknown), true), (late, false)] {
         let mut checker = checker_with_late_instance().await;
         checker.publish(before).await;
         checker.publish(record("b", Alive)).await;
         let update = checker.updates_rx.try_recv().ok().map(print);
         assert_eq!(update.as_deref(), is_takeover.then_some(UNHEALTHY));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn instance_beside_a_standby_is_not_late() {
+    let (mut late, mut unrelated) = (record("b", Unhealthy), record("b", Unhealthy));
+    late.tags.mark_as_late();
+    unrelated.name = "other".to_owned();
+    for (peer, is_standby) in [
+        (record("b", Unhealthy), true),
+        (record("b", Unknown), false),
+        (late, false),
+        (unrelated, false),
+    ] {
+        let mut checker = TestChecker::new();
+        checker.alive("a").await;
+        checker.publish(peer.clone()).await;
+        checker.call().await.time_out();
+        let expected = if is_standby { UNHEALTHY } else { LATE };
+        assert_eq!(checker.update().await, expected, "{peer:?}");
+
+        let mut checker = checker_with_late_instance().await;
+        checker.publish(peer).await;
+        let update = checker.updates_rx.try_recv().ok().map(print);
+        assert_eq!(update.as_deref(), is_standby.then_some(UNHEALTHY));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_member_suspends_the_grace_period_until_the_next_pass() {
+    use catalog::{DepartedHost, DepartureKind, RecordExpiryPolicy};
+    for (departure, passes_again, expected) in [
+        (DepartureKind::Dead, false, UNHEALTHY),
+        (DepartureKind::Dead, true, LATE),
+        (DepartureKind::Left, false, LATE),
+    ] {
+        let mut checker = TestChecker::new();
+        checker.alive("a").await;
+        let now = Moment {
+            wall: Timestamp::EPOCH,
+            monotonic: Instant::now().into_std(),
+        };
+        (checker.catalog).mark_member_up("far", RecordExpiryPolicy::Membership, now);
+        checker.publish(record("b", Unknown)).await;
+        checker.catalog.mark_member_down("far", now);
+        let host = DepartedHost {
+            name: "far".to_owned(),
+            address: ([10, 0, 0, 2], 7946).into(),
+            kind: None,
+            departure,
+            since: now.wall,
+            last_heard: None,
+            instances: Vec::new(),
+        };
+        checker.catalog.merge_departed_host(host, now);
+        checker.publish(record("b", Unknown)).await;
+        if passes_again {
+            checker.call().await.pass();
+        }
+        checker.call().await.time_out();
+        assert_eq!(checker.update().await, expected, "{departure:?}");
     }
 }
 
