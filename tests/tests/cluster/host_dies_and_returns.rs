@@ -25,7 +25,7 @@ const LEAVE: Duration = Duration::from_secs(4);
 /// Time for which the clients of a sole instance wait for a dead host.
 const SILENCE_GRACE: Duration = Duration::from_secs(10);
 const REJOINED: Duration = Duration::from_secs(15);
-/// Timeout for a retry on another instance. It takes up to 3 s. Non-idempotent requests would wait for 18 s.
+/// Timeout for a retry on another instance. It takes up to 3 s. Requests that write would wait for 18 s.
 const RETRIED: Duration = Duration::from_secs(6);
 
 /// Starts the agents. The services respond even without their agent: routes depend only on the agents.

@@ -12,6 +12,7 @@ mod open_connections;
 mod planes_agree;
 mod proxy_outlives_agents;
 mod published_ports;
+mod repeated_requests;
 mod service_ports;
 mod sessions;
 mod sick_instances;

@@ -136,13 +136,11 @@ pub(super) fn parse_digits(text: &[u8]) -> Option<u64> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Returns whether `method` is idempotent, so that a request can be retried even if the server may
-/// already have received it (RFC 9110, 9.2.2).
-pub(super) fn is_idempotent(method: &str) -> bool {
-    matches!(
-        method,
-        "GET" | "HEAD" | "OPTIONS" | "TRACE" | "PUT" | "DELETE"
-    )
+/// Returns whether `method` does not write (RFC 9110, 9.2.1), so that a request can be retried even if
+/// the server may already have received it. Idempotence is not enough: a second PUT or DELETE may
+/// undo what another client has written since the first, or report a conflict with its own result.
+pub(super) fn is_safe_method(method: &str) -> bool {
+    matches!(method, "GET" | "HEAD" | "OPTIONS" | "TRACE")
 }
 
 #[cfg(test)]

@@ -170,7 +170,7 @@ async fn forwarding_fields_are_added_in_both_directions() {
 }
 
 #[tokio::test]
-async fn lost_idempotent_request_is_retried_on_a_new_connection() {
+async fn lost_safe_request_is_retried_on_a_new_connection() {
     let (mut rig, mut peer) = Rig::scripted(quick()).await;
     let (mut client, mut first) = (rig.send(GET).await, peer.request().await);
     respond(&mut first, &mut client).await;
@@ -202,6 +202,28 @@ async fn lost_unsafe_request_is_not_retried() {
     );
     let port = rig.port(|port| port.own_answers == [(502, 1)].into()).await;
     assert_eq!(port.retries_total, 0);
+}
+
+#[tokio::test]
+async fn lost_write_without_a_body_is_not_retried() {
+    for method in ["PUT", "DELETE"] {
+        let (rig, mut peer) = Rig::scripted(quick()).await;
+        let mut client = rig.send(&GET.replace("GET", method)).await;
+        drop(peer.request().await);
+        assert_status(&read_head(&mut client).await, 502);
+
+        let (mut sender, _) = http2::connect(&rig).await;
+        let request = hyper::Request::builder().method(method).uri("http://web/");
+        let response = sender.send_request(request.body(Default::default()).unwrap());
+        let breaking = async {
+            let endpoint = peer.connection().await;
+            let mut server = h2::server::handshake(endpoint).await.unwrap();
+            server.accept().await.unwrap().unwrap();
+        };
+        let (response, ()) = tokio::join!(succeed("a response", response), breaking);
+        assert_eq!(response.status(), 502);
+        assert!(peer.connections_rx.is_empty(), "{method}");
+    }
 }
 
 #[tokio::test]

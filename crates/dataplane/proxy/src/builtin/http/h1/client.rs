@@ -59,7 +59,7 @@ impl ClientConnection<'_> {
         let head = pending.request;
         let body = pending.body;
         let counts = &self.port.counts;
-        let is_repeatable = head.is_idempotent && head.framing == Framing::Empty;
+        let is_repeatable = head.has_safe_method && head.framing == Framing::Empty;
         let mut exchange = HttpExchange {
             retry: RetryState::new(self.port, self.shared, pending.started, is_repeatable),
             caller: self.caller,

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::builtin::http::{
     h2_header_rewrite::{RequestRejection, RequestTarget},
-    header_fields::{HeaderKind, VIA_HTTP_1_0, VIA_HTTP_1_1, is_idempotent, uses_max_forwards},
+    header_fields::{HeaderKind, VIA_HTTP_1_0, VIA_HTTP_1_1, is_safe_method, uses_max_forwards},
 };
 
 /// Headers that ask an endpoint for trailers. TE is hop-by-hop, so Connection has to name it (RFC
@@ -26,7 +26,7 @@ pub(super) struct RequestProperties {
     pub(super) framing: Framing,
     pub(super) is_1_1: bool,
     pub(super) is_head: bool,
-    pub(super) is_idempotent: bool,
+    pub(super) has_safe_method: bool,
     /// Whether the client may send another request on the connection.
     pub(super) keeps_alive: bool,
     pub(super) asks_upgrade: bool,
@@ -96,7 +96,7 @@ pub(super) fn parse_and_rewrite_head(
             framing,
             is_1_1,
             is_head: method == "HEAD",
-            is_idempotent: is_idempotent(method),
+            has_safe_method: is_safe_method(method),
             // A request with both Content-Length and chunked encoding has an ambiguous end, so
             // close the connection after it (RFC 9112, 6.3).
             keeps_alive: !info.closes

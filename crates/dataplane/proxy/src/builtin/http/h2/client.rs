@@ -39,7 +39,7 @@ use crate::builtin::{
         deadline_timer::{self, DeadlineTimer},
         error_responses::ProxyError,
         h2_header_rewrite,
-        header_fields::is_idempotent,
+        header_fields::is_safe_method,
     },
     metrics::{call::CallTracker, call_meter::CallMeter, port_counters::GaugeGuard},
     proxy_state::ProxyState,
@@ -113,7 +113,7 @@ impl ClientConnection {
         });
         let rejection =
             h2_header_rewrite::rewrite_request(head, &self.forwarded_for, self.port.address).err();
-        let is_repeatable = request.body.is_empty() && is_idempotent(head.method.as_str());
+        let is_repeatable = request.body.is_empty() && is_safe_method(head.method.as_str());
         let unset = pin!(deadline_timer::sleep_without_deadline());
         let mut exchange = HttpExchange {
             retry: RetryState::new(&self.port, &self.shared, started, is_repeatable),
