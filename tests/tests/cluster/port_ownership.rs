@@ -7,11 +7,11 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::fixtures::{
-    agent::{get_json, stop, write_services},
+    agent::{cli_ok, get_json, output_of, stop, write_services},
     check::{ensure, serves, wait},
     cluster::{PORT, checked_service, on_all, run_until, service, throughout_slowly},
     docker::{DockerFixture, HTTP_CHECK},
-    plane::{announce, drain, respond, wait_ready, with},
+    plane::{announce, contains, drain, respond, wait_ready, with},
 };
 
 const SERVICE_PORT: u16 = 10080;
@@ -70,6 +70,37 @@ fn owner_keeps_its_port_through_a_replacement_and_a_restart_of_all_agents() {
     agents[0].restart();
     agents[2].restart();
     wait_served(&agents, "shop");
+}
+
+#[test]
+fn owner_on_a_dead_host_keeps_its_port_until_that_host_is_forgotten() {
+    /// Longer than the reservation after an instance's end.
+    const OVER_A_MINUTE: Duration = Duration::from_secs(63);
+    let lab = Lab::new(&["alpha", "beta", "gamma"]);
+    let _servers =
+        [(0, "shop"), (1, "wiki")].map(|(host, body)| respond(lab.host(host), PORT, body));
+    let mut agents = vec![AgentBuilder::new(&lab, 0).services(&[shop(1)]).start()];
+    wait_served(&agents, "shop");
+    let wiki = [service("wiki", SERVICE_PORT)];
+    agents.push(AgentBuilder::new(&lab, 1).services(&wiki).start());
+    agents.push(AgentBuilder::new(&lab, 2).start());
+    wait_served(&agents, "shop");
+    run_until(lab.host(0), "explain wiki", 1, &["belongs to shop"]);
+
+    lab.set_link_up(0, false);
+    on_all("status names the remedy", &agents[1..], |agent| {
+        let status = output_of(&agent.host, &["status"]);
+        let status = Vec::from_iter(status.split_whitespace()).join(" ");
+        contains(&status, "kept for shop on the dead host alpha")?;
+        contains(&status, "sidecar members --forget alpha")
+    });
+    throughout_slowly("the port is closed", OVER_A_MINUTE, || {
+        let mut hosts = lab.hosts()[1..].iter();
+        hosts.try_for_each(|host| host.expect_route(SERVICE_PORT, &Route::Closed))
+    });
+    cli_ok(lab.host(2), "members --forget alpha");
+    wait_owner(&agents[1], "wiki");
+    wait_served(&agents[1..], "wiki");
 }
 
 /// Time within which a port must pass on: far less than its reservation.

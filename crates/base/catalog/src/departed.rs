@@ -1,8 +1,8 @@
 //! Hosts that have died or left the cluster, with the instances that the dead ones were running.
 //!
-//! These entries are only for display and alerts. No route, record or digest depends on them. They
-//! can therefore be kept longer than the host's records, and be sent to other agents, without
-//! bringing an instance back to life.
+//! These entries are for display and alerts, and keep other services from the ports of a dead host.
+//! No endpoint or digest depends on them. They can therefore be kept longer than the host's records,
+//! and be sent to other agents, without bringing an instance back to life.
 //!
 //! When a rebooted or dead host returns, Docker may have reassigned the ports from `-P`. Instances
 //! with a published port of 32768 or above therefore stay `Unknown` until the new agent has
@@ -23,6 +23,9 @@ pub const DEPARTED_HOST_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 pub const DEPARTED_HOSTS_MAX: usize = 256;
 /// Maximum number of instances kept for one dead host.
 pub const DEAD_HOST_INSTANCES_MAX: usize = 1024;
+
+/// Former members, by name. Clones share their structure, so `ptr_eq` cheaply detects a change.
+pub type DepartedHosts = rpds::RedBlackTreeMapSync<Arc<str>, Arc<DepartedHost>>;
 
 /// How a host stopped being a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -52,7 +52,7 @@ pub use change::{AddressChange, CatalogInstanceChange};
 pub use claims::{PortClaimantFilter, ServicePortClaim};
 pub use departed::{
     DEAD_HOST_INSTANCES_MAX, DEPARTED_HOST_LIFESPAN, DEPARTED_HOSTS_MAX, DepartedHost,
-    DepartureKind,
+    DepartedHosts, DepartureKind,
 };
 pub use digest::{
     BUCKET_BITMAP_BYTES, BUCKET_COUNT, BucketSet, DIGEST_BYTES, Digest, bucket_of, content_hash,

@@ -14,7 +14,7 @@ use std::{
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use crate::{
-    BucketSet, DepartedHost, Digest, HostLoad, InstanceRecord, Locality, RecordExpiryPolicy,
+    BucketSet, DepartedHosts, Digest, HostLoad, InstanceRecord, Locality, RecordExpiryPolicy,
     SilentHost, Timestamp, TunnelHost, bucket_of,
     digest::RecordKeyHash,
     entry::{HostMembership, RecordEntry},
@@ -108,7 +108,7 @@ pub struct Snapshot {
     /// policy by which that member's records expire.
     pub members: RedBlackTreeMapSync<Arc<str>, RecordExpiryPolicy>,
     /// Former members, by name. None of them is in `members`.
-    pub departed: RedBlackTreeMapSync<Arc<str>, Arc<DepartedHost>>,
+    pub departed: DepartedHosts,
     /// Hosts that were just declared dead and may still return, by name.
     pub silent: Arc<BTreeMap<Arc<str>, Arc<SilentHost>>>,
     /// Zones and regions of the members that have announced them.

@@ -304,6 +304,13 @@ pub enum ExclusionReason {
     /// The service port is still reserved for the service that last used it, although that service
     /// has no instance now.
     PortReserved,
+    /// The service port is kept for a service whose host is dead.
+    PortOfDeadHost {
+        /// The service that had the port.
+        service: String,
+        /// The dead host.
+        host: String,
+    },
     /// The ProxyMode is unknown.
     UnknownMode(String),
     /// The instance's proxy mode (given here) differs from that of its service.
@@ -342,6 +349,11 @@ impl fmt::Display for ExclusionReason {
             ),
             Self::PortReserved => f.write_str(
                 "the ServicePort is kept for its previous owner, until that service has had no instance for a minute",
+            ),
+            Self::PortOfDeadHost { service, host } => write!(
+                f,
+                "the ServicePort is kept for {service} on the dead host {host}, until it returns or you run `sidecar members --forget {}`",
+                problem::shell_quote(host)
             ),
             Self::UnknownMode(mode) => {
                 write!(f, "its ProxyMode {mode:?} is not one of http, tcp, ws")

@@ -16,19 +16,20 @@
 //! An instance's current health never counts: otherwise a failed check would route the owner's
 //! clients to another service.
 
+mod dead_owners;
 mod local_claims;
 mod reservations;
 mod waiting_claims;
 mod workload_identity;
 
-use catalog::{InstanceRecord, ProxyMode, ServicePortOwnership, Timestamp};
+use catalog::{InstanceRecord, ProxyMode, ServicePortOwnership, Snapshot, Timestamp};
 
 pub use self::{
     local_claims::{LocalPortClaimState, LocalPortClaimant, LocalPortClaims, PortClaimantHealth},
     reservations::RESERVATION_TTL,
     workload_identity::RenameStableWorkload,
 };
-use super::ExclusionReason;
+use super::{ExclusionReason, PortKey};
 
 /// Sort key for instances that ask for the same service port. The instance with the best right to
 /// the port sorts first.
@@ -76,12 +77,23 @@ pub(super) fn winning_proxy_mode<'a>(
 /// the instance is unhealthy, so that users see the conflict before it affects traffic.
 pub(super) fn exclusion_reason(
     record: &InstanceRecord,
+    port: PortKey,
     owner: Option<&str>,
+    snapshot: &Snapshot,
 ) -> Option<ExclusionReason> {
     match owner {
         Some(owner) if owner == record.name => None,
         Some(owner) => Some(ExclusionReason::PortOwnedBy(owner.to_owned())),
-        None => record.is_alive().then_some(ExclusionReason::PortReserved),
+        None if !record.is_alive() => None,
+        None => {
+            let dead = dead_owners::dead_owner(&snapshot.departed, port, &record.name);
+            Some(dead.map_or(ExclusionReason::PortReserved, |dead| {
+                ExclusionReason::PortOfDeadHost {
+                    service: dead.name.clone(),
+                    host: dead.hostname.clone(),
+                }
+            }))
+        }
     }
 }
 

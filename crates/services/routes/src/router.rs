@@ -188,6 +188,8 @@ impl Router {
             self.update_scrape_targets(name, snapshot);
         }
         if !older.departed.ptr_eq(&snapshot.departed) {
+            // The reason for an exclusion may name a dead host.
+            ports.extend(self.port_conflicts.keys());
             let lost = scrape_targets::dead_host_instances(&older)
                 .chain(scrape_targets::dead_host_instances(snapshot));
             for instance in lost.filter(|instance| instance.tags.is_in_compose_project()) {
@@ -479,7 +481,8 @@ impl Router {
         );
         let port_conflicts: Vec<RouteExclusion> = all_claims(&claims)
             .filter_map(|claim| {
-                let reason = port_ownership::exclusion_reason(&claim.record, owner)?;
+                let reason =
+                    port_ownership::exclusion_reason(&claim.record, port, owner, snapshot)?;
                 Some(new_exclusion(&claim.record, port, reason))
             })
             .collect();

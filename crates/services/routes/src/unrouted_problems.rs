@@ -78,6 +78,11 @@ impl RouteExclusion {
         let remedy = match &self.reason {
             ExclusionReason::PortOwnedBy(_) => format!("give it another service port {place}"),
             ExclusionReason::PortReserved => "wait a minute".to_owned(),
+            ExclusionReason::PortOfDeadHost { host, .. } => {
+                format!(
+                    "give it another service port {place}, or forget {host} if it is gone for good"
+                )
+            }
             ExclusionReason::UnknownMode(_) => {
                 format!("set its ProxyMode to http, tcp or ws {place}")
             }
@@ -111,10 +116,13 @@ impl RouteExclusion {
         if port != 0 {
             summary.push_str(&format!(" at {protocol} port {port}"));
         }
-        Problem::warning("route", summary)
+        let problem = Problem::warning("route", summary)
             .with_subject(id)
             .with_cause(&self.reason)
-            .with_remedy(remedy)
-            .with_command(command)
+            .with_remedy(remedy);
+        match &self.reason {
+            ExclusionReason::PortOfDeadHost { host, .. } => problem.with_command_to_forget(host),
+            _ => problem.with_command(command),
+        }
     }
 }

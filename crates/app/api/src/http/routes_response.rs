@@ -84,9 +84,9 @@ fn to_api_exclusion(exclusion: &RouteExclusion) -> schema::ExcludedInstance {
 /// Converts the reason for a route exclusion to its stable API identifier.
 pub(super) fn to_api_reason(reason: &ExclusionReason) -> UnroutedReason {
     match reason {
-        ExclusionReason::PortOwnedBy(_) | ExclusionReason::PortReserved => {
-            UnroutedReason::PortOwned
-        }
+        ExclusionReason::PortOwnedBy(_)
+        | ExclusionReason::PortReserved
+        | ExclusionReason::PortOfDeadHost { .. } => UnroutedReason::PortOwned,
         ExclusionReason::UnknownMode(_) => UnroutedReason::UnknownMode,
         ExclusionReason::ModeDiffers(_) => UnroutedReason::ModeDiffers,
         ExclusionReason::NoAddress(_) => UnroutedReason::NoAddress,

@@ -65,6 +65,8 @@ impl CatalogReplica {
         let mut observed = 0;
         for _ in 0..REEVALUATION_PASSES_MAX {
             let mut due = BTreeSet::from_iter(self.local_claims.take_expired_waits(now.monotonic));
+            let departed = &self.state.snapshot().departed;
+            due.extend((self.local_claims).claims_affected_by_deaths(departed, now.monotonic));
             for change in &self.effects.changes[observed..] {
                 // Treat the tombstone of a static instance as the end of that instance, even if
                 // only the previous agent announced it. A static instance is identified by its

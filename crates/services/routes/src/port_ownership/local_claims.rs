@@ -17,10 +17,13 @@
 //! 6. A holder that has served may lose its ports but still exist, like a container in a restart
 //!    loop, which has no address. Waiting claims keep waiting while the holder has no port at all,
 //!    and for a minute after it lost the contested port.
+//! 7. A port that was held on a dead host is not free until that host is forgotten or expires. A
+//!    claim that holds the port already keeps it, unless it took it within the last minute: a host
+//!    that has just joined learns of earlier deaths only after its first decisions.
 //!
-//! A host cannot tell whether it is cut off or the owner's host has died. A claim that takes a port
-//! from a lost host therefore only gets the weaker state [`ServicePortOwnership::Acting`]. By rule
-//! 5, it gives the port back when that host returns.
+//! A forgotten host may have been merely cut off. A claim that takes a port from a lost host
+//! therefore only gets the weaker state [`ServicePortOwnership::Acting`]. By rule 5, it gives the
+//! port back when that host returns.
 //!
 //! An agent learns of the reservations that began before its start only from the tombstones of its
 //! join, whose age depends on other hosts' clocks. So claims that were already waiting wait for a
@@ -32,13 +35,15 @@ use std::{
 };
 
 use catalog::{
-    CatalogInstanceChange, InstanceRecord, LocalHost, Moment, Port, PortReachability,
-    ServicePortClaim, ServicePortOwnership, Status, Timestamp,
+    CatalogInstanceChange, DepartedHosts, InstanceRecord, LocalHost, Moment, Port,
+    PortReachability, ServicePortClaim, ServicePortOwnership, Status, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClaimRank, highest_ranked_claim,
+    ClaimRank,
+    dead_owners::DeadOwners,
+    highest_ranked_claim,
     reservations::{RESERVATION_TTL, ServicePortReservation, ServicePortReservations},
     waiting_claims::{PortClaimWait, WaitingPortClaims},
     workload_identity::RenameStableWorkload,
@@ -123,6 +128,7 @@ pub struct LocalPortClaims {
     untried: BTreeSet<ServicePortClaim>,
     waits: WaitingPortClaims,
     reservations: ServicePortReservations,
+    dead_owners: DeadOwners,
     /// Claims whose local state has changed since [`LocalPortClaims::take_changed_claims`].
     changed: BTreeSet<ServicePortClaim>,
     swept_at: Option<Instant>,
@@ -137,6 +143,8 @@ struct LocalPortClaimEntry {
     /// Whether no instance was making this claim when
     /// [`LocalPortClaims::prune_unused`] last looked for unused claims.
     is_unused: bool,
+    /// When this agent first saw the claim, if its service had no earlier right to the port.
+    new_since: Option<Instant>,
 }
 
 /// A summary of the live records that compete with a given claim for its service port or proxy
@@ -165,6 +173,8 @@ struct ClaimReservations {
     former_claims: Vec<ServicePortClaim>,
     /// The longest-lasting reservation for another workload.
     conflicting: Option<ServicePortReservation>,
+    /// Whether another workload held the port on a host that is dead.
+    has_dead_owner: bool,
 }
 
 impl LocalPortClaims {
@@ -177,6 +187,7 @@ impl LocalPortClaims {
             state,
             is_decided: false,
             is_unused: false,
+            new_since: None,
         };
         let entries = stored.into_iter();
         Self {
@@ -227,6 +238,37 @@ impl LocalPortClaims {
                 .held_by_other_services(claim, now)
                 .next()
                 .is_some()
+            || self.dead_owners.of_other_services(claim).next().is_some()
+    }
+
+    /// Processes the list of departed hosts, and returns this host's claims on the ports whose dead
+    /// owners have changed.
+    pub fn claims_affected_by_deaths(
+        &mut self,
+        departed: &DepartedHosts,
+        now: Instant,
+    ) -> Vec<ServicePortClaim> {
+        if self.dead_owners.departed.ptr_eq(departed) {
+            return Vec::new();
+        }
+        let claims_of = |record: &InstanceRecord| self.routable_port_claims(record).collect();
+        let owners = DeadOwners::new(departed, claims_of);
+        let before = std::mem::replace(&mut self.dead_owners, owners).by_claim;
+        let after = &self.dead_owners.by_claim;
+        let mut ports = BTreeSet::new();
+        for (claim, owner) in before.iter().chain(after) {
+            if before.contains_key(claim) != after.contains_key(claim) {
+                ports.insert((claim.protocol, claim.port));
+                // A forgotten host is still listed, as one that has left.
+                if !departed.contains_key(&*owner.host) {
+                    self.reservations.reserve_after_return(claim, owner, now);
+                }
+            }
+        }
+        let due = self.entries.iter().filter(|(claim, entry)| {
+            entry.is_decided && ports.contains(&(claim.protocol, claim.port))
+        });
+        due.map(|(claim, _)| claim.clone()).collect()
     }
 
     /// Whether `record` conflicts with `claim`: it asks for the same service port for another
@@ -361,7 +403,20 @@ impl LocalPortClaims {
         };
         let related = self.competing_claims(claim, contenders, records);
         let reservations = self.reservations_affecting(claim, contenders, now);
-        let wait = self.waits.remove(claim).unwrap_or_default();
+        let mut wait = self.waits.remove(claim).unwrap_or_default();
+        let has_no_right = related.proven.is_none()
+            && reservations.own.is_none()
+            && reservations.former_claims.is_empty();
+        let new_since = match is_first {
+            true => (current == LocalPortClaimState::Untried && has_no_right).then_some(now),
+            false => self.entries.get(claim).and_then(|entry| entry.new_since),
+        };
+        let yields_to_dead_owner = reservations.has_dead_owner
+            && related.proven.is_none()
+            && match current {
+                LocalPortClaimState::Waiting => reservations.own.is_none(),
+                _ => new_since.is_some_and(|since| now < since + RESERVATION_TTL),
+            };
 
         // First determine the state that the claim would get if nothing blocked it. Then check
         // whether a conflicting claim blocks it.
@@ -386,7 +441,8 @@ impl LocalPortClaims {
             // reserved for another service.
             None => !is_established && reservations.conflicting.is_some(),
         };
-        let decided = match is_blocked {
+        wait.is_holder_lost |= yields_to_dead_owner;
+        let decided = match is_blocked || yields_to_dead_owner {
             true => LocalPortClaimState::Waiting,
             false => wanted,
         };
@@ -410,7 +466,7 @@ impl LocalPortClaims {
         }
         self.set_claim_state(claim, decided);
         if let Some(entry) = self.entries.get_mut(claim) {
-            (entry.is_decided, entry.is_unused) = (true, false);
+            (entry.is_decided, entry.is_unused, entry.new_since) = (true, false, new_since);
         }
         before != Some(decided.to_announced_claim_state())
     }
@@ -534,7 +590,9 @@ impl LocalPortClaims {
             conflicting.partition(|(other, _)| self.predates_rename(other, contenders, now));
         let former_claims = of_former_names.into_iter().map(|(claim, _)| claim.clone());
         let of_others = of_others.into_iter().map(|(_, reservation)| *reservation);
+        let mut dead_owners = self.dead_owners.of_other_services(claim);
         ClaimReservations {
+            has_dead_owner: dead_owners.any(|other| !self.predates_rename(other, contenders, now)),
             own: self.reservations.reserved_claim_state(claim, now),
             former_claims: former_claims.collect(),
             conflicting: of_others.max_by_key(|reservation| reservation.until),
@@ -596,6 +654,7 @@ impl LocalPortClaims {
             state,
             is_decided: false,
             is_unused: false,
+            new_since: None,
         };
         self.entries.entry(claim.clone()).or_insert(new).state = state;
     }

@@ -8,7 +8,7 @@ use std::{
 
 use catalog::{CatalogInstanceChange, Moment, ServicePortClaim, ServicePortOwnership, Status};
 
-use super::workload_identity::WorkloadIdentifier;
+use super::{dead_owners::DeadOwner, workload_identity::WorkloadIdentifier};
 
 /// How long a service port stays reserved for a service that has lost its last instance. This is
 /// long enough to replace a container or to restart an agent.
@@ -91,6 +91,24 @@ impl ServicePortReservations {
         true
     }
 
+    /// Reserves the port of a host that is no longer dead. Its records may arrive after its return.
+    pub(super) fn reserve_after_return(
+        &mut self,
+        claim: &ServicePortClaim,
+        owner: &DeadOwner,
+        now: Instant,
+    ) {
+        if self.by_claim.len() < RESERVATIONS_MAX {
+            let reservation = ServicePortReservation {
+                claim_state: owner.claim_state,
+                until: now + RESERVATION_TTL,
+                is_holder_lost: true,
+                is_named_after_image: owner.is_named_after_image,
+            };
+            self.by_claim.insert(claim.clone(), reservation);
+        }
+    }
+
     /// Returns the reservations that other services have on the service port that `claim` asks for.
     pub(super) fn held_by_other_services(
         &self,
@@ -100,12 +118,9 @@ impl ServicePortReservations {
         let of_port = self.by_claim.range(claim.lowest_for_port()..);
         let of_port = of_port.take_while(|(other, _)| other.has_same_port(claim));
         let current = of_port.filter(move |(_, reservation)| reservation.until > now);
-        current.filter(
-            |(other, reservation)| match reservation.is_named_after_image {
-                true => image_repository(&other.service) != image_repository(&claim.service),
-                false => other.service != claim.service,
-            },
-        )
+        current.filter(|(other, reservation)| {
+            is_other_service(other, reservation.is_named_after_image, claim)
+        })
     }
 
     /// Moves the reservations of a renamed service from its former names to its new name.
@@ -157,6 +172,19 @@ impl ServicePortReservations {
         self.by_claim
             .retain(|_, reservation| reservation.until > now);
         self.ended.retain(|_, until| *until > now);
+    }
+}
+
+/// Whether `claim` is of another service than the `earlier` one. A service that is named after its
+/// image stays the same through its versions.
+pub(super) fn is_other_service(
+    earlier: &ServicePortClaim,
+    is_named_after_image: bool,
+    claim: &ServicePortClaim,
+) -> bool {
+    match is_named_after_image {
+        true => image_repository(&earlier.service) != image_repository(&claim.service),
+        false => earlier.service != claim.service,
     }
 }
 

@@ -2,6 +2,7 @@
 //! claims the same port on another.
 
 mod conflicts;
+mod dead_owners;
 mod repeated_decisions;
 mod reservations;
 mod restarts;

@@ -15,6 +15,15 @@ fn problem_names_the_instance_the_cause_and_the_remedy() {
         ),
         (PortReserved, "previous owner", "wait", ""),
         (
+            PortOfDeadHost {
+                service: "wiki".into(),
+                host: "beta".into(),
+            },
+            "wiki on the dead host beta",
+            "forget beta",
+            "sidecar members --forget beta",
+        ),
+        (
             UnknownMode("grpc".into()),
             "\"grpc\"",
             "http, tcp or ws",

@@ -434,13 +434,33 @@ fn age_decides_against_an_agent_that_never_waits() {
 }
 
 #[test]
-fn port_of_a_lost_host_returns_with_that_host() {
+fn owner_on_a_dead_host_keeps_its_port() {
     for lost in [0, 1] {
         let mut world = PortCluster::contested(&[0, 0, 0], 0);
         world.lab.isolate(lost);
-        world.run(59);
+        world.run(200);
+        world.start(1, "wiki-2", 1, Status::Alive);
+        world.run(1);
+        assert_eq!(world.owners()[..2], [Some("shop".to_owned()), None]);
+        world.lab.reconnect(lost);
+        world.run(90);
+        world.expect(Some("shop"));
+    }
+}
+
+#[test]
+fn port_of_a_forgotten_host_passes_on_and_returns_with_that_host() {
+    for lost in [0, 1] {
+        let mut world = PortCluster::contested(&[0, 0, 0], 0);
+        world.lab.isolate(lost);
+        world.run(90);
         world.forbidden = None;
-        world.run(2);
+        let owner = world.lab.hosts[0].name.clone();
+        world.lab.with_machine(1, |core, now| {
+            let dead = core.snapshot().departed.get(&*owner).unwrap();
+            core.merge_departed_hosts(vec![dead.forgotten(now.wall)], now);
+        });
+        world.run(1);
         assert_eq!(world.owners()[1].as_deref(), Some("wiki"));
         assert_eq!(world.owners()[0].as_deref(), Some("shop"));
         world.lab.reconnect(lost);
