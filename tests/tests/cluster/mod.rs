@@ -16,4 +16,5 @@ mod port_ownership;
 mod restart_without_outage;
 mod serf_cluster;
 mod short_outages;
+mod swapped_ports;
 mod two_hosts_one_name;

@@ -23,6 +23,7 @@ mod inventories;
 mod join_command;
 mod join_state;
 mod locks;
+mod port_confirmations;
 mod route_acks;
 mod services;
 mod stand_ins;
@@ -293,6 +294,7 @@ impl Agent {
         );
         let forget_companion_tx = self.start_companion_plane(&planes, &stored.directory).await;
         let are_routes_applied_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
+        self.start_port_confirmations(&planes, &handle, &responder);
         let traffic = self.start_traffic_stats(&planes, &handle, &responder);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let commands_tx = writer.commands_tx.clone();

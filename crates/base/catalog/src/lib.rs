@@ -33,6 +33,7 @@ mod local_projects;
 mod locality;
 mod member_kind;
 mod port;
+mod port_confirmations;
 mod recent;
 mod record;
 mod silent;
@@ -70,7 +71,8 @@ pub use local_host::LocalHost;
 pub use local_projects::{ComposeIssues, ServiceHostAssignment, UnmanagedContainer};
 pub use locality::{Locality, LocalityPolicy};
 pub use member_kind::{MemberImplementation, RecordExpiryPolicy};
-pub use port::{Port, PortReachability, Protocol, ServicePortOwnership};
+pub use port::{Port, PortReachability, Protocol, ServicePortOwnership, is_ephemeral_port};
+pub use port_confirmations::{ConfirmationRequests, PortConfirmations};
 pub use record::{
     DEFAULT_WEIGHT, InstanceRecord, InvalidService, PORTS_PER_INSTANCE_MAX, ProxyMode, Status,
     TEXT_FIELD_BYTES_MAX,

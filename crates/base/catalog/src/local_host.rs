@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     AddressOwnership, ComposeIssues, ContainerWithPrivatePorts, Homes, InstanceRecord,
-    NetworkNamespace, Port, Protocol, TunnelAuthConfig, TunnelKey,
+    NetworkNamespace, Port, PortConfirmations, Protocol, TunnelAuthConfig, TunnelKey,
 };
 
 /// The addresses, ports, keys and containers of the local host, as inputs for deriving routes.
@@ -47,6 +47,8 @@ pub struct LocalHost {
     pub agent_ports: Vec<u16>,
     /// Names of the members to which this host cannot connect.
     pub unreachable_members: BTreeSet<String>,
+    /// The response to the built-in proxy's confirmation requests; `None` if there is none, as on a guest.
+    pub port_confirmations: Option<Arc<PortConfirmations>>,
     /// Whether HAProxy or Envoy runs in addition to the built-in proxy. That other proxy may have
     /// bound the service ports.
     pub has_other_proxy: bool,

@@ -27,6 +27,13 @@ const TUNNEL_PORT_TYPE_PREFIX: &str = "tunnel-";
 /// this prefix comes first.
 const WAITING_PORT_TYPE_PREFIX: &str = "waiting-";
 
+/// Whether a published port lies in the ephemeral range, from which Docker assigns ports by default.
+/// A record does not say whether Docker or the user chose it.
+pub fn is_ephemeral_port(number: u16) -> bool {
+    const EPHEMERAL_PORT_MIN: u16 = 32_768;
+    number >= EPHEMERAL_PORT_MIN
+}
+
 /// Transport protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -140,11 +147,9 @@ impl Port {
         Protocol::parse(&self.kind)
     }
 
-    /// Whether the port is published in the ephemeral range from which Docker assigns ports by
-    /// default. The record does not say whether Docker or the user chose it.
-    pub(crate) fn is_ephemeral(&self) -> bool {
-        const EPHEMERAL_PORT_MIN: u16 = 32_768;
-        !self.has_host_only_address() && self.port >= EPHEMERAL_PORT_MIN
+    /// Whether the port is published in the [ephemeral range](is_ephemeral_port).
+    pub fn is_ephemeral(&self) -> bool {
+        !self.has_host_only_address() && is_ephemeral_port(self.port)
     }
 
     /// Whether the port's address is valid only on the instance's own host. An example is a

@@ -55,6 +55,7 @@ impl BuiltinProxyPortScope {
                 retained_instances: routes.retained_instances.clone(),
                 former_addresses: routes.former_addresses.clone(),
                 homes: routes.homes.clone(),
+                port_confirmations: routes.port_confirmations.clone(),
                 number: routes.number,
                 ..Routes::default()
             },

@@ -16,6 +16,7 @@ pub mod join;
 pub mod locks;
 pub mod member_meta;
 pub mod peer_query;
+pub mod port_confirmation;
 pub mod reachability;
 pub mod readiness;
 pub mod replica;

@@ -1,6 +1,6 @@
 //! Request/response queries between agents, where the response returns on the same connection:
-//! reachability tests, history, traffic, departed hosts, homes, locks, inventories, problems and
-//! gossip keys. All responses are JSON.
+//! reachability tests, history, traffic, departed hosts, homes, locks, inventories, problems,
+//! ports and gossip keys. All responses are JSON.
 //!
 //! Route confirmations do not use this mechanism, because their response comes later; see
 //! [`crate::route_ack`].
@@ -57,6 +57,8 @@ pub enum QueryTopic {
     MachineCopy,
     /// The member's current problems, and its releases.
     Problems,
+    /// The member's ephemeral ports, see [`crate::port_confirmation`].
+    Ports,
     /// Gossip keys.
     Keys,
 }
@@ -84,6 +86,7 @@ impl QueryTopic {
             Self::Inventory => QueryTransport::Query(&["inventory"]),
             Self::MachineCopy => QueryTransport::Query(&["namesake"]),
             Self::Problems => QueryTransport::Query(&["problems"]),
+            Self::Ports => QueryTransport::Query(&["ports_of"]),
             Self::Keys => QueryTransport::Secret,
         }
     }
@@ -106,6 +109,7 @@ impl QueryTopic {
             Self::Locks => Feature::Locks,
             Self::Inventory | Self::MachineCopy => Feature::Inventories,
             Self::Problems => Feature::Problems,
+            Self::Ports => Feature::PortConfirmations,
             Self::Keys => Feature::GossipKeys,
         }
     }

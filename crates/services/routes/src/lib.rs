@@ -89,7 +89,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{AddressOwnership, Port, Protocol, ProxyMode, Snapshot};
+use catalog::{AddressOwnership, Port, PortConfirmations, Protocol, ProxyMode, Snapshot};
 use serde::{Deserialize, Serialize};
 
 /// This host's routing table, derived from one catalog snapshot. Every data plane is configured
@@ -132,6 +132,8 @@ pub struct Routes {
     pub host: Option<IpAddr>,
     /// The tunnel keys, and the ports to which incoming tunnels may connect.
     pub tunnels: Arc<TunnelProxyConfig>,
+    /// The agent's response to the built-in proxy's confirmation requests; `None` while there is no agent to ask.
+    pub port_confirmations: Option<Arc<PortConfirmations>>,
     /// Version of the routes. It increases with each change, even across agent restarts, so that a
     /// data plane can tell which routes it has.
     pub number: u64,
@@ -472,6 +474,7 @@ impl Routes {
             former_addresses: self.former_addresses.clone(),
             homes: self.homes.clone(),
             host: self.host,
+            port_confirmations: self.port_confirmations.clone(),
             number: self.number,
             ..Self::default()
         }

@@ -132,6 +132,7 @@ impl RouteDeriver {
         // them.
         let is_unchanged = current.number > 0
             && current.host == host.address
+            && current.port_confirmations == host.port_confirmations
             && current.by_port == newest.by_port
             && current.after_ramp_up == newest.after_ramp_up
             && current.udp == newest.udp
@@ -151,6 +152,7 @@ impl RouteDeriver {
             self.number += 1;
             self.routes = Arc::new(Routes {
                 host: host.address,
+                port_confirmations: host.port_confirmations.clone(),
                 number: self.number,
                 ..newest.clone()
             });

@@ -15,6 +15,7 @@ use std::{
     sync::Arc,
 };
 
+use catalog::PortConfirmations;
 use serde::{Deserialize, Serialize};
 
 use proxy::{
@@ -185,6 +186,9 @@ pub(super) struct RoutesDiff {
     /// The new data homes (the hosts that hold stateful services' data), as in [`Routes::homes`];
     /// `None` if unchanged.
     pub(super) homes: Option<Arc<BTreeSet<u64>>>,
+    /// [`Routes::port_confirmations`], whether changed or not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) port_confirmations: Option<Arc<PortConfirmations>>,
 }
 
 /// An incremental status update from the worker. `set` and `remove` apply to the TCP ports.
@@ -235,6 +239,7 @@ impl RoutesDiff {
             remove,
             udp: PortMapDiff::between(&before.udp, &new.udp),
             host: new.host,
+            port_confirmations: new.port_confirmations.clone(),
             number: new.number,
             tunnels: (old.is_none() || before.tunnels != new.tunnels).then(|| new.tunnels.clone()),
             vacant: (old.is_none() || before.vacant != new.vacant)
@@ -268,6 +273,7 @@ impl RoutesDiff {
         PortMapDiff { set, remove }.apply(&mut routes.by_port);
         self.udp.apply(&mut routes.udp);
         routes.host = self.host;
+        routes.port_confirmations = self.port_confirmations;
         routes.number = self.number;
         if let Some(tunnels) = self.tunnels {
             routes.tunnels = tunnels;

@@ -432,6 +432,9 @@ impl AgentControlSession {
                     // No agent is connected now, so this line stays in the log queue until the next
                     // agent prints it.
                     info!(reason = %error, "the previous agent disconnected; the proxy kept its routes");
+                    self.views_tx.send_modify(|view| {
+                        Arc::make_mut(&mut Arc::make_mut(view).routes).port_confirmations = None;
+                    });
                     return false;
                 }
             }

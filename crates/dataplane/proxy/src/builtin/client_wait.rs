@@ -6,6 +6,7 @@
 //! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has exited | 1 s, [`ROUTE_UPDATE_WAIT`] |
 //! | after that | the next instance, if one is expected | 60 s, [`NEW_INSTANCE_WAIT_MAX`] |
 //! | at any port, if no other endpoint is as suitable | an unresponsive host to return | 20 s, [`HOST_WAIT_MAX`] |
+//! | within that time, at a port that Docker chose | the host's agent to confirm the port | 10 s, see [`super::unconfirmed_ports`] |
 //! | within that time, if the service has a primary | the primary and standby roles to settle after the host's return | 3 s, see [`super::upstream::silence`] |
 //!
 //! After each wait, the client tries all endpoints of the current routes again. It thus reaches the

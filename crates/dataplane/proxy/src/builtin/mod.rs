@@ -68,6 +68,7 @@ mod tunnel;
 mod tunnel_server;
 mod tunnel_targets;
 pub(crate) mod udp;
+mod unconfirmed_ports;
 mod upstream;
 
 pub use self::{

@@ -103,6 +103,7 @@ impl DataPlane for BuiltinPlane {
         self.stand_ins.apply_routes(&view.routes);
         let changed = self.ports.apply_routes(&before, &view.routes).await;
         self.shared.close_signals.close_disallowed(&view.routes);
+        (self.shared.unconfirmed_ports).apply(view.routes.port_confirmations.as_ref());
         self.update_client_capacity();
         self.publish_status_of_ports(&changed);
         self.next_bind_retry()
@@ -128,6 +129,8 @@ impl DataPlane for BuiltinPlane {
     }
 
     async fn shut_down(mut self, leaving: bool) {
+        // No confirmation can arrive from now on.
+        self.shared.unconfirmed_ports.apply(None);
         match self.handover.take() {
             Some(handover) if !leaving => self.hand_over(handover).await,
             _ => self.stop().await,
@@ -305,6 +308,7 @@ impl BuiltinPlane {
                 .shared
                 .tunnels
                 .status(self.shared.tunnel_targets.used_local_tcp_targets()),
+            confirmation_requests: self.shared.unconfirmed_ports.open(),
             accept_failures: self.shared.accept_failures.load(Relaxed),
             access_lines_dropped: self
                 .shared

@@ -31,6 +31,8 @@ use super::{
     served_port::ServedPort,
     tunnel::Tunnels,
     tunnel_targets::TunnelUpstreamsByTag,
+    unconfirmed_ports::UnconfirmedPorts,
+    upstream::Upstream,
 };
 use crate::{client_acl::ClientAcl, lock};
 
@@ -53,6 +55,7 @@ pub(super) struct ProxyState {
     pub(super) namespaces: ContainerNamespaces,
     pub(super) meters: CallMeterRegistry,
     pub(super) close_signals: ConnectionCloseSignals,
+    pub(super) unconfirmed_ports: UnconfirmedPorts,
     /// Set to force-close all established connections.
     pub(super) force_close: CancelFlag,
     /// Set when the proxy hands over its ports or stops. Clients in http and ws mode are then asked
@@ -104,6 +107,7 @@ impl ProxyState {
             namespaces: ContainerNamespaces::new(),
             meters: CallMeterRegistry::default(),
             close_signals: ConnectionCloseSignals::default(),
+            unconfirmed_ports: UnconfirmedPorts::default(),
             force_close: CancelFlag::default(),
             host: Mutex::default(),
             status_changed: Notify::new(),
@@ -126,6 +130,13 @@ impl ProxyState {
             lock(&self.host).unwrap_or(client)
         } else {
             client
+        }
+    }
+
+    /// Has the agent confirm the ports of an endpoint's host, which has not responded.
+    pub(super) fn request_port_confirmation(&self, upstream: &Upstream) {
+        if self.unconfirmed_ports.raise(upstream) {
+            self.status_changed.notify_one();
         }
     }
 

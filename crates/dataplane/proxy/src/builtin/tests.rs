@@ -9,6 +9,8 @@ mod sick_endpoints;
 #[cfg(target_os = "linux")]
 mod stand_ins;
 mod tunnels;
+#[cfg(target_os = "linux")]
+mod unconfirmed_ports;
 
 use std::{
     io::ErrorKind,

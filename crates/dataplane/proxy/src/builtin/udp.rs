@@ -42,6 +42,7 @@ use super::{
         copy::byte_counters_for_both_directions,
     },
     tunnel,
+    unconfirmed_ports::UnconfirmedPorts,
 };
 use crate::{
     client_acl::{ClientAddress, DatagramIngressInfo},
@@ -428,6 +429,7 @@ struct SessionEndpointLink {
     /// Cancelled when sending a datagram reports that the endpoint refused an earlier one. The
     /// system reports that error only once, so this token passes it on to the reply task.
     refused: CancellationToken,
+    unconfirmed_ports: UnconfirmedPorts,
 }
 
 /// Transport between this proxy and an endpoint.
@@ -475,6 +477,7 @@ impl SessionEndpointLink {
                         transport,
                         endpoint,
                         refused,
+                        unconfirmed_ports: shared.unconfirmed_ports.clone(),
                     });
                 }
                 Err(error) if is_out_of_sockets(&error) => return None,
@@ -483,9 +486,15 @@ impl SessionEndpointLink {
         }
     }
 
-    /// Sends a datagram. If the buffer is full it is dropped, as a router would.
+    /// Sends a datagram. If the buffer is full or the port is unconfirmed, it is dropped.
     fn send(&self, datagram: &[u8], port: &ServedPort) {
         let is_sent = match &self.transport {
+            _ if !self
+                .unconfirmed_ports
+                .admits_datagram(self.endpoint.upstream()) =>
+            {
+                false
+            }
             DatagramTransport::Socket(socket) => {
                 match send_to_instance(socket, self.endpoint.destination(), datagram) {
                     Err(error) if is_endpoint_unreachable(&error) => return self.refused.cancel(),

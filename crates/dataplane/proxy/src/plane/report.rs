@@ -117,8 +117,11 @@ impl PlaneReports {
     /// Replaces the report of a data plane.
     pub fn publish(&self, name: &'static str, report: PlaneReport) {
         self.reports_tx.send_if_modified(|reports| {
-            let is_same =
-                |old: &PlaneReport| old.served == report.served && old.error == report.error;
+            let is_same = |old: &PlaneReport| {
+                old.served == report.served
+                    && old.error == report.error
+                    && old.detail.confirmation_requests() == report.detail.confirmation_requests()
+            };
             let is_same = reports.get(name).is_some_and(is_same);
             reports.insert(name, report);
             !is_same
@@ -138,7 +141,8 @@ impl PlaneReports {
         lock(&self.counters).values().cloned().collect()
     }
 
-    /// Returns a receiver that is notified when a data plane's served routes or problems change.
+    /// Returns a receiver that is notified when a data plane's served routes, problems or
+    /// confirmation requests change.
     pub fn subscribe(&self) -> watch::Receiver<BTreeMap<&'static str, PlaneReport>> {
         self.reports_tx.subscribe()
     }

@@ -23,7 +23,7 @@ const PROTOCOL_GENERATION: &str = "1";
 /// The feature level of this agent; see [`MemberMeta::supports`]. It is a single number because
 /// metadata is limited in size, and one field per feature would leave less space for the cluster
 /// name.
-const FEATURE_LEVEL: u64 = 9;
+const FEATURE_LEVEL: u64 = 10;
 
 /// Start of the field with the value of [`TunnelMode`].
 const TUNNELS_FIELD_PREFIX: &str = ",\"Tunnels\":";
@@ -83,6 +83,8 @@ pub enum Feature {
     Problems,
     /// Serves its catalog in [pages](crate::sync::pages).
     CatalogPages,
+    /// Responds to the queries of [`crate::port_confirmation`].
+    PortConfirmations,
 }
 
 /// Whether tunnels are optional or required, for a member that accepts them.
@@ -304,6 +306,7 @@ impl<'a> MemberMeta<'a> {
             Feature::Inventories => self.level >= 7,
             Feature::Problems => self.level >= 8,
             Feature::CatalogPages => self.level >= 9,
+            Feature::PortConfirmations => self.level >= 10,
         };
         self.kind == MemberImplementation::Ours && is_announced
     }

@@ -47,18 +47,18 @@ fn fields_get_room_in_the_order_of_their_importance() {
         "Started",
         "Version",
     ];
-    // The optional fields take 12, 15, 12, 45, 38, 21 and 27 bytes.
+    // The optional fields take 13, 15, 12, 45, 38, 21 and 27 bytes.
     for (room, expected) in [
         (
-            170,
+            171,
             "Queries TestsReach Tunnels HostKey Cluster Started Version",
         ),
-        (169, "Queries TestsReach Tunnels HostKey Cluster Started"),
-        (142, "Queries TestsReach Tunnels HostKey Cluster"),
-        (121, "Queries TestsReach Tunnels HostKey Started"),
-        (83, "Queries TestsReach Tunnels Cluster"),
-        (38, "Queries TestsReach"),
-        (26, "Queries Tunnels"),
+        (170, "Queries TestsReach Tunnels HostKey Cluster Started"),
+        (143, "Queries TestsReach Tunnels HostKey Cluster"),
+        (122, "Queries TestsReach Tunnels HostKey Started"),
+        (84, "Queries TestsReach Tunnels Cluster"),
+        (39, "Queries TestsReach"),
+        (27, "Queries Tunnels"),
         (11, ""),
     ] {
         let name =
@@ -100,7 +100,7 @@ fn metadata_identifies_the_program() {
     let ours = MemberMeta::new("lab \"7\"").encode().unwrap();
     assert_eq!(
         ours,
-        r#"{"ClusterName":"lab \"7\"","State":"Running","Generation":1,"Queries":9,"TestsReach":1}"#
+        r#"{"ClusterName":"lab \"7\"","State":"Running","Generation":1,"Queries":10,"TestsReach":1}"#
     );
     for (meta, expected) in [
         (&ours[..], MemberImplementation::Ours),

@@ -2,7 +2,8 @@
 //!
 //! A request that was not sent at all is retried on the next endpoint. Each endpoint is tried once.
 //!
-//! A request that was sent and got no response is retried only if it is idempotent and has no body:
+//! A request that was sent and got no response is retried only if its method does not write and it has
+//! no body:
 //! - If only the connection broke, the request is retried once, since it may have crashed the
 //!   instance.
 //! - If the endpoint's host stopped responding, all other endpoints are tried, since several hosts
@@ -129,6 +130,7 @@ impl Attempt<'_> {
     pub(super) fn avoid_host(&self) {
         (self.port.pool).record_host_failure(&self.selected, Instant::now());
         self.upstream().drop_pooled_connections();
+        self.shared.request_port_confirmation(self.upstream());
     }
 
     /// Records a failure on an HTTP/1.1 connection. `is_fresh` means that the connection was opened

@@ -28,6 +28,7 @@ use crate::{
         proxy_state::{FD_SHORTAGE_BACKOFF, ProxyState},
         served_port::ServedPort,
         socket_options::{SocketUse, set_socket_options, with_io_timeout},
+        unconfirmed_ports::REPEATED_SYN_AFTER,
         upstream::{
             Upstream,
             silence::{EndpointHostReachability, SLOW_CONNECT_THRESHOLD},
@@ -266,7 +267,11 @@ pub(in crate::builtin) async fn dial_endpoint(
     {
         reachability.record_connect_result(false, now);
     }
-    reachability.record_connect_result(!attempt.as_ref().is_err_and(is_host_unreachable), now);
+    let is_unanswered = attempt.as_ref().is_err_and(is_host_unreachable);
+    reachability.record_connect_result(!is_unanswered, now);
+    if is_unanswered || now - began >= REPEATED_SYN_AFTER {
+        shared.request_port_confirmation(selected.upstream());
+    }
     let stream = match attempt {
         Ok(stream) => stream,
         Err(error) => {
@@ -274,6 +279,19 @@ pub(in crate::builtin) async fn dial_endpoint(
             return Err(error);
         }
     };
+    // The endpoints of a closed port count as removed, but still serve its remaining clients.
+    let is_replaced = || selected.upstream().is_removed_from_routes() && !port.is_closed();
+    let confirming = (shared.unconfirmed_ports).confirm_connection(
+        selected.upstream(),
+        connect_timeout,
+        is_replaced,
+    );
+    if !confirming.await {
+        port.pool
+            .record(selected, Outcome::Unreachable, Instant::now());
+        return Err(io::ErrorKind::HostUnreachable.into());
+    }
+    let now = Instant::now();
     // Check the host's reachability again. During the connect, the routes may have declared the
     // host unresponsive, or the host may have just come back and not be ready for clients yet.
     fail_if_host_unresponsive(reachability, now)?;

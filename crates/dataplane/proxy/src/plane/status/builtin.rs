@@ -1,11 +1,11 @@
-//! Status of the built-in data plane: values for display only.
+//! Status of the built-in data plane: values for display, and its requests to the agent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
-use catalog::{Protocol, ProxyMode};
+use catalog::{ConfirmationRequests, Protocol, ProxyMode};
 use problem::{Problem, ProblemCode};
 use routes::{Destination, InterceptionMode, PortKey, PortMap, TunneledPort};
 use serde::{Deserialize, Serialize};
@@ -54,6 +54,9 @@ pub struct BuiltinProxyStatus {
     /// Status of the TLS tunnels to and from other hosts; `None` without a gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tunnels: Option<TunnelStatus>,
+    /// The hosts whose ports the agent should [confirm](catalog::PortConfirmations).
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub confirmation_requests: ConfirmationRequests,
 }
 
 /// Status of the stand-ins of this host.

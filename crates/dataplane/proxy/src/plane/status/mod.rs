@@ -41,6 +41,14 @@ impl PlaneSpecificStatus {
         }
     }
 
+    /// Returns the data plane's requests to confirm the ports of other hosts.
+    pub(super) fn confirmation_requests(&self) -> Option<&catalog::ConfirmationRequests> {
+        match self {
+            Self::Builtin(status) => Some(&status.confirmation_requests),
+            _ => None,
+        }
+    }
+
     /// Adds the traffic counters in this status to `traffic`. HAProxy and Envoy report theirs
     /// through [counters](super::PlaneCounters) instead.
     pub(super) fn add_to_traffic(&self, traffic: &mut Traffic) {
