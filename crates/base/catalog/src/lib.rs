@@ -33,6 +33,7 @@ mod local_projects;
 mod locality;
 mod member_kind;
 mod port;
+mod port_confirmations;
 mod recent;
 mod record;
 mod silent;
@@ -52,7 +53,7 @@ pub use change::{AddressChange, CatalogInstanceChange};
 pub use claims::{PortClaimantFilter, ServicePortClaim};
 pub use departed::{
     DEAD_HOST_INSTANCES_MAX, DEPARTED_HOST_LIFESPAN, DEPARTED_HOSTS_MAX, DepartedHost,
-    DepartureKind,
+    DepartedHosts, DepartureKind,
 };
 pub use digest::{
     BUCKET_BITMAP_BYTES, BUCKET_COUNT, BucketSet, DIGEST_BYTES, Digest, bucket_of, content_hash,
@@ -70,7 +71,8 @@ pub use local_host::LocalHost;
 pub use local_projects::{ComposeIssues, ServiceHostAssignment, UnmanagedContainer};
 pub use locality::{Locality, LocalityPolicy};
 pub use member_kind::{MemberImplementation, RecordExpiryPolicy};
-pub use port::{Port, PortReachability, Protocol, ServicePortOwnership};
+pub use port::{Port, PortReachability, Protocol, ServicePortOwnership, is_ephemeral_port};
+pub use port_confirmations::{ConfirmationRequests, PortConfirmations};
 pub use record::{
     DEFAULT_WEIGHT, InstanceRecord, InvalidService, PORTS_PER_INSTANCE_MAX, ProxyMode, Status,
     TEXT_FIELD_BYTES_MAX,

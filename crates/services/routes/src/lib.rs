@@ -89,7 +89,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{AddressOwnership, Port, Protocol, ProxyMode, Snapshot};
+use catalog::{AddressOwnership, Port, PortConfirmations, Protocol, ProxyMode, Snapshot};
 use serde::{Deserialize, Serialize};
 
 /// This host's routing table, derived from one catalog snapshot. Every data plane is configured
@@ -132,6 +132,8 @@ pub struct Routes {
     pub host: Option<IpAddr>,
     /// The tunnel keys, and the ports to which incoming tunnels may connect.
     pub tunnels: Arc<TunnelProxyConfig>,
+    /// The agent's response to the built-in proxy's confirmation requests; `None` while there is no agent to ask.
+    pub port_confirmations: Option<Arc<PortConfirmations>>,
     /// Version of the routes. It increases with each change, even across agent restarts, so that a
     /// data plane can tell which routes it has.
     pub number: u64,
@@ -304,6 +306,13 @@ pub enum ExclusionReason {
     /// The service port is still reserved for the service that last used it, although that service
     /// has no instance now.
     PortReserved,
+    /// The service port is kept for a service whose host is dead.
+    PortOfDeadHost {
+        /// The service that had the port.
+        service: String,
+        /// The dead host.
+        host: String,
+    },
     /// The ProxyMode is unknown.
     UnknownMode(String),
     /// The instance's proxy mode (given here) differs from that of its service.
@@ -342,6 +351,11 @@ impl fmt::Display for ExclusionReason {
             ),
             Self::PortReserved => f.write_str(
                 "the ServicePort is kept for its previous owner, until that service has had no instance for a minute",
+            ),
+            Self::PortOfDeadHost { service, host } => write!(
+                f,
+                "the ServicePort is kept for {service} on the dead host {host}, until it returns or you run `sidecar members --forget {}`",
+                problem::shell_quote(host)
             ),
             Self::UnknownMode(mode) => {
                 write!(f, "its ProxyMode {mode:?} is not one of http, tcp, ws")
@@ -460,6 +474,7 @@ impl Routes {
             former_addresses: self.former_addresses.clone(),
             homes: self.homes.clone(),
             host: self.host,
+            port_confirmations: self.port_confirmations.clone(),
             number: self.number,
             ..Self::default()
         }
