@@ -196,6 +196,13 @@ impl<'lab> AgentBuilder<'lab> {
         self
     }
 
+    /// Makes the host its own only seed, like the first host of a cluster without a key.
+    #[must_use]
+    pub fn first_host(self) -> Self {
+        let own = self.host.address.to_string();
+        self.env("SIDECAR_SEEDS", &own)
+    }
+
     /// Selects the kernel data plane, for the control group of this host.
     #[must_use]
     pub fn kernel(self) -> Self {

@@ -82,9 +82,7 @@ fn joins_a_seed_that_starts_later() {
     let lab = Lab::new(&["early", "late"]);
     let early = AgentBuilder::new(&lab, 0).start();
     await_lines(&early, &["10.88.0.2"]);
-    let late = AgentBuilder::new(&lab, 1)
-        .env_remove("SIDECAR_SEEDS")
-        .start();
+    let late = AgentBuilder::new(&lab, 1).first_host().start();
     for agent in [&early, &late] {
         eventually("both are members", 2 * WAIT_TIMEOUT, || {
             agent.expect_members(&["early", "late"])

@@ -26,7 +26,7 @@ const OTHER_TOKEN: &str = "other-secret-9876543210";
 
 fn agent(lab: &Lab) -> AgentBuilder<'_> {
     AgentBuilder::new(lab, 0)
-        .env("SIDECAR_SEEDS", "127.0.0.1")
+        .first_host()
         .env("SIDECAR_PROXY", "none")
         .services(&[service("web", 0)])
 }

@@ -449,7 +449,7 @@ fn hosts_that_only_reach_each_other_do_not_hold_up_a_change_of_keys() {
 fn laptop_follows_an_earlier_build() {
     let lab = Lab::new(&["server", "laptop", "router"]);
     move_behind_nat(&lab, &[1]);
-    let server = AgentBuilder::new(&lab, 0).env_remove("SIDECAR_SEEDS");
+    let server = AgentBuilder::new(&lab, 0).first_host();
     let server = server.services(&[]).program(&before()).start();
     let laptop = agent(&lab, 1).start();
     await_detached(&laptop);

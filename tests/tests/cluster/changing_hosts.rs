@@ -77,7 +77,7 @@ fn wrong_seed_moves_one_host_until_it_is_corrected() {
 fn only_seed_returns_to_its_cluster_without_its_state() {
     let lab = Lab::new(&["first", "second"]);
     let mut agents = [
-        agent(&lab, 0, 0).env_remove("SIDECAR_SEEDS").start(),
+        agent(&lab, 0, 0).first_host().start(),
         agent(&lab, 1, 0).start(),
     ];
     let identity = await_cluster(&agents);

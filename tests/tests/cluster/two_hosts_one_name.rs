@@ -24,7 +24,7 @@ fn name_conflict_is_reported_and_loses_no_service() {
     let ips = [0, 1, 2].map(|host| lab.host(host).ip.to_string());
     let agent =
         |host| AgentBuilder::new(&lab, host).env("SIDECAR_PUSH_PULL_INTERVAL", PUSH_PULL_INTERVAL);
-    let third = agent(2).env_remove("SIDECAR_SEEDS").start();
+    let third = agent(2).first_host().start();
     let alive = [(TWIN, Status::Alive)];
     let twins = [(0, "only-first", 9600), (1, "only-second", 9601)];
     let [first, second] = twins.map(|(host, name, port)| {

@@ -89,11 +89,15 @@ fn built_in_template_serves_every_mode_and_statistics() {
     let (host, haproxy) = (fixture.lab.host(0), &fixture.haproxy);
     echo(host, any(8302));
     websocket_echo(host, any(8303));
-    let agent = start(fixture.agent(&[
-        target("web", "http", 8301, WEB),
-        target("echo", "tcp", 8302, ECHO),
-        target("socket", "ws", 8303, MORE),
-    ]));
+    let agent = start(
+        fixture
+            .agent(&[
+                target("web", "http", 8301, WEB),
+                target("echo", "tcp", 8302, ECHO),
+                target("socket", "ws", 8303, MORE),
+            ])
+            .first_host(),
+    );
     connect_echo(host, ECHO).unwrap();
     connect_websocket(host, proxied(MORE));
 

@@ -224,7 +224,8 @@ fn applies_changes_without_a_reload_or_a_lost_connection() {
     let csv = host
         .get((Ipv4Addr::LOCALHOST, 3212).into(), "/;csv")
         .unwrap();
-    assert_eq!(csv.header("access-control-allow-origin"), Some("*"));
+    // A host without seeds is closed.
+    assert_eq!(csv.header("access-control-allow-origin"), None);
     assert!(csv.body.starts_with("# pxname,svname,"), "{}", csv.body);
     assert_eq!(metric(&agent, "sidecar_haproxy_applied "), Ok(1.0));
 }

@@ -159,14 +159,14 @@ fn member_outlives_its_inviter_and_keeps_its_key_from_a_new_cluster() {
 }
 
 #[test]
-fn both_commands_close_the_api_to_public_addresses() {
+fn api_is_closed_to_strangers_before_and_after_both_commands() {
     let lab = Lab::in_subnet([203, 0, 113], &["first", "second", "stranger"]);
     let agents = [0, 1].map(|host| fresh(&lab, host).start());
     let status = |host: usize, path| {
         let api = (lab.host(host).ip, API_PORT).into();
         lab.host(2).get(api, path).unwrap().status
     };
-    assert_eq!(status(0, "/api/v2/services"), 200);
+    assert_eq!(status(0, "/api/v2/services"), 403);
     operate(&lab, 1, &format!("join {}", invite(&lab, 0, ""))).assert_prints(0, &["first"]);
     await_members(&agents, &["first", "second"]);
     for host in 0..2 {

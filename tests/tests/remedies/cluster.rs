@@ -78,9 +78,7 @@ fn old_join_line_that_names_this_host() {
 #[test]
 fn seed_with_the_port_of_the_api() {
     let lab = Lab::new(&["one", "two"]);
-    let _one = AgentBuilder::new(&lab, 0)
-        .env_remove("SIDECAR_SEEDS")
-        .start();
+    let _one = AgentBuilder::new(&lab, 0).first_host().start();
     let builder = AgentBuilder::new(&lab, 1).env("SIDECAR_SEEDS", "10.88.0.1:7777");
     let mut two = builder.start();
     Shell::new(&lab, 1).corrects_setting(&mut two, "cannot join seed");
@@ -95,9 +93,7 @@ fn seed_without_an_agent() {
     let shell = Shell::new(&lab, 1);
     let advice = shell.advice("doctor", "Connection refused");
     assert!(advice.starts_with("start its agent"), "{advice}");
-    let _one = AgentBuilder::new(&lab, 0)
-        .env_remove("SIDECAR_SEEDS")
-        .start();
+    let _one = AgentBuilder::new(&lab, 0).first_host().start();
     await_cluster(&two);
     shell.expect_gone("doctor", "cannot join seed");
 }
@@ -105,9 +101,7 @@ fn seed_without_an_agent() {
 #[test]
 fn advertised_address_of_no_interface() {
     let lab = Lab::new(&["one", "two"]);
-    let _one = AgentBuilder::new(&lab, 0)
-        .env_remove("SIDECAR_SEEDS")
-        .start();
+    let _one = AgentBuilder::new(&lab, 0).first_host().start();
     let builder = AgentBuilder::new(&lab, 1).env("SIDECAR_ADVERTISE_IP", "10.88.0.99");
     let mut two = builder.start();
     let shell = Shell::new(&lab, 1);

@@ -67,7 +67,13 @@ fn printed_commands_open_the_gossip_port_in_the_zone_of_its_interface() {
     shell.run(&line);
     assert!(admits_tcp(&lab));
     firewalld.run(&["--reload"]);
-    let _two = AgentBuilder::new(&lab, 1).start();
+    let two = AgentBuilder::new(&lab, 1);
+    let _two = two
+        .env(
+            "SIDECAR_JOIN",
+            &crate::keys::invitations::invite(&lab, 0, ""),
+        )
+        .start();
     eventually("the hosts meet", WAIT_TIMEOUT, || {
         one.expect_members(&["one", "two"])
     });

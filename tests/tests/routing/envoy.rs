@@ -210,7 +210,7 @@ fn bad_record_affects_only_its_own_service() {
             }]);
         });
     }
-    let agent = agent(&lab, &[web()]).start();
+    let agent = agent(&lab, &[web()]).first_host().start();
     let _envoy = Envoy::start(&lab, 0, &Bootstrap::delta());
     let seed = (host.ip, GOSSIP_PORT).into();
     wait("the legacy peer joins", || peer.join(seed));

@@ -201,7 +201,7 @@ fn run(plane: Plane, steps: &[Step; 3]) -> Vec<Value> {
     announce_legacy(&mut peer);
 
     let proxy = plane.on(&lab, 0);
-    let agent = proxy.agent(&steps[0].targets).env_remove("SIDECAR_SEEDS");
+    let agent = proxy.agent(&steps[0].targets).first_host();
     let mut agent = agent.env("SIDECAR_HAPROXY_POOLS", "64,64").start();
     let seed = (agent.host.ip, GOSSIP_PORT).into();
     wait("the legacy peer joins", || peer.join(seed));

@@ -44,7 +44,7 @@ fn failover_and_failback_close_pooled_connections_on_all_hosts() {
     let lab = Lab::new(&["announcer", "other", "primary", "standby"]);
     let _servers = [2, 3].map(|host| server(&lab, host));
     let dns = NameServer::start(&lab, 0, &[2]);
-    let agent = announcer(&lab, &[closing_database()]).start();
+    let agent = announcer(&lab, &[closing_database()]).first_host().start();
     let _other = AgentBuilder::new(&lab, 1).start();
     let clients = [lab.host(0), lab.host(1)];
 

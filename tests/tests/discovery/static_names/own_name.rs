@@ -43,7 +43,7 @@ fn port_is_announced_where_other_hosts_reach_it() {
     let entries = Vec::from_iter(
         numbered().map(|(number, (service, name, ..))| entry(service, name, number)),
     );
-    let agent = announcer(&lab, &entries).start();
+    let agent = announcer(&lab, &entries).first_host().start();
     let _other = AgentBuilder::new(&lab, 1).start();
     wait_ready(&agent);
 
@@ -69,7 +69,10 @@ fn upgrade_keeps_the_connections_of_local_clients() {
     let lab = Lab::new(&["announcer", "other"]);
     let _server = server(&lab, 0);
     let entry = with(database("own.lab"), "OnUnhealthy", "close");
-    let mut agent = announcer(&lab, &[entry]).program(&released(&lab)).start();
+    let mut agent = announcer(&lab, &[entry])
+        .first_host()
+        .program(&released(&lab))
+        .start();
     let connection = pooled_connection(lab.host(0));
 
     replace(&mut agent, &with_name_server(&lab, "upgraded", &sidecar()));
