@@ -254,6 +254,7 @@ fn example_unit_serves_after_start_and_drains_on_stop() {
         cp orders.json /etc/sidecar/static.json
         sed 's|^ExecStart=.*|ExecStart=/usr/bin/sidecar sample-service --listen 0.0.0.0:8080 --name orders|' \
             orders.service > /etc/systemd/system/orders.service
+        echo SIDECAR_SEEDS=127.0.0.1 >> /etc/default/sidecar
         systemctl daemon-reload
         systemctl restart sidecar",
     );
