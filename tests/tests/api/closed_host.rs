@@ -9,6 +9,7 @@ use crate::{
     fixtures::{
         check::{equals, wait},
         cluster::{assert_contains, own_id, run, service},
+        plane::container,
     },
     keys::{
         invitations::await_members,
@@ -27,19 +28,10 @@ fn curl(client: &Host, prefix: &str, arguments: &str) -> (u16, String) {
     (status.parse().unwrap(), body.to_owned())
 }
 
-/// A bridge with one container, as Docker makes it.
-fn add_container(lab: &Lab) -> std::sync::Arc<Host> {
-    let container = lab.add_network_behind(0);
-    let bridge = "ip address flush behind; ip link add docker0 up type bridge; ip link set behind master docker0
-        ip address add 172.31.0.1/24 dev docker0";
-    lab.host(0).output(&["sh", "-ec", bridge]);
-    container
-}
-
 fn assert_only_the_cluster_reads(is_classic: bool) {
     let lab = Lab::new(&["subject", "member", "stranger"]);
     let [subject, member, stranger] = [0, 1, 2].map(|number| lab.host(number));
-    let (haproxy, container) = (Haproxy::new(&lab, "subject"), add_container(&lab));
+    let (haproxy, container) = (Haproxy::new(&lab, "subject"), container(&lab));
     let line = join_token(&lab, subject, "").token();
     let builder = || {
         let agent = private(&lab, 0, &line).services(&[service("payroll", 10_000)]);
