@@ -74,7 +74,7 @@ fn waiting_clients_reach_their_service_at_its_new_port() {
         wait_for_unanswered_connect(lab.host(1));
         announce(&lab, &mut agents[0], &services([PORTS[1], PORTS[0]]));
         wait("the ports are swapped", || {
-            serves(lab.host(0), SHOP, "61002").and(serves(lab.host(0), WIKI, "61001"))
+            serves(lab.host(0), SHOP, "61002").and_then(|()| serves(lab.host(0), WIKI, "61001"))
         });
         if lasts_until_death {
             wait("the host is dead", || agents[1].expect_members(&["client"]));

@@ -318,7 +318,7 @@ async fn node_that_refuses_peers_takes_no_datagram_and_no_request() {
     until("datagrams", || a.stats().packets_not_allowed == 2).await;
     assert_eq!((a.members().len(), b.members().len()), (1, 1));
     while let Ok(event) = events_rx.try_recv() {
-        assert!(!matches!(event, memberlist::Event::Message(_)), "{event:?}");
+        assert!(!matches!(event, Event::Message(_)), "{event:?}");
     }
     assert!(stranger.try_recv(&mut [0; 64]).is_err(), "unexpected reply");
 }

@@ -256,7 +256,10 @@ impl ImageLabelFilter {
             return Ok(None);
         }
         let mut reference = container.image().to_owned();
-        let id = container.image_id.as_deref().unwrap_or(container.image());
+        let id = container
+            .image_id
+            .as_deref()
+            .unwrap_or_else(|| container.image());
         if container.is_image_listed_by_id() {
             let created_with = client.image_reference_at_creation(&container.id).await;
             reference = created_with.unwrap_or(reference);
