@@ -131,14 +131,13 @@ fn client_of_a_data_plane_or_tunnel_is_never_local() {
         let agent = private(&lab, host, &line)
             .env("SIDECAR_API_TOKEN", TOKEN)
             .env("SIDECAR_API_TOKEN_READS", "true")
+            .env("SIDECAR_PRIVATE_CLIENTS", "behind")
             .services(&services);
         match plane {
             "kernel" => agent.kernel(),
             "runtime" => runtime.with_ports(agent, "10000-10029"),
             "classic" => classic.driven_by(agent),
-            "private" => agent
-                .env("SIDECAR_PRIVATE", "true")
-                .env("SIDECAR_PRIVATE_CLIENTS", "behind"),
+            "private" => agent.env("SIDECAR_PRIVATE", "true"),
             _ => agent.env("SIDECAR_PROXY", plane),
         }
         .start()

@@ -95,7 +95,7 @@ fn only_the_cluster_reads_with_haproxy_in_classic_mode() {
 fn visitors_of_a_reverse_proxy_neither_drain_nor_read_a_password() {
     let lab = Lab::new(&["server", "visitor"]);
     let (server, visitor) = (lab.host(0), lab.host(1));
-    let mut shop = service("shop", 0);
+    let mut shop = service("shop", 10_000);
     shop["Check"] = json!({ "Type": "External", "Args": "env PASSWORD=of-the-check true" });
     let agent = AgentBuilder::new(&lab, 0).services(&[shop]).start();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
