@@ -125,7 +125,11 @@ fn send(stream: Option<TcpStream>, write: Write) -> io::Result<TcpStream> {
 fn generation_of_ready_agent() -> Option<u64> {
     let get = |path: &str| {
         let mut stream = connect((Ipv4Addr::LOCALHOST, API_PORT).into()).ok()?;
-        write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").ok()?;
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+        )
+        .ok()?;
         let response = io::read_to_string(stream).ok()?;
         let (head, body) = response.split_once("\r\n\r\n")?;
         head.contains(" 200 ").then(|| body.to_owned())
