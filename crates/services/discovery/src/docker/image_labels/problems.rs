@@ -35,10 +35,13 @@ impl IgnoredLabels {
                 labels.insert(0, CHECK_ARGS_LABEL.to_owned());
                 (
                     "is not routed, because its image's labels may not run a command on the host",
-                    "health check",
+                    "its own HealthCheckArgs (an empty one with HealthCheck=Tcp),",
                 )
             }
-            false => ("has labels from its image, which are ignored", "labels"),
+            false => (
+                "has labels from its image, which are ignored",
+                "a service name or port that differs from the image's,",
+            ),
         };
         let (subject, repository) = (container.name_with_short_id(), &*self.repository);
         let patterns = trusted.iter().map(RepositoryPattern::as_str);
@@ -50,7 +53,7 @@ impl IgnoredLabels {
                 format_list_up_to(&labels, LISTED_NAMES_MAX)
             ))
             .with_remedy(format!(
-                "give the container its own {alternative} or SidecarDiscover=false; if you trust \
+                "give the container {alternative} or SidecarDiscover=false; if you trust \
                  the image, restart the agent with this setting"
             ))
             .with_command(format!("{TRUSTED_IMAGES_VARIABLE}={}", shell_quote(&value)))

@@ -55,10 +55,12 @@ pub(super) fn inherited_service_labels(
 ) -> Vec<String> {
     let is_own = |label: &str| own_label(container, image, label).is_some();
     let labels = || container.labels().map(|(label, _)| label);
-    // Whoever sets the name or one port has chosen to run this image as a service.
-    let is_chosen = labels().any(|label| is_name_or_port(label, name_label) && is_own(label));
     let is_in_project = project::multi_host_service_name(container).is_some()
         && (is_own(SERVICE_NAME_LABEL) || is_named_by_compose(container, image));
+    // A user who sets the name or one port has chosen to run this image as a service. So has one who
+    // deploys it from the project's own Dockerfile.
+    let is_chosen = labels().any(|label| is_name_or_port(label, name_label) && is_own(label))
+        || (is_in_project && is_built_for_service(container, image));
     let counts = |label: &str| match label {
         SERVICE_NAME_LABEL => is_in_project || is_own(label),
         WEBHOOK_PORT_LABEL => is_own(label),
@@ -69,6 +71,16 @@ pub(super) fn inherited_service_labels(
         .filter(|label| is_service_label(label, name_label) && !counts(label))
         .map(str::to_owned)
         .collect()
+}
+
+/// Whether Compose has built the image for the container's own project and service.
+fn is_built_for_service(container: &Container, image: &ImageLabels) -> bool {
+    let is_same = |label| {
+        image
+            .get(label)
+            .is_some_and(|value| container.label(label) == Some(value))
+    };
+    is_same(compose::PROJECT_LABEL) && is_same(compose::SERVICE_LABEL)
 }
 
 /// Whether Compose has created the container for the service that its `SidecarCompose` names. An

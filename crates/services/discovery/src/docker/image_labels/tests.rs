@@ -253,3 +253,19 @@ async fn repositories_that_were_routed_keep_their_service_labels_but_no_command(
     let newer = container("routed:2", &both, "");
     assert_eq!(host.removed(&newer).await, "HealthCheckArgs");
 }
+
+#[tokio::test]
+async fn ports_count_in_an_image_that_was_built_for_the_deployed_service() {
+    let of =
+        |project| format!("com.docker.compose.project={project} com.docker.compose.service=web");
+    for (built_for, own, removed) in [
+        ("shop", "SidecarCompose=shop/web", ""),
+        ("other", "SidecarCompose=shop/web", "ServicePort_80"),
+        ("shop", "", "ServicePort_80"),
+    ] {
+        let inherited = format!("ServicePort_80=9500 {}", of(built_for));
+        let mut host = Host::new(policy(true, &[]), vec![image(B, &inherited)]).await;
+        let container = container("shop-web", &inherited, &format!("{} {own}", of("shop")));
+        assert_eq!(host.removed(&container).await, removed, "{built_for} {own}");
+    }
+}
