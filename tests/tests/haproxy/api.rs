@@ -218,6 +218,9 @@ fn companion_sends_its_token_and_keeps_a_closed_catalog_from_strangers() {
     wait("the log names the token", || {
         contains(refused.log(), "set SIDECAR_API_TOKEN")
     });
+    let health = front.get((front.ip, API).into(), "/health").unwrap();
+    assert_eq!(health.status, 500);
+    contains(health.body, "SIDECAR_API_TOKEN").unwrap();
     end(refused);
 
     let token = format!("SIDECAR_API_TOKEN={TOKEN}");

@@ -4,7 +4,10 @@
 //! An invalid posted state gets status 500.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, Once},
+    sync::{
+        Arc, Mutex, MutexGuard, Once,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Instant,
 };
 
@@ -25,7 +28,7 @@ use tracing::{debug, warn};
 use super::{
     mirror::{CatalogMirror, CatalogUpdateOutcome, PostedCatalogChange},
     readers,
-    source::STATE_DOCUMENT_BYTES_MAX,
+    source::{STATE_DOCUMENT_BYTES_MAX, TOKEN_REMEDY},
 };
 
 /// State shared by the HTTP handlers.
@@ -39,6 +42,8 @@ pub(super) struct HandlerState {
     pub(super) refetch_tx: mpsc::Sender<()>,
     /// Whether this process follows an agent, and so takes no state from anybody else.
     pub(super) is_following: bool,
+    /// Whether the agent refuses this process, whose routes are therefore going stale.
+    pub(super) is_refused: Arc<AtomicBool>,
     /// Whether only `readers` may see the services, because the agent is closed.
     pub(super) is_restricted_rx: watch::Receiver<bool>,
     pub(super) readers: Arc<ClientAcl>,
@@ -96,6 +101,9 @@ async fn handle_posted_catalog(Shared(api): Shared<HandlerState>, body: Bytes) -
 async fn handle_health(Shared(api): Shared<HandlerState>, request: Parts) -> Response {
     let haproxy = api.reports.haproxy_status().unwrap_or_default();
     let mut errors = Vec::new();
+    if api.is_refused.load(Relaxed) {
+        errors.push(format!("The agent refuses this client: {TOKEN_REMEDY}"));
+    }
     if haproxy.is_running == Some(false) || haproxy.state == HaproxyConfigState::Waiting {
         errors.push("No HAproxy running!".to_owned());
     }

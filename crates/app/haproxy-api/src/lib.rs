@@ -91,12 +91,14 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         changes_tx,
         refetch_tx: refetch_tx.clone(),
         is_following: settings.follow.is_some(),
+        is_refused: Arc::default(),
         is_restricted_rx: is_restricted_rx.clone(),
         readers: Arc::new(ClientAcl::new(&[])),
     };
     let client = AgentClient {
         http: HttpClient::new(Dialer::new(Resolver::default())),
         authorization: settings.authorization,
+        is_refused: api.is_refused.clone(),
     };
     let fetched_from = match &settings.follow {
         Some(authority) => Some(format!("http://{authority}/api/state.json")),

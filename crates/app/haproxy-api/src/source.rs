@@ -1,7 +1,13 @@
 //! Client that fetches states from an agent's API, and rejects those of an agent that is still
 //! starting.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
 
 use axum::http::header::AUTHORIZATION;
 use bytes::Bytes;
@@ -34,25 +40,31 @@ const AGENT_RETRY_BACKOFF: Backoff =
 /// How long this process waits for a restarted agent to learn the cluster state, if the agent has
 /// no readiness endpoint. Go Sidecar has no such endpoint, and joins the cluster within this time.
 const AGENT_STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
-const TOKEN_REMEDY: &str = "set SIDECAR_API_TOKEN to a token of the agent";
+pub(super) const TOKEN_REMEDY: &str = "set SIDECAR_API_TOKEN to a token of the agent";
 
 /// Sends requests to an agent, with the token if there is one.
 #[derive(Clone)]
 pub(super) struct AgentClient {
     pub(super) http: HttpClient,
     pub(super) authorization: Option<HeaderValue>,
+    /// Whether the agent has refused the latest request. Unlike an outage, that does not pass.
+    pub(super) is_refused: Arc<AtomicBool>,
 }
 
 impl AgentClient {
     async fn open(&self, url: &str) -> Result<StreamingResponse, HttpError> {
-        let Some(authorization) = self.authorization.clone() else {
-            return self.http.get_streaming(url, STATE_FETCH_TIMEOUT).await;
+        let response = match self.authorization.clone() {
+            None => self.http.get_streaming(url, STATE_FETCH_TIMEOUT).await?,
+            Some(authorization) => {
+                let headers = HeaderMap::from_iter([(AUTHORIZATION, authorization)]);
+                let deadline = Deadline::after(STATE_FETCH_TIMEOUT);
+                self.http
+                    .open_without_redirects(url, false, None, headers, deadline)
+                    .await?
+            }
         };
-        let headers = HeaderMap::from_iter([(AUTHORIZATION, authorization)]);
-        let deadline = Deadline::after(STATE_FETCH_TIMEOUT);
-        self.http
-            .open_without_redirects(url, false, None, headers, deadline)
-            .await
+        self.is_refused.store(is_refusal(response.status), Relaxed);
+        Ok(response)
     }
 
     /// Returns the status and the body of the response.
@@ -309,6 +321,7 @@ mod tests {
         AgentClient {
             http: HttpClient::new(Dialer::new(Resolver::default())),
             authorization: None,
+            is_refused: Arc::default(),
         }
     }
 
