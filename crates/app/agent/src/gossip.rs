@@ -291,9 +291,10 @@ async fn report_refused_peers(mut refused_rx: watch::Receiver<Option<IpAddr>>) {
         let problem = Problem::warning("gossip", format!("{peer} tries to join, and is refused"))
             .with_cause("this host has neither a key nor seeds")
             .with_remedy(format!(
-                "if {peer} is not yours, nothing is wrong; to admit it and any other host without \
-                 a key, set SIDECAR_SEEDS={peer} and restart this agent; otherwise run this, and \
-                 paste its output into `sidecar join` on {peer}"
+                "if {peer} is not yours, nothing is wrong; if it is in a cluster without a key, set \
+                 SIDECAR_SEEDS={peer} and restart this agent, which opens this host to its whole \
+                 network; only if it is alone, run this, and paste its output into `sidecar join` \
+                 on {peer}"
             ))
             .with_command(keys::problems::INVITE_COMMAND);
         reporter.replace_problems([problem]);

@@ -81,7 +81,7 @@ table! {
                join line from `sidecar join-token --private`");
     PRIVATE_CLIENTS: Vec<AllowedClient> = setting_row("SIDECAR_PRIVATE_CLIENTS", "", allowed_clients)
         .help("Interfaces (`virbr0`, `tap*`) and networks whose clients may use restricted services, besides this host \
-               and its containers");
+               and its containers. On a closed host, that is every service at the default bind address");
     GOSSIP_LABEL: String = setting_row("SIDECAR_GOSSIP_LABEL", "", |text| bounded_string(text, LABEL_BYTES_MAX))
         .help("Label that prefixes gossip messages; messages with another label are ignored. Not supported by Go \
                Sidecar");
@@ -92,8 +92,8 @@ table! {
         |text| required_value(text, "IP:PORT of this host", unicast_socket))
         .help("Address and port of the HTTP API and web UI");
     API_TOKEN: Option<ApiTokens> = setting_row("SIDECAR_API_TOKEN", "", |text| optional_value(text, api_tokens::TOKEN_FORMAT_TEXT, ApiTokens::from_single_token))
-        .help("Token that allows other hosts to drain and undrain instances (`Authorization: Bearer`); without one, \
-               only this host can");
+        .help("Token that allows other machines to read everything, and to drain and undrain instances \
+               (`Authorization: Bearer`)");
     API_TOKEN_FILE: Option<PathBuf> = setting_row("SIDECAR_API_TOKEN_FILE", "", secret_path)
         .help("File with such tokens instead, one per line; reloaded when it changes");
     API_TOKEN_READS: Option<bool> = setting_row("SIDECAR_API_TOKEN_READS", "", |text| parse_unless_empty(text, boolean))

@@ -25,6 +25,7 @@ const RESTRICTED_RULES: &str = r#"    acl reader src -u 3212 127.0.0.1
     acl reader src_is_local
     acl forwarded req.fhdr_cnt(forwarded) gt 0
     acl forwarded req.fhdr_cnt(x-forwarded-for) gt 0
+    acl forwarded req.fhdr_cnt(x-real-ip) gt 0
     acl forwarded req.fhdr_cnt(via) gt 0
     acl forwarded req.ver 1.0
     acl browser req.fhdr_cnt(accept-language) gt 0

@@ -228,9 +228,9 @@ impl Seeds {
                 .with_command("sudo sidecar invite"),
             Gossip(Closed) => problem
                 .with_remedy(format!(
-                    "if {host} is the wrong address, {correct}; to join it without a key, set \
-                     SIDECAR_SEEDS on {host} too; otherwise run this on {host}, and paste its \
-                     output into `sidecar join` on this host"
+                    "if {host} is the wrong address, {correct}; for a cluster without a key, set \
+                     SIDECAR_SEEDS on {host} too; only if this host has no other members, run this \
+                     on {host} instead, and paste its output into `sidecar join` on this host"
                 ))
                 .with_command("sudo sidecar invite"),
             // A seed does not respond to a host of another cluster.

@@ -5,8 +5,16 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use axum::http::{Version, header, request::Parts};
+use axum::http::{HeaderName, Version, header, request::Parts};
 use net::api_alias::is_api_alias;
+
+/// The headers that reverse proxies add.
+static FORWARDING_HEADERS: [HeaderName; 4] = [
+    header::FORWARDED,
+    header::VIA,
+    HeaderName::from_static("x-forwarded-for"),
+    HeaderName::from_static("x-real-ip"),
+];
 
 /// The two ends of a client's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,9 +92,9 @@ impl Client {
     pub(super) fn of(head: &Parts) -> Self {
         // nginx adds no header by default, but forwards in HTTP/1.0.
         let is_forwarded = head.version == Version::HTTP_10
-            || head.headers.contains_key(header::FORWARDED)
-            || head.headers.contains_key(header::VIA)
-            || head.headers.contains_key("x-forwarded-for");
+            || FORWARDING_HEADERS
+                .iter()
+                .any(|name| head.headers.contains_key(name));
         match head.extensions.get::<ConnectionAddresses>() {
             None => Self::Hidden,
             Some(ends) if is_api_alias(ends.local.ip()) => Self::Hidden,

@@ -44,8 +44,8 @@ impl AccessError {
         };
         let why = match client {
             Client::Forwarded => {
-                "a request in HTTP/1.0, or with Forwarded, X-Forwarded-For or Via, counts as a \
-                 visitor's of a reverse proxy; "
+                "a request in HTTP/1.0, or with Forwarded, X-Forwarded-For, X-Real-IP or Via, counts \
+                 as coming from a visitor of a reverse proxy; "
             }
             Client::WebServer => "a request from a web server's account may be a visitor's; ",
             Client::Operator | Client::Remote(_) | Client::Hidden => "",

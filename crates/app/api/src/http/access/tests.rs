@@ -223,8 +223,8 @@ fn visitor_of_a_reverse_proxy_is_no_operator() {
     let mut of_web_server = head("POST", DRAIN, &[]);
     of_web_server.extensions.insert(WebServerAccount);
     let with = |name| head("POST", DRAIN, &[(name, "192.0.2.1")]);
-    let [forwarded, forwarded_for, via] = ["forwarded", "x-forwarded-for", "via"].map(with);
-    for mut request in [old, of_web_server, forwarded, forwarded_for, via] {
+    let marked = ["forwarded", "x-forwarded-for", "x-real-ip", "via"].map(with);
+    for mut request in marked.into_iter().chain([old, of_web_server]) {
         assert_eq!(access.authorize(&request), Err(AccessError::NotLocal));
         assert_eq!(access.audience_of(&request), ClientTrustLevel::Anonymous);
         let token = HeaderValue::from_static(BEARER.1);

@@ -82,8 +82,7 @@ impl From<&StreamError> for PeerRequestError {
 
 /// The error reply of a node that refuses all peers. Agents recognise it, and other programs show
 /// it to their operator.
-pub(super) const CLOSED_REPLY: &str =
-    "this host admits no other; run `sidecar invite` on it, or set SIDECAR_SEEDS on it";
+pub(super) const CLOSED_REPLY: &str = "this host admits no other; set SIDECAR_SEEDS on it, or start a new cluster with `sidecar invite`";
 
 /// Error that ended a stream.
 #[derive(Debug, thiserror::Error)]
@@ -119,7 +118,9 @@ pub(in crate::driver) enum StreamError {
     Busy,
     #[error("peer is busy")]
     PeerBusy,
-    #[error("it has neither a key nor seeds, and admits no other host")]
+    #[error(
+        "it has neither a key nor seeds, and admits no other host until it gets SIDECAR_SEEDS or runs `sidecar invite`"
+    )]
     PeerClosed,
     #[error("no gossip keys")]
     NoKeys,
