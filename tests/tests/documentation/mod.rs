@@ -484,6 +484,13 @@ fn kernel_and_haproxy_pages_work_as_shown() {
     let lab = hosts(&["web-01", "web-02", "web-03"]);
     let mut reader = private_cluster(&lab);
     reader.run_section("docs/reference/proxy.md", "## The kernel as data plane");
+    await_output(&reader, 0, "sidecar members", " alive ", 1);
+    // The companion on the third host is no member.
+    reader.stop(0);
+    for host in [0, 2] {
+        reader.write_file(host, "token", "0123456789abcdef0123456789abcdef\n");
+    }
+    agent(&mut reader, 0, &[], "SIDECAR_API_TOKEN_FILE=token");
     reader.run_section("docs/integrations/haproxy-and-envoy.md", "## HAProxy");
     await_output(&reader, 0, "sidecar members", " alive ", 2);
 }
