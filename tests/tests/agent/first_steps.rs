@@ -174,6 +174,7 @@ fn failed_joins_are_logged_with_their_remedy() {
 fn second_agent_on_a_host_logs_its_conflicts() {
     let lab = Lab::new(&["solo"]);
     let _first = AgentBuilder::new(&lab, 0)
+        .first_host()
         .env("SIDECAR_GOSSIP_BIND_IP", "10.88.0.1")
         .start();
     let port = "port 127.0.0.1:7946 is in use: sidecar … another port: SIDECAR_BIND_PORT=79";

@@ -83,7 +83,8 @@ fn go_sidecar_ui_reads_api_from_another_origin() {
     let _services = Responder::on_each(&lab, PORT);
     let browser = Browser::start(&lab, 0);
     let services = [service("web", 9300), unhealthy("ill", 9400)];
-    let alpha = AgentBuilder::new(&lab, 0).services(&services).start();
+    let alpha = AgentBuilder::new(&lab, 0).first_host();
+    let alpha = alpha.services(&services).start();
     eventually("both are checked", WAIT_TIMEOUT, || {
         alpha.expect_instances("web", &[("alpha", Status::Alive)])?;
         alpha.expect_instances("ill", &[("alpha", Status::Unhealthy)])

@@ -156,7 +156,7 @@ fn watch_sends_state_at_once_and_after_change() {
 fn errors_and_redirects_match_go_sidecar() {
     let lab = Lab::new(&["web-01"]);
     let agent = AgentBuilder::new(&lab, 0).env("SIDECAR_PROXY", "none");
-    let agent = agent.start();
+    let agent = agent.first_host().start();
     for file in [
         "err-no-such-service.json",
         "err-drain-unknown.json",

@@ -172,7 +172,7 @@ fn all_data_planes_and_go_sidecar_follow_a_failover() {
     let [legacy, primary, standby] = [5, 6, 7];
     let _servers = [primary, standby].map(|host| server(&lab, host));
     let dns = NameServer::start(&lab, 0, &[primary]);
-    let agent = announcer(&lab, &[database("db.lab")]).start();
+    let agent = announcer(&lab, &[database("db.lab")]).first_host().start();
     let others = Plane::ALL.into_iter().enumerate().skip(1);
     let proxies = Vec::from_iter(others.map(|(host, plane)| plane.on(&lab, host)));
     let _agents = Vec::from_iter(proxies.iter().map(|proxy| proxy.agent(&[]).start()));
