@@ -45,7 +45,7 @@ impl SchedulerFixture {
         let daemon = DockerDaemon::launch(&lab, lab.host(0), &[]);
         daemon.wait();
         daemon.import_backend(&lab, Path::new(BACKEND), IMAGE);
-        let agent = daemon.agent(&lab, 0).env_remove("SIDECAR_SEEDS");
+        let agent = daemon.agent(&lab, 0).first_host();
         let agent = agent.env("SIDECAR_BIND_PORT", GOSSIP_PORT).start();
         Self { agent, daemon, lab }
     }

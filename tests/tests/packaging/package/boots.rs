@@ -40,7 +40,7 @@ fn agent_routes_while_the_engine_runs_and_withdraws_before_it_stops() {
     let _services = Responder::on_each(&lab, PORT);
     let system = with_daemon(&lab);
     let sole = haproxy_target("sole", "http", PORT, SERVICE_PORT + 1);
-    system.configure("", &[web(), sole]);
+    system.configure("SIDECAR_SEEDS=127.0.0.1", &[web(), sole]);
     let other = AgentBuilder::new(&lab, 1).env_remove("SIDECAR_CLUSTER_NAME");
     let other = other.services(&[web()]).start();
     let has_status =
