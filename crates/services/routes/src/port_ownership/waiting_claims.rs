@@ -6,7 +6,12 @@ use std::{
     time::Instant,
 };
 
-use catalog::{InstanceRecord, ServicePortClaim};
+use catalog::{CatalogInstanceChange, InstanceRecord, ServicePortClaim, Status};
+
+use super::{
+    local_claims::{LocalPortClaimState, LocalPortClaims, is_alive_or_draining},
+    reservations::{RESERVATION_TTL, ServicePortReservation},
+};
 
 /// Host and ID of an instance.
 type InstanceKey = (String, String);
@@ -25,6 +30,76 @@ pub(super) struct PortClaimWait {
     /// Whether the instance that held the port still exists but now has no ports, as in a restart
     /// loop.
     pub(super) is_holder_portless: bool,
+}
+
+impl PortClaimWait {
+    fn is_waiting_for_holder(&self, record: &InstanceRecord) -> bool {
+        let holder = self.holder.as_ref();
+        holder.is_some_and(|(host, id)| *host == record.hostname && *id == record.id)
+    }
+
+    pub(super) fn has_expired(&self, now: Instant) -> bool {
+        !self.is_holder_portless && self.until.is_none_or(|until| until <= now)
+    }
+
+    /// Extends the wait if the instance that held the port still exists but its record no longer
+    /// lists the port, as for a container in a restart loop. A reservation would not cover this
+    /// case, since a tombstone only reserves the ports that it still lists.
+    pub(super) fn extend_if_port_lost(
+        &mut self,
+        claim: &ServicePortClaim,
+        change: &CatalogInstanceChange,
+        now: Instant,
+    ) {
+        let record = &*change.record;
+        let claims =
+            Vec::from_iter(LocalPortClaims::service_port_claims_of(record).map(|(claim, _)| claim));
+        let has_port = claims.iter().any(|other| other.has_same_port(claim));
+        let is_other_service = record.name != claim.service;
+        let has_lapsed = self.has_holder_served && is_other_service && !has_port;
+        self.is_holder_portless = has_lapsed && claims.is_empty() && !record.is_tombstone();
+        if has_lapsed && change.previous != Status::Draining {
+            self.until = Some(now + RESERVATION_TTL);
+        }
+    }
+
+    /// Returns the local state of a claim that takes the port after this wait.
+    pub(super) fn state_on_taking_port(&self) -> LocalPortClaimState {
+        match self.is_holder_lost {
+            true => LocalPortClaimState::Acting,
+            false => LocalPortClaimState::Holding,
+        }
+    }
+
+    /// Returns this wait, updated with what the claim now has to wait for. That is `holder`, the
+    /// instance that holds the port, if there is one. Otherwise it is the end of `reservation`.
+    /// With neither, the wait keeps its deadline.
+    pub(super) fn with_blocker(
+        self,
+        holder: Option<&InstanceRecord>,
+        reservation: Option<ServicePortReservation>,
+    ) -> Self {
+        match (holder, reservation) {
+            (Some(holder), _) => Self {
+                holder: Some((holder.hostname.clone(), holder.id.clone())),
+                has_holder_served: is_alive_or_draining(holder)
+                    || self.has_holder_served && self.is_waiting_for_holder(holder),
+                ..Self::default()
+            },
+            (None, _) if self.is_holder_portless => self,
+            (None, Some(reservation)) => Self {
+                // The end of a reservation may stem from another host's clock, so it cannot shorten
+                // the wait after a restart.
+                until: self.until.max(Some(reservation.until)),
+                is_holder_lost: reservation.is_holder_lost,
+                ..Self::default()
+            },
+            (None, None) => Self {
+                holder: None,
+                ..self
+            },
+        }
+    }
 }
 
 #[derive(Debug, Default)]
