@@ -487,9 +487,7 @@ fn kernel_and_haproxy_pages_work_as_shown() {
     await_output(&reader, 0, "sidecar members", " alive ", 1);
     // The companion on the third host is no member.
     reader.stop(0);
-    for host in [0, 2] {
-        reader.write_file(host, "token", "0123456789abcdef0123456789abcdef\n");
-    }
+    reader.write_file(0, "token", "0123456789abcdef0123456789abcdef\n");
     agent(&mut reader, 0, &[], "SIDECAR_API_TOKEN_FILE=token");
     reader.run_section("docs/integrations/haproxy-and-envoy.md", "## HAProxy");
     await_output(&reader, 0, "sidecar members", " alive ", 2);
