@@ -248,6 +248,17 @@ fn companion_sends_its_token_and_keeps_a_closed_catalog_from_strangers() {
         wait_state(client, 200, "web");
         wait_statistics(client, 200);
     }
+    let local = ("Host", "localhost");
+    for (headers, status) in [
+        (&[local][..], 200),
+        (&[local, ("X-Forwarded-For", "203.0.113.9")], 403),
+        (&[local, ("Origin", "https://page.example")], 403),
+        (&[("Host", "page.example")], 403),
+    ] {
+        let mut request = Request::get("/state");
+        request.headers = headers;
+        assert_eq!(send(front, &request).unwrap().status, status, "{headers:?}");
+    }
     serves(front, PORT, "far").unwrap();
     end(following);
 

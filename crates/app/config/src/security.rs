@@ -63,17 +63,7 @@ impl SettingsReader<'_> {
             let expected = "false, or a token in SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE";
             self.record_error(API_TOKEN_READS.name(), "true", expected);
         }
-        let mut names = vec!["localhost".to_owned()];
-        for name in own_names.map(str::to_lowercase) {
-            if !names.contains(&name) {
-                // The `.local` name is resolved in the local network by mDNS.
-                names.extend([name.clone(), format!("{name}.local")]);
-            }
-        }
-        let names = HostNames {
-            own: names,
-            listed: self.read_setting(&API_HOSTS),
-        };
+        let names = HostNames::new(&own_names, self.read_setting(&API_HOSTS));
         ApiConfig {
             tokens,
             token_reads,

@@ -11,6 +11,7 @@ use std::{
     time::Instant,
 };
 
+use api::http::{AccessPolicy, AccessRules, HostNames, Readers};
 use axum::{
     Router,
     body::Bytes,
@@ -20,16 +21,37 @@ use axum::{
     routing::{get, post},
 };
 use drivers::haproxy::HaproxyConfigState;
-use proxy::client_acl::ClientAcl;
+use proxy::client_acl::{ClientAcl, ClientAddress};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
 use super::{
     mirror::{CatalogMirror, CatalogUpdateOutcome, PostedCatalogChange},
-    readers,
     source::{STATE_DOCUMENT_BYTES_MAX, TOKEN_REMEDY},
 };
+
+/// The reason that a refused client gets, and that the log has once.
+const REFUSAL: &str = "the agent is closed, so only this host and its containers may read its state \
+    here, and not through a reverse proxy or a web page. To admit everybody, start haproxy-api with \
+    SIDECAR_API_TOKEN_READS=false";
+
+/// Returns who may read the copy of a closed agent's catalog: this host and its containers. Members
+/// of the cluster and clients with a token can ask the agent instead.
+pub(super) fn closed_agent_readers() -> AccessPolicy {
+    let containers = ClientAcl::new(&[]);
+    let is_container = move |address| {
+        let ingress = None;
+        containers.admits(ClientAddress { address, ingress }, None)
+    };
+    AccessPolicy::new(AccessRules {
+        tokens_rx: None,
+        readers: Readers::Cluster,
+        is_in_cluster: Box::new(is_container),
+        is_closed: true,
+        names: HostNames::new(&[&sys::hostname()], Vec::new()),
+    })
+}
 
 /// State shared by the HTTP handlers.
 #[derive(Debug, Clone)]
@@ -46,7 +68,7 @@ pub(super) struct HandlerState {
     pub(super) is_refused: Arc<AtomicBool>,
     /// Whether only `readers` may see the services, because the agent is closed.
     pub(super) is_restricted_rx: watch::Receiver<bool>,
-    pub(super) readers: Arc<ClientAcl>,
+    pub(super) readers: Arc<AccessPolicy>,
 }
 
 impl HandlerState {
@@ -59,7 +81,7 @@ impl HandlerState {
     /// Call it with the mirror locked: the restriction is set before the state to which it applies.
     fn may_read(&self, request: &Parts) -> bool {
         let is_restricted = *self.is_restricted_rx.borrow();
-        !is_restricted || readers::is_local(request, &self.readers)
+        !is_restricted || self.readers.permits_read(request)
     }
 
     pub(super) fn router(self) -> Router {
@@ -129,8 +151,8 @@ async fn handle_get_catalog(Shared(api): Shared<HandlerState>, request: Parts) -
     static FIRST_REFUSAL: Once = Once::new();
     let mirror = api.lock_catalog_mirror();
     if !api.may_read(&request) {
-        FIRST_REFUSAL.call_once(|| warn!("refused a request for /state: {}", readers::REFUSAL));
-        let document = json!({ "errors": [readers::REFUSAL] });
+        FIRST_REFUSAL.call_once(|| warn!("refused a request for /state: {REFUSAL}"));
+        let document = json!({ "errors": [REFUSAL] });
         return json_response(StatusCode::FORBIDDEN, document.to_string());
     }
     match mirror.raw_state_json() {

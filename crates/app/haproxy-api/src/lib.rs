@@ -4,8 +4,7 @@
 //! The agent either posts its state to `POST /update` as a webhook (module [`api`]), or this
 //! process watches the agent and fetches the state (module [`source`]). [`mirror`] keeps the newest
 //! state, and [`drivers::haproxy`] applies it, as in the agent. An agent on the same host learns
-//! through [`drivers::companion`] what HAProxy serves. [`readers`] keeps the copy of a closed
-//! agent's state from strangers.
+//! through [`drivers::companion`] what HAProxy serves.
 //!
 //! The last applied state stays in force until a new valid one arrives. An agent that is
 //! unreachable, not ready or sends invalid data therefore takes nothing out of service. When this
@@ -13,7 +12,6 @@
 
 mod api;
 mod mirror;
-mod readers;
 pub mod settings;
 mod source;
 mod unpublished;
@@ -38,7 +36,7 @@ use net::{
     resolver::Resolver,
 };
 use problem::ProblemReporter;
-use proxy::{client_acl::ClientAcl, plane::DataPlaneRunner};
+use proxy::plane::DataPlaneRunner;
 use routes::{RouteDeriver, RoutingView};
 use sys::process::{raise_descriptor_limit, signals::Signals};
 use tokio::{
@@ -93,7 +91,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         is_following: settings.follow.is_some(),
         is_refused: Arc::default(),
         is_restricted_rx: is_restricted_rx.clone(),
-        readers: Arc::new(ClientAcl::new(&[])),
+        readers: Arc::new(api::closed_agent_readers()),
     };
     let client = AgentClient {
         http: HttpClient::new(Dialer::new(Resolver::default())),

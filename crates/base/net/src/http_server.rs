@@ -24,6 +24,30 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 /// Configuration of the HTTP versions that a server accepts, and of their limits.
 pub type HttpVersionsConfig = Builder<TokioExecutor>;
 
+/// The two ends of a client's connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnectionAddresses {
+    /// Address of the client.
+    pub peer: SocketAddr,
+    /// Local address that accepted the connection.
+    pub local: SocketAddr,
+}
+
+impl ConnectionAddresses {
+    /// Returns the ends of `stream`, unless it is closed already.
+    pub fn of(stream: &TcpStream) -> Option<Self> {
+        let (peer, local) = (stream.peer_addr().ok()?, stream.local_addr().ok()?);
+        Some(Self { peer, local })
+    }
+
+    /// Returns `true` if the connection comes from a process of this host. No remote connection can
+    /// have the same IP address at both ends.
+    pub fn is_from_this_host(self) -> bool {
+        let peer = self.peer.ip().to_canonical();
+        peer.is_loopback() || peer == self.local.ip().to_canonical()
+    }
+}
+
 /// Returns a configuration that accepts HTTP/1.1 and HTTP/2, with hyper's default limits.
 pub fn http1_and_http2_config() -> HttpVersionsConfig {
     let mut protocols = Builder::new(TokioExecutor::new());
@@ -32,7 +56,7 @@ pub fn http1_and_http2_config() -> HttpVersionsConfig {
 }
 
 /// Serves until `shutdown` is cancelled, and then waits for the open requests. Dropping the future
-/// closes only the listener. Each request has the client's [`SocketAddr`] as an extension.
+/// closes only the listener. Each request has its [`ConnectionAddresses`] as an extension.
 pub fn serve(
     mut listener: TcpListener,
     router: Router,
@@ -42,12 +66,12 @@ pub fn serve(
     Box::pin(async move {
         let connections = TaskTracker::new();
         // This `accept` pauses after an error, such as a lack of descriptors, and tries again.
-        while let Some(client) = shutdown
+        while let Some((stream, _)) = shutdown
             .run_until_cancelled(Listener::accept(&mut listener))
             .await
         {
             let connection =
-                serve_connection(client, router.clone(), protocols.clone(), shutdown.clone());
+                serve_connection(stream, router.clone(), protocols.clone(), shutdown.clone());
             sys::task::spawn_tracked(&connections, connection);
         }
         drop(listener);
@@ -57,11 +81,14 @@ pub fn serve(
 }
 
 async fn serve_connection(
-    (stream, client): (TcpStream, SocketAddr),
+    stream: TcpStream,
     router: Router,
     protocols: HttpVersionsConfig,
     shutdown: CancellationToken,
 ) {
+    let Some(client) = ConnectionAddresses::of(&stream) else {
+        return;
+    };
     // This fails only if the connection is already closed.
     let _ = stream.set_nodelay(true);
     let router = TowerToHyperService::new(router);

@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 pub use self::browser::HostNames;
-pub(super) use self::client::{ConnectionAddresses, WebServerAccount, remote_client};
+pub(super) use self::client::{WebServerAccount, remote_client};
 use self::{
     client::{Client, peer_ip},
     rejection::{AccessError, quote},
@@ -221,6 +221,11 @@ impl AccessPolicy {
             (_, client) => client.is_on_this_host(),
         };
         is_reader || self.has_valid_token(head)
+    }
+
+    /// Returns whether a request may see the services, for another server that has a copy of them.
+    pub fn permits_read(&self, head: &Parts) -> bool {
+        self.check_page(Permission::Read, head).is_ok() && self.may_read(head)
     }
 
     /// Decides whether a request is permitted.

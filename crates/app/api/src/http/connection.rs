@@ -21,7 +21,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    access::{ConnectionAddresses, WebServerAccount},
+    ConnectionAddresses,
+    access::WebServerAccount,
     request_body::{REQUEST_BODY_BYTES_MAX, RequestBody},
     request_handler::RequestHandler,
     response::StreamingResponseMarker,

@@ -70,7 +70,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use access::ConnectionAddresses;
 pub use access::{AccessPolicy, AccessRules, HostNames, Readers};
 use catalog::{InstanceRecord, Snapshot, Status};
 pub use envoy_v1::EnvoyV1Settings;
@@ -79,6 +78,7 @@ pub use host_drain::await_clients_moved;
 pub use key_commands::JoinRequest;
 use limits::ConnectionLimits;
 use net::http_connection::Stream;
+use net::http_server::ConnectionAddresses;
 pub use profile::ProfilerLock;
 use request_handler::RequestHandler;
 use routes::RoutingView;
@@ -307,12 +307,8 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
         if let Err(error) = set_socket_options(&stream) {
             tracing::debug!(%error, "cannot set options of an API connection");
         }
-        let client = match (stream.peer_addr(), stream.local_addr()) {
-            (Ok(peer), Ok(local)) => Some(ConnectionAddresses { peer, local }),
-            // The connection's addresses are unavailable, most likely because the client has
-            // disconnected. A client without addresses is treated as remote.
-            _ => None,
-        };
+        // A client without addresses is treated as remote.
+        let client = ConnectionAddresses::of(&stream);
         let (handler, shutdown, tls) = (handler.clone(), shutdown.clone(), tls.clone());
         sys::task::spawn_in_join_set(&mut connections, async move {
             let stream: Box<dyn Stream> = match tls {

@@ -15,6 +15,18 @@ pub struct HostNames {
 }
 
 impl HostNames {
+    /// Returns the names that a host with these `own_names` accepts.
+    pub fn new(own_names: &[&str], listed: Vec<String>) -> Self {
+        let mut own = vec!["localhost".to_owned()];
+        for name in own_names.iter().map(|name| name.to_lowercase()) {
+            if !own.contains(&name) {
+                // The `.local` name is resolved in the local network by mDNS.
+                own.extend([name.clone(), format!("{name}.local")]);
+            }
+        }
+        Self { own, listed }
+    }
+
     /// Returns the request's `Host` header, unless it is an address or one of these names. A request
     /// without the header is not from a browser.
     pub(super) fn foreign_host<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {

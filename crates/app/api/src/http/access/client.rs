@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use axum::http::{HeaderName, Version, header, request::Parts};
-use net::api_alias::is_api_alias;
+use net::{api_alias::is_api_alias, http_server::ConnectionAddresses};
 
 /// The headers that reverse proxies add.
 static FORWARDING_HEADERS: [HeaderName; 4] = [
@@ -15,24 +15,6 @@ static FORWARDING_HEADERS: [HeaderName; 4] = [
     HeaderName::from_static("x-forwarded-for"),
     HeaderName::from_static("x-real-ip"),
 ];
-
-/// The two ends of a client's connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::http) struct ConnectionAddresses {
-    /// Address of the client.
-    pub(in crate::http) peer: SocketAddr,
-    /// Local address that accepted the connection.
-    pub(in crate::http) local: SocketAddr,
-}
-
-impl ConnectionAddresses {
-    /// Returns `true` if the connection comes from a process of this host. No remote connection can
-    /// have the same IP address at both ends.
-    fn is_from_this_host(self) -> bool {
-        let peer = self.peer.ip().to_canonical();
-        peer.is_loopback() || peer == self.local.ip().to_canonical()
-    }
-}
 
 /// Extension of a request whose connection belongs to an account for serving visitors.
 #[derive(Debug, Clone, Copy)]

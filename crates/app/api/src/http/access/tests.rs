@@ -1,3 +1,5 @@
+use net::http_server::ConnectionAddresses;
+
 use super::*;
 use crate::http::tests::head;
 
