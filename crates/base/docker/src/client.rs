@@ -92,6 +92,8 @@ pub struct DockerClient {
     reassigns_ports_on_restart: bool,
     /// Whether the daemon runs without root; `None` until its settings have been read.
     is_rootless: Option<bool>,
+    /// See [`DockerClient::default_stop_timeout`].
+    default_stop_timeout: Option<Duration>,
     /// Image references of containers whose image has lost its tag, by the container's ID.
     original_image_references: BTreeMap<String, String>,
     timeout: Duration,
@@ -117,6 +119,7 @@ impl DockerClient {
             is_local: false,
             reassigns_ports_on_restart: false,
             is_rootless: None,
+            default_stop_timeout: None,
             original_image_references: BTreeMap::new(),
             timeout,
         }
@@ -165,6 +168,12 @@ impl DockerClient {
         self.reassigns_ports_on_restart
     }
 
+    /// The grace period of containers without their own, if the configuration of a daemon on this
+    /// host sets one.
+    pub fn default_stop_timeout(&self) -> Option<Duration> {
+        self.default_stop_timeout
+    }
+
     /// Whether the Docker daemon runs without root, and so has its bridges in a network namespace
     /// of its own.
     pub async fn is_rootless(&mut self) -> Result<bool, DaemonError> {
@@ -189,6 +198,10 @@ impl DockerClient {
         };
         self.reassigns_ports_on_restart = info.reassigns_ports_on_restart();
         self.is_rootless = Some(info.is_rootless());
+        if self.is_local {
+            let read = move || info.daemon_variant().stop_timeout;
+            self.default_stop_timeout = sys::task::run_blocking_work(read).await;
+        }
         Ok(())
     }
 
@@ -388,6 +401,25 @@ impl DockerClient {
             container,
             self.get_json(&path, INSPECT_RESPONSE_BYTES_MAX).await?,
         ))
+    }
+
+    /// The files and directories that a container has added to those of its image, or changed.
+    pub async fn written_paths(&self, id: &str) -> Result<Vec<String>, DaemonError> {
+        const DELETED: u64 = 2;
+        let path = container_api_path(id, "/changes");
+        let changes: Value = self.get_json(&path, LIST_RESPONSE_BYTES_MAX).await?;
+        let changes = changes.as_array().into_iter().flatten();
+        let written = changes.filter(|change| change["Kind"] != DELETED);
+        Ok(Vec::from_iter(written.filter_map(|change| {
+            Some(change["Path"].as_str()?.to_owned())
+        })))
+    }
+
+    /// The size of those files, in bytes.
+    pub async fn container_size(&self, id: &str) -> Result<u64, DaemonError> {
+        let path = container_api_path(id, "/json?size=1");
+        let described: Value = self.get_json(&path, INSPECT_RESPONSE_BYTES_MAX).await?;
+        Ok(described["SizeRw"].as_u64().unwrap_or_default())
     }
 
     /// The last lines of a container's log: first those of standard output, then those of standard

@@ -12,6 +12,7 @@
 
 mod client;
 mod command_line;
+mod daemon_config;
 mod endpoint;
 mod error;
 mod remedies;
@@ -24,6 +25,7 @@ mod types;
 
 pub use self::{
     client::{DockerClient, EventStream, Filter, LIST_RESPONSE_BYTES_MAX, ping_daemon},
+    daemon_config::default_stop_timeout,
     endpoint::{DaemonEndpoint, Encryption, InvalidEndpoint},
     error::{DaemonError, with_timeout},
     signal::{SIGKILL, is_stop_signal},

@@ -98,6 +98,26 @@ impl ContainerPid {
         find_container_process(&PROC_ROOT, id, likely.map(|likely| likely.0)).map(Self)
     }
 
+    /// Whether this signal would reach the first process of a container, which the kernel shields
+    /// from signals that it neither handles, blocks nor waits for. `None` if that cannot be seen.
+    pub fn receives_signal(self, signal: u8) -> Option<bool> {
+        let read = |file| fs::read_to_string(format!("{}/{}/{file}", *PROC_ROOT, self.0)).ok();
+        let has_bit = |status: &str, name: &str| {
+            let mask = status.lines().find_map(|line| line.strip_prefix(name))?;
+            let mask = u64::from_str_radix(mask.trim(), 16).ok()?;
+            Some(mask.checked_shr(signal.checked_sub(1)?.into())? & 1 == 1)
+        };
+        // The search for a container's process may have found a child.
+        let is_first = |line: &str| line.starts_with("NSpid:") && line.ends_with("\t1");
+        let status = read("status").filter(|status| status.lines().any(is_first))?;
+        // While an init such as tini waits for its signals, they do not show as blocked.
+        // Other users read 0, which also stands for a running process.
+        let is_waiting = read("wchan")
+            .filter(|function| function != "0")?
+            .contains("sigtimedwait");
+        Some(is_waiting || has_bit(&status, "SigCgt:")? || has_bit(&status, "SigBlk:")?)
+    }
+
     /// Reads the socket counters of the process's network namespace; `None` if it has exited.
     pub fn socket_counts(self) -> Option<SocketCounts> {
         let ipv4 = self.read_proc_net_stats_file("sockstat")?;

@@ -58,6 +58,16 @@ impl DockerClient {
         self.request_start_or_stop(id, "/stop").await
     }
 
+    /// Like [`DockerClient::stop_container`], with another grace period.
+    pub async fn stop_container_within(
+        &self,
+        id: &str,
+        grace: Duration,
+    ) -> Result<(), DaemonError> {
+        let action = format!("/stop?t={}", grace.as_secs());
+        self.request_start_or_stop(id, &action).await
+    }
+
     /// Gives a container another name, also in the DNS of its networks.
     pub async fn rename_container(&self, id: &str, name: &str) -> Result<(), DaemonError> {
         let path = container_api_path(id, &format!("/rename?name={}", percent_encoded(name)));

@@ -149,6 +149,11 @@ impl ContainerInspect {
         RestartPolicy::deserialize(&self.host_config.restart_policy).unwrap_or_default()
     }
 
+    /// Whether Docker removes the container when it exits, as after `docker run --rm`.
+    pub fn removes_itself(&self) -> bool {
+        self.host_config.auto_remove == Some(true)
+    }
+
     pub fn has_host_network(&self) -> bool {
         self.host_config.network_mode.as_deref() == Some("host")
     }
@@ -175,6 +180,10 @@ impl ContainerConfig {
             .as_u64()
             .filter(|nanos| *nanos > 0);
         nanos.map_or(DEFAULT_HEALTHCHECK_INTERVAL, Duration::from_nanos)
+    }
+
+    pub fn label_names(&self) -> impl Iterator<Item = &str> {
+        self.labels.iter().flatten().map(|(name, _)| name.as_str())
     }
 
     pub fn label(&self, name: &str) -> Option<&str> {

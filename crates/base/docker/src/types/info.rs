@@ -1,5 +1,7 @@
 //! The Docker daemon's description of itself (`GET /info`).
 
+use std::time::Duration;
+
 use serde::Deserialize;
 
 /// The identity and the settings of a Docker daemon.
@@ -26,13 +28,17 @@ pub struct DaemonInfo {
 pub struct DaemonVariant {
     pub is_podman: bool,
     pub is_rootless: bool,
+    /// The grace period of containers without their own, if the daemon's configuration sets one.
+    pub stop_timeout: Option<Duration>,
 }
 
 impl DaemonInfo {
+    /// Also reads the configuration of the daemon, which has to be on this host.
     pub fn daemon_variant(&self) -> DaemonVariant {
         DaemonVariant {
             is_podman: self.is_podman,
             is_rootless: self.is_rootless(),
+            stop_timeout: crate::default_stop_timeout(self.docker_root_dir.as_deref()),
         }
     }
 

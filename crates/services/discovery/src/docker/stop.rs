@@ -21,17 +21,16 @@ const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Extra time for Docker to kill a container after the grace period.
 const KILL_MARGIN: Duration = Duration::from_secs(5);
 
-/// Returns how long a container may keep running after its stop signal.
-pub(super) fn grace_period(container: &ContainerDetails) -> Duration {
+/// Returns how long a container may keep running after its stop signal. `of_daemon` is the daemon's
+/// `default-stop-timeout`.
+pub(super) fn grace_period(container: &ContainerDetails, of_daemon: Option<Duration>) -> Duration {
     let grace = match container.stop_timeout.map(u64::try_from) {
-        None => DEFAULT_STOP_TIMEOUT,
-        Some(Ok(seconds)) => {
-            Duration::from_secs(seconds).clamp(DEFAULT_STOP_TIMEOUT, STOP_TIMEOUT_MAX)
-        }
+        None => of_daemon.unwrap_or_default(),
+        Some(Ok(seconds)) => Duration::from_secs(seconds),
         // Docker treats a negative stop timeout as unlimited.
         Some(Err(_)) => STOP_TIMEOUT_MAX,
     };
-    grace + KILL_MARGIN
+    grace.clamp(DEFAULT_STOP_TIMEOUT, STOP_TIMEOUT_MAX) + KILL_MARGIN
 }
 
 /// Returns how long a container may keep running after its stop signal if its own stop timeout is
@@ -46,22 +45,25 @@ mod tests {
 
     #[test]
     fn grace_period_follows_stop_timeout_within_bounds() {
-        for (stop_timeout, seconds) in [
-            (None, 15),
-            (Some(1), 15),
-            (Some(30), 35),
-            (Some(86400), 605),
-            (Some(-1), 605),
+        for (stop_timeout, of_daemon, seconds) in [
+            (None, None, 15),
+            (None, Some(0), 15),
+            (None, Some(60), 65),
+            (Some(1), None, 15),
+            (Some(30), Some(60), 35),
+            (Some(86400), None, 605),
+            (Some(-1), None, 605),
         ] {
             let container = ContainerDetails {
                 stop_timeout,
                 ..ContainerDetails::default()
             };
-            assert_eq!(grace_period(&container), Duration::from_secs(seconds));
+            let period = grace_period(&container, of_daemon.map(Duration::from_secs));
+            assert_eq!(period, Duration::from_secs(seconds));
         }
         assert_eq!(
             default_grace_period(),
-            grace_period(&ContainerDetails::default())
+            grace_period(&ContainerDetails::default(), None)
         );
     }
 }

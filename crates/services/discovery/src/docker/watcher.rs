@@ -469,9 +469,8 @@ impl DockerWatcher {
         if !is_stop_signal(signal) && container.stop_signal != Some(signal) {
             return Ok(());
         }
-        self.tracked
-            .entry(id)
-            .set_stopping(now + stop::grace_period(&container));
+        let grace = stop::grace_period(&container, self.client.default_stop_timeout());
+        self.tracked.entry(id).set_stopping(now + grace);
         self.announce_leaving(short).await?;
         // Refresh the container, so that its diagnostics show that it is stopping.
         self.refresh_container(id).await?;
