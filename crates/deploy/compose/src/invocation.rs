@@ -34,7 +34,7 @@ pub enum ServiceSelection {
     Previous,
     Named(Vec<String>),
     /// The services that `sidecar up` placed here in this stage.
-    Stage(DeployStage),
+    Stage(Box<DeployStage>),
 }
 
 impl Invocation {

@@ -43,6 +43,9 @@
 //! # Where a deploy decides
 //!
 //! - Whether a mount is data, configuration, logs or a part of the host: `project::mount`.
+//! - Whether a service has changed a mount that looks like configuration: `project::changed_mounts`.
+//! - Which files and values of plain Compose's containers the first deploy keeps: `deploy::own_files`
+//!   and `lost_values`.
 //! - Whether a service is stateful: `project::service`.
 //! - Whether a service would lose its data: `rules::data`, and `image_check` after the build.
 //! - Whether a sent file may replace the one on the host: `files::rule`.
@@ -68,7 +71,7 @@
 //! - `OverrideFile::replace_with` and `OverrideFile::remove` change the override file, which must
 //!   have sidecar's header.
 //! - `volume_has_own_files` deletes anonymous volumes that Docker has just created for a
-//!   container that never ran.
+//!   container that never ran. `remove_step` deletes those of a finished `pre_start` step.
 //!
 //! `PlacementStore::clear` and `ScratchDirectory` delete only sidecar's own volumes and files.
 
@@ -93,6 +96,8 @@ pub mod errors;
 pub mod image_check;
 #[cfg(target_os = "linux")]
 pub mod invocation;
+#[cfg(target_os = "linux")]
+pub mod lost_values;
 #[cfg(target_os = "linux")]
 pub mod notes;
 #[cfg(target_os = "linux")]

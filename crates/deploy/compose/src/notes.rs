@@ -496,7 +496,7 @@ fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<Str
 /// Returns warnings about the limits of this deploy: services removed from the Compose file keep
 /// running, and requests to containers of plain Compose may fail.
 pub fn deploy_warnings(version: &ProjectVersion<'_>, changes: &DeployChanges) -> Vec<Problem> {
-    let mut warnings = Vec::new();
+    let mut warnings = version.plan.project.ignored_key_warnings();
     let orphans = Vec::from_iter(version.orphan_containers().cloned());
     if !orphans.is_empty() && !changes.options.remove_orphans {
         let what = format!(

@@ -36,6 +36,9 @@ pub struct DeployStage {
     /// The moving services that start again on their old host if they fail on the new one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reversible: Vec<String>,
+    /// The mounts that the moving services have changed on their old hosts. A copy does not show that.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changed_mounts: Vec<ChangedMount>,
     /// The services that are moving to this host but have not arrived yet. Their stand-ins start
     /// here while the services still run on their old host.
     pub arriving: Vec<String>,
@@ -64,6 +67,14 @@ pub struct DeployStage {
     /// rollback may have restored containers that are not in the list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outdated: Option<BTreeSet<String>>,
+}
+
+/// A mount that looks like configuration, but that its service has changed. Deploys store it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangedMount {
+    pub service: String,
+    /// The path in the container.
+    pub target: String,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -283,13 +283,31 @@ impl PlanInputs {
                 && project.may_run_to_completion(name)
                 && !has_instance(name)
         });
-        if may_have_finished || last.is_none_or(|last| !services.is_subset(&last.services)) {
+        let has_lost_home = last.iter().flat_map(|last| &last.services).any(|name| {
+            let mut homes = cluster.homes.iter();
+            let home = homes.find_map(|homes| homes.for_service(&project.cluster_wide_name(name)));
+            home.is_some_and(|home| {
+                home.host != cluster.hostname && home.reason == HomeReason::Command
+            })
+        });
+        if may_have_finished
+            || has_lost_home
+            || last.is_none_or(|last| !services.is_subset(&last.services))
+        {
             cluster.inventories = agent.fetch_inventories(&project.name).await?;
         }
         daemon::add_external_subnets(docker, project).await;
         let directory = daemon::stand_in_dir_on_host(docker, &directory).await?;
         console.warn(
-            volumes::scan_mounts_for_data(docker, project, &services, last, &containers).await?,
+            volumes::scan_mounts_for_data(
+                docker,
+                project,
+                &services,
+                last,
+                &containers,
+                invocation.stage(),
+            )
+            .await?,
         );
         let profiles = invocation.effective_profiles(last);
         compose.profiles.clone_from(&profiles);

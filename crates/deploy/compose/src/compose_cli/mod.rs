@@ -112,12 +112,64 @@ impl ComposeCli {
         let project = self
             .load_project_cached(files, self.project_cache_key("read", files, ""))
             .await;
-        let mut project =
-            project.map_err(|cause| command_error("Compose cannot read the project", &cause))?;
+        let mut project = match project {
+            Ok(project) => project,
+            Err(cause) => {
+                let missing = self.missing_value_error(files).await;
+                return Err(missing
+                    .unwrap_or_else(|| command_error("Compose cannot read the project", &cause)));
+            }
+        };
         if let Some(directory) = files.first().and_then(|first| first.parent()) {
             project.mark_source_code_mounts(directory);
         }
         Ok(project)
+    }
+
+    /// Returns an error if Compose rejects the project only because forwarded variables have no
+    /// value on this host, as with `${NAME:?}`.
+    async fn missing_value_error(&self, files: &[PathBuf]) -> Option<Error> {
+        let unset = Vec::from_iter(self.line.environment.unset_names());
+        let is_valid_without = async |omitted: Option<&String>| {
+            let mut line = self
+                .command_with_files(files)
+                .with_args(["config", "--quiet"]);
+            let given = unset.iter().filter(|name| Some(**name) != omitted);
+            let values = given.map(|name| ((*name).clone(), Some("1".to_owned())));
+            line.environment.0.extend(values);
+            run_capturing_stdout(&line, &[]).await.is_ok()
+        };
+        if unset.is_empty() || !is_valid_without(None).await {
+            return None;
+        }
+        let mut required = Vec::new();
+        for name in &unset {
+            if !is_valid_without(Some(name)).await {
+                required.push(name.as_str());
+            }
+        }
+        let names = required.join(", ");
+        let what = format!(
+            "the project requires {names}, which is not set in this shell, and the host has no stored \
+             value"
+        );
+        let problem = Problem::failed("variables", what)
+            .with_remedy(format!("export {names}, and run the command again"));
+        (!required.is_empty()).then(|| problem.into())
+    }
+
+    /// Returns the project with its variables not replaced; null if Compose cannot print that.
+    pub(crate) async fn read_templates(&self, files: &[PathBuf]) -> Value {
+        let arguments = [
+            "--profile=*",
+            "config",
+            "--no-interpolate",
+            "--no-consistency",
+            "--format=json",
+        ];
+        let line = self.command_with_files(files).with_args(arguments);
+        let document = run_capturing_stdout(&line, &[]).await.unwrap_or_default();
+        sys::json::decode(&document).unwrap_or_default()
     }
 
     /// Returns the variables that Compose would use for a project in `directory`. Only the values

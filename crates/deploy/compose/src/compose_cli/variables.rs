@@ -10,7 +10,7 @@ use sys::files::user_file;
 
 use crate::files::{ForwardedVariables, names::env_file_value};
 
-const ENV_FILE_BYTES_MAX: u64 = 16 << 20;
+pub(crate) const ENV_FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// The text after the variable name in Compose's warning about an unset variable. That warning is
 /// never shown to the user, because the "name" may be the part of a password after a `$`.
@@ -62,16 +62,20 @@ impl ComposeVariables {
 
     /// Returns a variable's value, or `None` if it is unset or empty.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
-        if let Some(Some(value)) = self.forwarded.0.get(name) {
-            return Some(value.clone()).filter(|value| !value.is_empty());
+        self.lookup(name).filter(|value| !value.is_empty())
+    }
+
+    /// Returns a variable's value, or `None` if it is unset.
+    pub(crate) fn lookup(&self, name: &str) -> Option<String> {
+        if let Some(value) = self.forwarded.get(name) {
+            return Some(value.clone());
         }
-        let value = match &self.environment_output {
+        match &self.environment_output {
             Some(listed) => find_variable(listed, name),
             None => env::var(name)
                 .ok()
                 .or_else(|| self.value_from_env_files(name)),
-        };
-        value.filter(|value| !value.is_empty())
+        }
     }
 
     /// Whether the user sets `COMPOSE_PROJECT_NAME`. The output of `docker compose config

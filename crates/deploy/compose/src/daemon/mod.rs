@@ -10,8 +10,10 @@ pub mod volumes;
 use std::{net::SocketAddr, path::Path};
 
 use api_types::StandInMountDirectory;
-use discovery::docker::compose::{PROJECT_LABEL, SERVICE_LABEL};
-use docker::{Container, ContainerInspect, DockerClient, Filter, Volume};
+use discovery::docker::compose::{ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL};
+use docker::{
+    Container, ContainerInspect, ContainerMount, DaemonError, DockerClient, Filter, Volume,
+};
 use net::container_sockets::ContainerPid;
 use problem::{Error, Problem};
 
@@ -19,7 +21,7 @@ pub use self::store::PlacementStore;
 use crate::{
     compose_cli::process::COMMAND_TIMEOUT,
     errors::DockerErrorContext as _,
-    project::{ComposeService, LocalContainer, Project},
+    project::{LocalContainer, Project, contents::resolve_symlinks, hooks::Hook},
 };
 
 /// Leaves out the containers of `docker compose run`.
@@ -176,19 +178,62 @@ pub async fn inspect_containers(
     described.context("cannot list the containers")
 }
 
-/// Runs a service's `pre_stop` hooks. Failures are ignored, since an old container may lack the
-/// binary of a new hook.
-pub async fn run_stop_hooks(
-    docker: &DockerClient,
-    container: &LocalContainer,
-    service: Option<&ComposeService>,
-) {
-    let service = service.filter(|_| container.is_up() && !container.is_stand_in);
-    for hook in service.iter().flat_map(|service| &service.pre_stop) {
-        let _ = docker
-            .exec_in_container(&container.id, &hook.to_exec())
-            .await;
+/// Runs the `pre_stop` hooks of a service in its container, if that is running.
+pub async fn run_stop_hooks(docker: &DockerClient, container: &LocalContainer, hooks: &[Hook]) {
+    if container.is_up() && !container.is_stand_in {
+        run_hooks(docker, &container.id, hooks).await;
     }
+}
+
+/// Starts a container, and runs these `post_start` hooks in it.
+pub async fn start_with_hooks(
+    docker: &DockerClient,
+    id: &str,
+    hooks: &[Hook],
+) -> Result<(), DaemonError> {
+    docker.start_container(id).await?;
+    run_hooks(docker, id, hooks).await;
+    Ok(())
+}
+
+/// Failures are ignored, since an old container may lack the binary of a new hook.
+async fn run_hooks(docker: &DockerClient, id: &str, hooks: &[Hook]) {
+    for hook in hooks {
+        let _ = docker.exec_in_container(id, &hook.to_exec()).await;
+    }
+}
+
+/// Whether a running container would notice its stop signal, as far as this user can see.
+pub async fn reacts_to_stop_signal(docker: &DockerClient, container: &LocalContainer) -> bool {
+    const SIGTERM: u8 = 15;
+    let details = docker.inspect_container_or_log(&container.id).await;
+    let signal = details
+        .and_then(|details| details.stop_signal)
+        .unwrap_or(SIGTERM);
+    let process = ContainerPid::find(&container.id, container.process.map(ContainerPid));
+    process.and_then(|process| process.receives_signal(signal)) != Some(false)
+}
+
+/// Names the running one-off containers that can write to this volume or path of the host: those
+/// of `docker compose run` and of `docker run --rm`.
+pub async fn tasks_writing_to(docker: &DockerClient, source: &str) -> Result<Vec<String>, Error> {
+    let real = resolve_symlinks(source.as_ref());
+    let writes_there = |mount: &ContainerMount| {
+        let path = resolve_symlinks(mount.source.as_ref());
+        let overlaps = real.is_absolute() && (path.starts_with(&real) || real.starts_with(&path));
+        mount.is_writable && (mount.name == source || (mount.is_writable_bind() && overlaps))
+    };
+    let mut containers = inspect_containers(docker, &[]).await?;
+    containers.retain(|container| {
+        let is_task =
+            container.config.label(ONE_OFF_LABEL) == Some("True") || container.removes_itself();
+        is_task && container.state.running && container.mounts().iter().any(writes_there)
+    });
+    Ok(Vec::from_iter(
+        containers
+            .iter()
+            .map(|container| container.name().to_owned()),
+    ))
 }
 
 /// The listening TCP sockets of a running container; `None` if this user cannot see them.

@@ -20,10 +20,12 @@ use crate::{
     compose_cli::process::COMMAND_TIMEOUT,
     daemon::{self, image},
     errors::describe_daemon_error,
+    options::DeployStage,
     plan::{self, Placement},
     project::{
-        DataMountRecord, LocalContainer, MountFilesKind, MountScanResults, MountSource, Project,
-        ScannedMountSummary,
+        DataMountRecord, ForeignMount, LocalContainer, MountFilesKind, MountScanResults,
+        MountSource, Project, ScannedMountSummary,
+        changed_mounts::find_changed_mounts,
         contents::{self, archive_has_data, has_log_directory_name, has_only_logs},
     },
 };
@@ -39,9 +41,18 @@ pub async fn scan_mounts_for_data(
     chosen: &BTreeSet<String>,
     previous: Option<&Placement>,
     containers: &[LocalContainer],
+    stage: Option<&DeployStage>,
 ) -> Result<Vec<Problem>, Error> {
     let records = plan::known_data_mount_records(previous, containers);
+    let removed = previous.map(|previous| previous.saved_missing_from(containers));
+    let all = Vec::from_iter(containers.iter().chain(removed.iter().flatten()));
+    let earlier = previous
+        .iter()
+        .flat_map(|previous| &previous.changed_mounts);
+    let moved = stage.iter().flat_map(|stage| &stage.changed_mounts);
+    let known = Vec::from_iter(earlier.chain(moved).cloned());
     let mut scan = MountScanResults {
+        changed_mounts: find_changed_mounts(project, &known, &all),
         at: Some(SystemTime::now().into()),
         contents: Vec::new(),
         log_directories: unmounted_log_dirs(project, &records),
@@ -147,13 +158,13 @@ fn is_source_still_mounted(
 
 /// Returns the data mounts of other projects' containers that may conflict with the `chosen`
 /// services, because they use a volume or directory that one of those services is about to start
-/// mounting. Each mount comes with its container's name.
+/// mounting.
 async fn mounts_of_other_projects(
     docker: &DockerClient,
     project: &Project,
     chosen: &BTreeSet<String>,
     containers: &[LocalContainer],
-) -> Vec<(String, DataMountRecord)> {
+) -> Vec<ForeignMount> {
     let mounts = chosen
         .iter()
         .flat_map(|name| project.services[name].data_mounts());
@@ -176,12 +187,11 @@ async fn mounts_of_other_projects(
         .unwrap_or_default()
     {
         if containers.iter().all(|own| own.id != other.id) {
-            foreign_mounts.extend(
-                other
-                    .records
-                    .into_iter()
-                    .map(|record| (other.name.clone(), record)),
-            );
+            foreign_mounts.extend(other.records.into_iter().map(|record| ForeignMount {
+                project: other.project.clone(),
+                container: other.name.clone(),
+                record,
+            }));
         }
     }
     foreign_mounts
@@ -232,7 +242,7 @@ fn scan_bind_source(
     let others = scan
         .foreign_mounts
         .iter()
-        .map(|(_, record)| record)
+        .map(|foreign| &foreign.record)
         .filter(|record| record.source == source);
     let (contents, written) = contents::scan_host_path(
         path,

@@ -16,7 +16,10 @@ use super::{
 };
 use crate::{
     plan::Plan,
-    project::{DataMountRecord, MountFilesKind, ServiceMount, contents::has_log_directory_name},
+    project::{
+        DataMountRecord, ForeignMount, MountFilesKind, ServiceMount,
+        contents::has_log_directory_name,
+    },
     rules::FailedCheck,
 };
 
@@ -107,11 +110,15 @@ fn data_not_found_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let mount = empty_mount_if_none_has_data(plan, name)
         .filter(|_| find_data_on_other_hosts(plan, name).is_none())?;
     let scan = &plan.project.scan;
-    let foreign = scan.foreign_mounts.iter().find(|(container, record)| {
-        record.service == name
-            && scan.similar_containers.contains(container)
-            && mount.has_similar_source_name(&record.source)
-    });
+    let foreign = scan.foreign_mounts.iter().find(
+        |ForeignMount {
+             container, record, ..
+         }| {
+            record.service == name
+                && scan.similar_containers.contains(container)
+                && mount.has_similar_source_name(&record.source)
+        },
+    );
     // Determine whether any host's directories were left out of the search for the data. A host's
     // directories are scanned only if that host takes part in `sidecar up`.
     let has_unchecked_host = match &plan.stage {
@@ -119,7 +126,12 @@ fn data_not_found_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         None => plan.cluster.remote_inventories().next().is_some(),
     };
     let cause = match (foreign, &plan.cluster.inventories.unanswered[..]) {
-        (Some((container, record)), _) if plan.is_first_run() => format!(
+        (
+            Some(ForeignMount {
+                container, record, ..
+            }),
+            _,
+        ) if plan.is_first_run() => format!(
             "the container {container} uses {}, but belongs to a project with another name",
             record.source
         ),

@@ -10,7 +10,8 @@ use sys::text::format_list;
 use super::{
     hazards::{DataHazard, InvalidDataCopyReason},
     homes::{
-        has_handed_over_data, has_healthy_remote_instance, has_outdated_data_copy, is_former_home,
+        has_handed_over_data, has_healthy_remote_instance, has_home_without_data,
+        has_outdated_data_copy, is_former_home,
     },
     local::{current_mount_records, is_orphaned_volume, was_mount_source_used},
     remote::ServiceDataOnOtherHosts,
@@ -55,8 +56,16 @@ pub(crate) fn hazard_to_failed_check(
             changed_data_path_error(plan, name, &display_name, &path)
         }
         DataHazard::DataLeftBehind(source) => data_left_behind_error(plan, name, &source),
-        DataHazard::SecondWriter { container, record } => {
-            second_writer_error(plan, name, container, record)
+        DataHazard::SecondWriter {
+            other_project,
+            container,
+            record,
+        } => {
+            let problem = match other_project {
+                Some(project) => other_project_problem(name, project, container, record),
+                None => orphan_problem(plan, name, container, record),
+            };
+            FailedCheck::new(PreflightCheckCode::SecondWriter, [name, container], problem)
         }
         DataHazard::LostHome(mount) => missing_data_error(plan, name, mount),
     };
@@ -128,6 +137,18 @@ fn outdated_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck
         .home_if_stateful(name)
         .map(|home| (&*home.host, home.reason.explanation()))
         .unwrap_or_default();
+    if has_home_without_data(plan, name) {
+        let what = format!("{name} has its data only on {own}, but its home is {host} ({why})");
+        let problem = Problem::failed(PROBLEM_CATEGORY, what)
+            .with_cause(format!(
+                "{host} has never run {name}, so clients cannot reach the data in {source}"
+            ))
+            .with_remedy(format!(
+                "make {own} its home again, by running this on {own}"
+            ))
+            .with_command(set_home_command(plan, name));
+        return FailedCheck::new(PreflightCheckCode::OutdatedCopy, [name, host], problem);
+    }
     let problem = Problem::failed(
         PROBLEM_CATEGORY,
         format!(
@@ -421,15 +442,38 @@ fn data_left_behind_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCh
     FailedCheck::new(PreflightCheckCode::AbandonedData, [name], problem)
 }
 
-fn second_writer_error(
+/// The other project may be production, so the first fix leaves it alone.
+fn other_project_problem(
+    name: &str,
+    project: &str,
+    container: &str,
+    DataMountRecord { source, path, .. }: &DataMountRecord,
+) -> Problem {
+    let own = match source {
+        MountSource::Path(_) => "mount another directory",
+        _ => "give the volume another `name`",
+    };
+    let what = format!("{name} would share {source} with the project {project}");
+    Problem::failed(PROBLEM_CATEGORY, what)
+        .with_cause(format!(
+            "its container {container} is running, and two writers could corrupt the data in {path}"
+        ))
+        .with_remedy(format!(
+            "{own} for this project only, as in a further Compose file; only if you have renamed \
+             {project} to this project, first run `sidecar down` under the old name, which keeps \
+             the data"
+        ))
+}
+
+fn orphan_problem(
     plan: &Plan<'_>,
     name: &str,
     container: &str,
     DataMountRecord { source, path, .. }: &DataMountRecord,
-) -> FailedCheck {
+) -> Problem {
     let word = shell_quote(container);
     let what = format!("{name} would share {source} with the container {container}");
-    let problem = Problem::failed(PROBLEM_CATEGORY, what)
+    Problem::failed(PROBLEM_CATEGORY, what)
         .with_cause(format!(
             "{container} is not in the Compose file but is still running, and two writers could \
              corrupt the data in {path}"
@@ -438,8 +482,7 @@ fn second_writer_error(
             "remove that container on {}, which keeps the data",
             plan.cluster.hostname
         ))
-        .with_command(format!("docker stop {word} && docker rm {word}"));
-    FailedCheck::new(PreflightCheckCode::SecondWriter, [name, container], problem)
+        .with_command(format!("docker stop {word} && docker rm {word}"))
 }
 
 fn missing_data_error(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> FailedCheck {

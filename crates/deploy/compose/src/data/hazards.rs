@@ -72,6 +72,8 @@ pub(crate) enum DataHazard<'a> {
     DataLeftBehind(String),
     /// The service would write to a mount source that another running container still uses.
     SecondWriter {
+        /// The container's project, unless it is an orphan of this one.
+        other_project: Option<&'a str>,
         container: &'a str,
         record: &'a DataMountRecord,
     },
@@ -445,18 +447,23 @@ fn second_writer_hazard<'a>(
     };
     let orphans = writers
         .clone()
-        .filter(|(_, record)| !project.services.contains_key(&record.service));
+        .filter(|(_, record)| !project.services.contains_key(&record.service))
+        .map(|(container, record)| (None, container, record));
     let foreign_mounts = project
         .scan
         .foreign_mounts
         .iter()
-        .map(|(container, record)| (&**container, record));
-    let mut others = orphans.chain(foreign_mounts.filter(|(_, record)| record.service == name));
-    let (container, record) = others.find(|(_, record)| {
+        .map(|other| (Some(&*other.project), &*other.container, &other.record));
+    let mut others = orphans.chain(foreign_mounts.filter(|(.., record)| record.service == name));
+    let (other_project, container, record) = others.find(|(.., record)| {
         is_new(&record.source)
             && project.scan.contents_of(Some(&record.source)).files == MountFilesKind::Data
     })?;
-    Some(DataHazard::SecondWriter { container, record })
+    Some(DataHazard::SecondWriter {
+        other_project,
+        container,
+        record,
+    })
 }
 
 /// Detects that this host has lost a service's data, and returns the empty mount. That is the case

@@ -30,7 +30,7 @@ pub fn has_handed_over_data(
 ) -> bool {
     let Some(home) = plan
         .home_elsewhere(name)
-        .filter(|_| !plan.previous.copies.contains(name))
+        .filter(|_| !plan.previous.copies.contains(name) && !has_home_without_data(plan, name))
     else {
         return false;
     };
@@ -40,6 +40,18 @@ pub fn has_handed_over_data(
         Some(_) => true,
         None => is_decided || plan.previous.services.contains(name),
     }
+}
+
+/// Whether an operator has moved the home of a service that runs here to a host without its data,
+/// and no other host has a copy either.
+pub(crate) fn has_home_without_data(plan: &Plan<'_>, name: &str) -> bool {
+    let mut others = plan.cluster.remote_inventories();
+    plan.previous.services.contains(name)
+        && plan.home_elsewhere(name).is_some_and(|home| {
+            home.reason == HomeReason::Command
+                && plan.cluster.inventories.for_host(&home.host).is_some()
+        })
+        && !others.any(|inventory| plan.inventory_claims_service(name, inventory))
 }
 
 /// Whether this host has an outdated copy of the service's data: the previous run placed the

@@ -246,6 +246,11 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
         .take(surplus)
         .for_each(drop);
     plan.placement.records = records;
+    let changed = project.scan.changed_mounts.iter();
+    plan.placement.changed_mounts = changed
+        .filter(|mount| plan.runs_here(&mount.service))
+        .cloned()
+        .collect();
     let mut saved = plan.previous.saved_containers.clone();
     saved.retain(|saved| {
         plan.local.contains(&*saved.service) && !saved.is_superseded_by(plan.containers)

@@ -1,6 +1,6 @@
 //! Keeps secrets out of images that `sidecar deploy` builds in a directory uploaded by `sidecar
-//! up`. That directory stores the forwarded variables in `.sidecar-up`, which `COPY .` would
-//! include.
+//! up`. `COPY .` would include the override file, whose labels may have forwarded variables, and
+//! `.sidecar-up`, which has all of them until `up` has replaced it with a link.
 //!
 //! The user's `.dockerignore` is not modified. Instead, each affected build uses a temporary copy
 //! of its Dockerfile with its own `.dockerignore`, which takes precedence in BuildKit.

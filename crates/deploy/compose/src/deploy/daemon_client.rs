@@ -12,21 +12,23 @@ use std::{
 use discovery::docker::compose::SERVICE_LABEL;
 use docker::{DockerClient, LastContainerRun};
 use problem::Error;
+use serde_json::{Value, json};
 
 use super::{
     effects::{DaemonApi, RecreatePolicy},
     logs,
+    own_files::{self, KeptFiles},
     record::StateForNextDeploy,
     snapshots::{self, ContainerSnapshot},
 };
 use crate::{
-    compose_cli::process::{CommandLine, run_without_timeout},
+    compose_cli::process::{CommandLine, run_capturing_stdout, run_without_timeout},
     daemon::{
         self, PlacementStore, forwarder::ForwarderSpec, image, placeholder::AddressPlaceholder,
     },
     errors::{DockerErrorContext as _, command_error},
     files::{MountedFileUpdatePhase, ProjectDirectory},
-    project::{ComposeService, LocalContainer},
+    project::{ComposeService, LocalContainer, hooks::Hook},
 };
 
 /// This host's Docker client, and the Compose command line with all files of one project.
@@ -134,19 +136,56 @@ impl DaemonApi for DaemonClient {
             .await
     }
 
-    async fn start(&self, id: &str) -> Result<(), Error> {
-        self.docker
-            .start_container(id)
+    async fn create_containers(&self, service: &str, total: usize) -> Result<(), Error> {
+        let flags = ["--no-start", "--no-deps"];
+        self.run_compose_up(&flags, &[service], RecreatePolicy::ScaleTo(total))
+            .await
+    }
+
+    async fn start_step(
+        &self,
+        service: &str,
+        settings: &Value,
+        container_name: &str,
+    ) -> Result<(), Error> {
+        let arguments = [
+            "--file=-",
+            "run",
+            "--detach",
+            "--no-deps",
+            "--name",
+            container_name,
+            service,
+        ];
+        let file = json!({ "services": { service: settings } }).to_string();
+        let started =
+            run_capturing_stdout(&self.plain_compose_command(&arguments), file.as_bytes()).await;
+        started
+            .map(drop)
+            .map_err(|cause| command_error(&format!("cannot start {service}"), &cause))
+    }
+
+    async fn remove_step(&self, id: &str) -> Result<(), Error> {
+        let removed = self.docker.remove_with_anonymous_volumes(id).await;
+        removed.context("`docker rm` failed")
+    }
+
+    async fn keep_own_files(
+        &self,
+        container: &LocalContainer,
+        service: &ComposeService,
+    ) -> Result<Option<KeptFiles>, Error> {
+        own_files::keep(&self.docker, container, service).await
+    }
+
+    async fn start(&self, id: &str, hooks: &[Hook]) -> Result<(), Error> {
+        daemon::start_with_hooks(&self.docker, id, hooks)
             .await
             .context("`docker start` failed")
     }
 
-    async fn stop(
-        &self,
-        container: &LocalContainer,
-        service: Option<&ComposeService>,
-    ) -> Result<(), Error> {
-        daemon::run_stop_hooks(&self.docker, container, service).await;
+    async fn stop(&self, container: &LocalContainer, hooks: &[Hook]) -> Result<(), Error> {
+        daemon::run_stop_hooks(&self.docker, container, hooks).await;
         self.docker
             .stop_container(&container.id)
             .await

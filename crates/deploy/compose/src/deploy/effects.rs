@@ -12,12 +12,13 @@ use api_types::{DeployLockResponse, DrainResponse, Instance, InstanceWaitRespons
 use deploy_state::{DeployEvent, ServiceStatus};
 use docker::LastContainerRun;
 use problem::{CommandExitCode, Error, ProblemCode};
+use serde_json::Value;
 
-use super::{record::StateForNextDeploy, snapshots::ContainerSnapshot};
+use super::{own_files::KeptFiles, record::StateForNextDeploy, snapshots::ContainerSnapshot};
 use crate::{
     daemon::forwarder::ForwarderSpec,
     files::MountedFileUpdatePhase,
-    project::{ComposeService, LocalContainer},
+    project::{ComposeService, LocalContainer, hooks::Hook},
 };
 
 /// Docker operations on the containers of one project on this host.
@@ -37,14 +38,33 @@ pub trait DaemonApi {
     async fn last_log_lines(&self, id: &str) -> Vec<String>;
     /// Runs `docker compose up` for these services, without their dependencies.
     async fn compose_up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error>;
-    async fn start(&self, id: &str) -> Result<(), Error>;
-    /// Stops a container as Compose does: first runs the service's stop hooks, and then gives the
+    /// Adds containers to a service up to this total, without starting them.
+    async fn create_containers(&self, service: &str, total: usize) -> Result<(), Error>;
+
+    /// Starts a one-off container of a service that the project lacks, with these Compose settings.
+    async fn start_step(
+        &self,
+        service: &str,
+        settings: &Value,
+        container_name: &str,
+    ) -> Result<(), Error>;
+
+    /// Removes that container, with the anonymous volumes that no other container has.
+    async fn remove_step(&self, id: &str) -> Result<(), Error>;
+
+    /// Starts a container as Compose does, with its `post_start` hooks.
+    async fn start(&self, id: &str, hooks: &[Hook]) -> Result<(), Error>;
+
+    /// Stops a container as Compose does: first runs its `pre_stop` hooks, and then gives the
     /// container its configured grace period.
-    async fn stop(
+    async fn stop(&self, container: &LocalContainer, hooks: &[Hook]) -> Result<(), Error>;
+
+    /// Makes an image of a container of plain Compose, if it has files outside its volumes.
+    async fn keep_own_files(
         &self,
         container: &LocalContainer,
-        service: Option<&ComposeService>,
-    ) -> Result<(), Error>;
+        service: &ComposeService,
+    ) -> Result<Option<KeptFiles>, Error>;
     /// Removes a container, and keeps its volumes.
     async fn remove(&self, id: &str) -> Result<(), Error>;
     async fn rename(&self, id: &str, name: &str) -> Result<(), Error>;

@@ -1,6 +1,9 @@
 //! Builds and pulls the images of a deploy, before any container is touched.
 
-use std::{collections::BTreeMap, env};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+};
 
 use discovery::docker::compose::PROJECT_LABEL;
 use docker::Image;
@@ -15,6 +18,7 @@ use super::{
     version::ProjectVersion,
 };
 use crate::{
+    compose_cli::process::CommandLine,
     console::Console,
     daemon::{PlacementStore, image},
     errors::command_error,
@@ -49,7 +53,11 @@ pub async fn build_and_pull(
     provider
         .build_images(&services_to_build(version, options))
         .await?;
-    provider.pull_images(options).await
+    if !options.no_build {
+        provider.renew_tool_images().await;
+    }
+    provider.pull_images(options).await?;
+    provider.pull_step_images(options).await
 }
 
 struct ImagePreparer<'a> {
@@ -83,6 +91,65 @@ impl ImagePreparer<'_> {
         self.console
             .warn_if_failed(self.prune_superseded(before).await);
         outcome.map_err(|error| error.problem.with_code(ProblemCode::BuildFailed).into())
+    }
+
+    /// Builds anew the images that this host has built for services of inactive profiles, since
+    /// `docker compose run` would keep using them. The deploy does not depend on them.
+    async fn renew_tool_images(&self) {
+        let project = self.version.project;
+        let active = Vec::from_iter(self.version.services());
+        for (name, service) in &project.services {
+            let tag = project.image_name(name);
+            if service.build.is_some()
+                && !active.iter().any(|other| project.builds_image(other, &tag))
+                && let Ok(image) = self.daemon.docker.inspect_image(&tag).await
+                && image.label(PROJECT_LABEL) == Some(&project.name)
+                && !self.was_pulled(&image).await
+                && let Err(error) = self.build_images(&[name]).await
+            {
+                self.progress.end_action(
+                    DEFAULT_PROGRESS_TASK,
+                    ActionOutcome::Inconclusive("the build failed"),
+                );
+                let what = format!("cannot build {name}, so it keeps its previous image");
+                let cause = match &*error.problem.cause {
+                    "" => &error.problem.what,
+                    cause => cause,
+                };
+                self.console
+                    .warn([Problem::warning("images", what).with_cause(cause)]);
+            }
+        }
+    }
+
+    /// Pulls the images of `pre_start` steps, by the policy of their services.
+    async fn pull_step_images(&self, options: &DeployOptions) -> Result<(), Error> {
+        let version = self.version;
+        for name in version
+            .services()
+            .filter(|name| version.replica_count(name) > 0)
+        {
+            let service = version.service(name);
+            let images = service
+                .pre_start
+                .iter()
+                .filter_map(|step| step.get("image")?.as_str());
+            for image in BTreeSet::from_iter(images) {
+                let is_provided = version.services().any(|other| {
+                    version.project.image_name(other) == image
+                        || version.project.builds_image(other, image)
+                });
+                let is_due = options.pull
+                    || service.pull_policy == "always"
+                    || self.daemon.docker.inspect_image(image).await.is_err();
+                if is_due && !is_provided && service.pull_policy != "never" {
+                    let line = CommandLine::new(&["docker", "pull", "--", image]);
+                    let pulled = self.run_command(PULL_ACTION, image, &line).await;
+                    pulled.map_err(|error| error.with_remedy(docker_login_hint()))?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Records the images that this build superseded, and removes those superseded by earlier
@@ -236,13 +303,19 @@ impl ImagePreparer<'_> {
                 warning.with_remedy("to see its name, run `docker compose config --quiet`")
             ]);
         }
+        let line = self.daemon.compose_command(arguments).with_args(services);
+        self.run_command(action, &services.join(", "), &line).await
+    }
+
+    async fn run_command(
+        &self,
+        action: &str,
+        subject: &str,
+        line: &CommandLine,
+    ) -> Result<(), Error> {
         self.progress
-            .begin_action(DEFAULT_PROGRESS_TASK, &services.join(", "), action);
-        let mut command = self
-            .daemon
-            .compose_command(arguments)
-            .with_args(services)
-            .to_command();
+            .begin_action(DEFAULT_PROGRESS_TASK, subject, action);
+        let mut command = line.to_command();
 
         if env::var_os(NO_ATTESTATIONS_ENV_VAR).is_none() {
             command.env(NO_ATTESTATIONS_ENV_VAR, "1");

@@ -4,7 +4,7 @@ use problem::Error;
 
 use super::{
     changes::DeployChanges, daemon_client::DaemonClient, dry_run, effects::DaemonApi as _, memory,
-    neighbours, record::StateForNextDeploy, snapshots, version::ProjectVersion,
+    neighbours, own_files, record::StateForNextDeploy, snapshots, version::ProjectVersion,
 };
 use crate::{
     daemon::PlacementStore, errors::DockerErrorContext as _, options::DeployOptions,
@@ -54,5 +54,6 @@ pub async fn collect_deploy_changes(
         let found = neighbours::find_shared_networks(docker, version, &changes.record).await;
         changes.shared_networks = found.context("cannot inspect the networks")?;
     }
+    own_files::require_room(docker, version, &changes).await?;
     Ok(changes)
 }

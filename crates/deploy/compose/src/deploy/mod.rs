@@ -26,10 +26,11 @@ pub mod logs;
 
 mod memory;
 pub(crate) mod neighbours;
+pub mod own_files;
 pub(crate) mod ports;
 pub mod record;
 pub mod rollout;
-mod settings;
+pub(crate) mod settings;
 pub mod snapshots;
 mod stage;
 mod steps;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{ports::PortUsage, snapshots::ContainerSnapshot};
+use crate::project::hooks::Hook;
 
 /// Per-service state that one deploy leaves for the next.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -46,6 +47,17 @@ pub struct StateForNextDeploy {
     /// Tags whose pulled image was overwritten by a local build, with the ID of the built image.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) overwritten_tags: BTreeMap<String, String>,
+    /// The `post_start` of each service's last working version, which a rollback runs again.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) start_hooks: BTreeMap<String, StartHooks>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct StartHooks {
+    /// Compose's hash of that version. Plain Compose may have replaced its containers since.
+    pub(crate) config_hash: String,
+    pub(crate) hooks: Vec<Hook>,
 }
 
 impl StateForNextDeploy {

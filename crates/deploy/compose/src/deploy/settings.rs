@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use docker::DaemonVariant;
 use sys::text::values::parse_duration;
 
 use crate::project::{
@@ -10,9 +11,16 @@ use crate::project::{
 };
 
 /// Docker's default for `stop_grace_period`.
-pub(super) const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Swarm's default for `update_config.monitor`.
 const DEFAULT_MONITOR_PERIOD: Duration = Duration::from_secs(5);
+
+/// How long the open calls of a service may take to finish: its `stop_grace_period`, or else the
+/// daemon's default.
+pub(crate) fn grace_period(service: Option<&ComposeService>, daemon: DaemonVariant) -> Duration {
+    let own = service.and_then(|service| parse_duration(service.stop_grace_period.as_deref()?));
+    own.or(daemon.stop_timeout).unwrap_or(DEFAULT_GRACE_PERIOD)
+}
 
 impl ComposeService {
     /// Number of containers to replace at a time.
@@ -35,14 +43,6 @@ impl ComposeService {
         monitor
             .and_then(parse_duration)
             .unwrap_or(DEFAULT_MONITOR_PERIOD)
-    }
-
-    /// How long the service's open calls may take to finish (`stop_grace_period`).
-    pub(crate) fn grace_period(&self) -> Duration {
-        let period = self.stop_grace_period.as_deref();
-        period
-            .and_then(parse_duration)
-            .unwrap_or(DEFAULT_GRACE_PERIOD)
     }
 
     /// Returns the services in `depends_on` that must be healthy before this service starts.

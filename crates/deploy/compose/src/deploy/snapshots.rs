@@ -57,6 +57,11 @@ pub(super) async fn list_snapshots(
     Ok(snapshots)
 }
 
+/// Whether a container has this image name because a rollback has created it.
+pub(crate) fn is_restored_image(name: &str) -> bool {
+    name.starts_with("sha256:") || name.split('/').next() == Some(SNAPSHOT_REPOSITORY)
+}
+
 /// Tags the images of a project's containers, so that the containerd store does not delete them.
 pub async fn pin_images(docker: &DockerClient, project: &str) -> Result<(), Error> {
     let what = "cannot tag the images of the running containers for a rollback";
@@ -192,9 +197,8 @@ impl ContainerSnapshot {
         let (config, id) = (&self.description["Config"], &self.container.image_id);
         let name = config["Image"].as_str().unwrap_or_default();
         // Only a restored container passes its label on. Any other may have it from its image.
-        let was_restored = name == id || name.split('/').next() == Some(SNAPSHOT_REPOSITORY);
         match config["Labels"][ROLLBACK_SNAPSHOT_LABEL].as_str() {
-            Some(label) if was_restored => label.to_owned(),
+            Some(label) if is_restored_image(name) => label.to_owned(),
             _ => format!("{id} {name}"),
         }
     }

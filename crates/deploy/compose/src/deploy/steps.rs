@@ -254,6 +254,9 @@ impl<'a> ProjectVersion<'a> {
             {
                 "it has a writable mount"
             }
+            (UpdateOrder::Unstated, _) if self.has_changed_mount(name) => {
+                "a mounted file has changed while it ran; if that is not data, use :ro or `data: false`"
+            }
             (_, Some(blocker)) => blocker,
             (UpdateOrder::StartFirst, None) => return ReplacementStrategy::StartFirst,
             _ if self.allows_direct_calls(name) => {
@@ -270,6 +273,11 @@ impl<'a> ProjectVersion<'a> {
             _ => return ReplacementStrategy::StartFirst,
         };
         ReplacementStrategy::StopFirst(reason)
+    }
+
+    fn has_changed_mount(&self, name: &str) -> bool {
+        let mut mounts = self.service(name).volumes.iter();
+        mounts.any(|mount| self.plan.project.has_changed_mount(name, mount))
     }
 
     /// Whether the Compose file declares a port for the service, or its process listens on one.

@@ -1,7 +1,11 @@
 //! Describes the version of a project that this host is to run, and the kinds of steps that
 //! deploy it. Does no I/O.
 
-use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
 
 use api_types::{Instance, Transport};
 use catalog::Protocol;
@@ -10,13 +14,17 @@ use docker::HealthState;
 use sys::text::{format_list, pluralize};
 
 use super::{
+    changes::DeployChanges,
     ports::{self, Ports},
-    settings::DEFAULT_GRACE_PERIOD,
+    record::StateForNextDeploy,
+    settings::grace_period,
 };
 use crate::{
     output::{self, StopFirstNotice},
     plan::Plan,
-    project::{ComposeService, LocalContainer, Project, mount::DataPersistence},
+    project::{
+        ComposeService, LocalContainer, Project, hooks::ServiceHooks, mount::DataPersistence,
+    },
 };
 
 /// The version of a project that this host is to run.
@@ -251,8 +259,51 @@ impl<'a> ProjectVersion<'a> {
     /// Returns how long the open calls to a container of this service may take to finish before it
     /// is stopped.
     pub fn drain_grace_period(&self, name: &str) -> Duration {
+        grace_period(self.project.services.get(name), self.plan.cluster.daemon)
+    }
+
+    /// Returns the hooks for a container of this service. As in Compose, `pre_stop` is that of the
+    /// new version. `post_start` is the container's own, if the deploy that created it has recorded that.
+    pub(super) fn hooks_of(
+        &self,
+        name: &str,
+        container: Option<&LocalContainer>,
+        record: &StateForNextDeploy,
+    ) -> ServiceHooks {
+        let service = self.plan.project.services.get(name);
+        let service = service.filter(|_| !container.is_some_and(|container| container.is_stand_in));
+        let mut hooks = ServiceHooks {
+            post_start: service
+                .map(|service| service.post_start.clone())
+                .unwrap_or_default(),
+            pre_stop: service
+                .map(|service| service.pre_stop.clone())
+                .unwrap_or_default(),
+        };
+        if let Some((container, recorded)) = container.zip(record.start_hooks.get(name))
+            && container.hash == recorded.config_hash
+        {
+            hooks.post_start.clone_from(&recorded.hooks);
+        }
+        hooks
+    }
+
+    /// Returns the hooks with which a move stops and starts each service of the project.
+    pub fn hooks_by_service(&self, changes: &DeployChanges) -> BTreeMap<String, ServiceHooks> {
+        let hooks = |name: &String| {
+            let container = self.plan.newest_real_container(name);
+            (
+                name.clone(),
+                self.hooks_of(name, container, &changes.record),
+            )
+        };
+        self.plan.service_names().map(hooks).collect()
+    }
+
+    /// Whether a service has `pre_start` steps.
+    pub(super) fn has_pre_start(&self, name: &str) -> bool {
         let service = self.project.services.get(name);
-        service.map_or(DEFAULT_GRACE_PERIOD, ComposeService::grace_period)
+        service.is_some_and(|service| !service.pre_start.is_empty())
     }
 
     /// The TCP ports that the Compose file declares for a service.

@@ -24,6 +24,7 @@ use super::{
     manifest::Manifest,
     root::{self, ConfinedDirectory, content_of},
     sqlite::SqliteJournalActivity,
+    state_link::require_target,
     tree::{STATE_DIRECTORY, prefix_error_with_path},
 };
 
@@ -207,6 +208,7 @@ pub struct ProjectDirectory {
 impl ProjectDirectory {
     pub fn open(root: &Path) -> io::Result<Self> {
         let own = root.join(STATE_DIRECTORY);
+        require_target(&own)?;
         let parse = |bytes: &[u8]| Ok(json::decode(&String::from_utf8_lossy(bytes))?);
         let record = UPLOAD_RECORD_FILE
             .read(&own, parse)
@@ -221,7 +223,8 @@ impl ProjectDirectory {
     /// If that is the directory of `already_open`, its record is reused instead of parsed again.
     pub fn find_enclosing(path: &Path, already_open: Option<Self>) -> io::Result<Option<Self>> {
         let mut ancestors = path.ancestors();
-        let Some(root) = ancestors.find(|root| root.join(STATE_DIRECTORY).is_dir()) else {
+        let has_state = |root: &&Path| root.join(STATE_DIRECTORY).symlink_metadata().is_ok();
+        let Some(root) = ancestors.find(has_state) else {
             return Ok(None);
         };
         match already_open {

@@ -7,6 +7,7 @@
 //! - `rule`: decides what happens to each file.
 //! - `upload`: applies those decisions.
 //! - `directory`: the project's directory, with the record of what was uploaded.
+//! - `state_link`: keeps that record outside the directory.
 //! - `root`: performs all writes, confined to that directory.
 //! - `privileged`: performs the operations that need sudo.
 
@@ -24,6 +25,7 @@ mod root;
 mod rule;
 pub mod scratch;
 mod sqlite;
+mod state_link;
 #[cfg(test)]
 mod tests;
 pub mod tree;
@@ -41,6 +43,7 @@ pub use self::{
     root::perform_operation,
     rule::UploadConflict,
     scratch::ScratchDirectory,
+    state_link::keep_state_outside,
     tree::{STATE_DIRECTORY, prefix_error_with_path, relative_path},
     upload::Upload,
 };

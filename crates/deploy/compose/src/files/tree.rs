@@ -8,7 +8,8 @@ use std::{
 
 use walkdir::WalkDir;
 
-/// The subdirectory of the project in which `sidecar up` keeps its state.
+/// The link in the project directory that leads to the state of `sidecar up`. Until the first
+/// deploy with version 0.10.0, it is the directory itself.
 pub const STATE_DIRECTORY: &str = ".sidecar-up";
 /// Files used to keep an otherwise empty directory in version control.
 const GITKEEP_LIKE_FILE_NAMES: [&str; 4] = [".gitignore", ".gitkeep", ".keep", "README.md"];

@@ -5,11 +5,7 @@
 
 use std::time::Duration;
 
-use crate::{
-    daemon::image,
-    plan::Plan,
-    project::{ComposeService, LocalContainer},
-};
+use crate::{daemon::image, deploy::settings::grace_period, plan::Plan, project::LocalContainer};
 
 /// Time added to a stand-in's grace period, so that it can still exit cleanly after its last caller
 /// has stopped.
@@ -90,6 +86,6 @@ fn new_grace_period(plan: &Plan<'_>) -> Duration {
         .project
         .services
         .values()
-        .map(ComposeService::grace_period);
+        .map(|service| grace_period(Some(service), plan.cluster.daemon));
     Duration::from_secs(periods.max().unwrap_or_default().as_secs()) + GRACE_PERIOD_MARGIN
 }

@@ -60,7 +60,7 @@ pub struct ClusterFacts {
     /// The warning about agents that are too old to record homes.
     pub older_agents: Option<Problem>,
     /// Each host's list of this project's services and data. Fetched only if a service moves to
-    /// this host, or may have exited on another.
+    /// this host, may have exited on another, or has been given another home.
     pub inventories: ProjectInventory,
 }
 

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     files::names::OVERRIDE_HEADER,
+    options::ChangedMount,
     project::{DataMountRecord, LocalContainer, MountSource, SavedContainerMetadata},
     rules::PreflightCheckId,
 };
@@ -84,6 +85,9 @@ pub struct Placement {
     /// The volumes and directories in which services on this host store data, or did so before.
     #[serde(skip_serializing_if = "Vec::is_empty", rename = "usages")]
     pub(crate) records: Vec<DataMountRecord>,
+    /// The mounts that look like configuration, but that their service has changed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) changed_mounts: Vec<ChangedMount>,
     /// The saved facts about the containers that `sidecar down` has stopped or removed. An entry is
     /// kept until its service runs again.
     #[serde(skip_serializing_if = "Vec::is_empty")]

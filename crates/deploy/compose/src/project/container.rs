@@ -11,7 +11,7 @@ use api_types::selection::short_id;
 use catalog::Timestamp;
 use discovery::{
     docker::{
-        compose::SERVICE_LABEL,
+        compose::{PROJECT_LABEL, SERVICE_LABEL},
         placement::CONFIG_FILES_LABEL,
         project::{
             BYPASSES_STAND_IN_LABEL, SERVICE_LIST_LABEL, SERVICE_NAME_LABEL, STAND_IN_LABEL,
@@ -40,6 +40,7 @@ pub struct LocalContainer {
     /// The short container ID. The agent also uses it as the ID of the service instance.
     pub id: String,
     pub name: String,
+    pub(crate) project: String,
     pub service: String,
     /// Compose's replica number for the container within its service.
     pub(crate) number: String,
@@ -82,6 +83,10 @@ pub struct LocalContainer {
     pub(crate) variables: BTreeMap<String, u64>,
     /// The source of each bind mount, by its path in the container.
     pub binds: BTreeMap<String, String>,
+    /// The paths of all mounts in the container.
+    pub(crate) mount_points: Vec<String>,
+    /// Whether the container or its image has a label `ServicePort_…`.
+    pub(crate) has_service_port_label: bool,
     /// The container's start time if it is running, otherwise its exit time. `None` if it has never
     /// run.
     pub(crate) last_run: Option<Timestamp>,
@@ -115,7 +120,7 @@ pub struct LocalContainer {
     /// service.
     pub is_direct: bool,
     /// The container's `stop_grace_period`.
-    pub(crate) stop_timeout: Option<Duration>,
+    pub stop_timeout: Option<Duration>,
 }
 
 impl LocalContainer {
@@ -128,6 +133,7 @@ impl LocalContainer {
         Self {
             id: short_id(&container.id).to_owned(),
             name: container.name().to_owned(),
+            project: label(PROJECT_LABEL).to_owned(),
             service: label(SERVICE_LABEL).to_owned(),
             number: label("com.docker.compose.container-number").to_owned(),
             is_stand_in: config.label(STAND_IN_LABEL).is_some(),
@@ -175,6 +181,13 @@ impl LocalContainer {
                 .filter(|mount| mount.name.is_empty())
                 .map(|mount| (mount.destination.clone(), mount.source.clone()))
                 .collect(),
+            mount_points: mounts
+                .iter()
+                .map(|mount| mount.destination.clone())
+                .collect(),
+            has_service_port_label: config
+                .label_names()
+                .any(|name| name.starts_with("ServicePort_") && !label(name).is_empty()),
             last_run: parse_docker_time(&state.started_at)
                 .max(parse_docker_time(&state.finished_at)),
             anonymous_volume: mounts

@@ -19,7 +19,7 @@ use crate::{
 
 /// Maximum number of files and directories that one scan reads. A volume with more entries is
 /// assumed to hold data.
-const SCANNED_ENTRIES_MAX: usize = 10_000;
+pub(super) const SCANNED_ENTRIES_MAX: usize = 10_000;
 const TAR_BLOCK_BYTES: usize = 512;
 /// Extensions of the files that log rotation compresses.
 const ROTATED_LOG_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
@@ -27,26 +27,67 @@ const ROTATED_LOG_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
 /// Whether a volume's tar archive contains a file. A truncated archive is an error. Only containers
 /// write to a volume, so unlike in a project directory, a `.git` or `.env` counts as data.
 pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io::Result<bool> {
-    let mut header = [0; TAR_BLOCK_BYTES];
     for _ in 0..SCANNED_ENTRIES_MAX {
-        archive.read_exact(&mut header).await?;
-        if header == [0; TAR_BLOCK_BYTES] {
+        let Some(entry) = ArchiveEntry::read(&mut archive).await? else {
             return Ok(false);
-        }
-        let field = |bytes: &[u8]| {
-            let text = String::from_utf8_lossy(bytes);
-            text.trim_matches(['\0', ' ']).to_owned()
         };
-        let (name, size, kind) = (field(&header[..100]), field(&header[124..136]), header[156]);
-        // These tar entry types are a directory, or extended headers for the next entry.
-        if !b"5xgLK".contains(&kind) && !is_gitkeep_like_file(Path::new(&name)) {
+        if !entry.is_directory && !is_gitkeep_like_file(Path::new(&entry.name)) {
             return Ok(true);
         }
-        let size = u64::from_str_radix(&size, 8).map_err(io::Error::other)?;
-        let mut content = (&mut archive).take(size.next_multiple_of(TAR_BLOCK_BYTES as u64));
-        tokio::io::copy(&mut content, &mut tokio::io::sink()).await?;
+        entry.skip_content(&mut archive).await?;
     }
     Ok(true)
+}
+
+/// Whether the path of which Docker has made this archive is a directory.
+pub(crate) async fn archive_is_directory(mut archive: impl AsyncRead + Unpin) -> io::Result<bool> {
+    let first = ArchiveEntry::read(&mut archive).await?;
+    Ok(first.is_some_and(|entry| entry.is_directory))
+}
+
+/// The header of an entry in a tar archive.
+struct ArchiveEntry {
+    name: String,
+    is_directory: bool,
+    /// The size of the content, in octal.
+    size: String,
+}
+
+impl ArchiveEntry {
+    /// Reads the next header; `None` at the end of the archive.
+    async fn read(archive: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Self>> {
+        let mut header = [0; TAR_BLOCK_BYTES];
+        loop {
+            archive.read_exact(&mut header).await?;
+            if header == [0; TAR_BLOCK_BYTES] {
+                return Ok(None);
+            }
+            let field = |bytes: &[u8]| {
+                let text = String::from_utf8_lossy(bytes);
+                text.trim_matches(['\0', ' ']).to_owned()
+            };
+            let (name, size, kind) = (field(&header[..100]), field(&header[124..136]), header[156]);
+            let is_directory = kind == b'5';
+            let entry = Self {
+                name,
+                is_directory,
+                size,
+            };
+            // These types are extended headers for the next entry.
+            if !b"xgLK".contains(&kind) {
+                return Ok(Some(entry));
+            }
+            entry.skip_content(archive).await?;
+        }
+    }
+
+    async fn skip_content(&self, archive: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
+        let size = u64::from_str_radix(&self.size, 8).map_err(io::Error::other)?;
+        let mut content = archive.take(size.next_multiple_of(TAR_BLOCK_BYTES as u64));
+        tokio::io::copy(&mut content, &mut tokio::io::sink())
+            .await
+            .map(drop)
+    }
 }
 
 /// Scans the host path `root` for data. `since` is the time at which a container first mounted the
@@ -104,6 +145,16 @@ pub fn has_log_directory_name(path: &Path) -> bool {
         .to_string_lossy()
         .to_lowercase();
     matches!(name.rsplit(['-', '_', '.']).next(), Some("log" | "logs"))
+}
+
+/// Whether the names in a path mark it as a log, or as a file that only a running process needs.
+pub(crate) fn is_log_or_runtime_file(path: &Path) -> bool {
+    const EXTENSIONS: [&str; 5] = ["lock", "pid", "pyc", "sock", "tmp"];
+    let extension = path.extension().unwrap_or_default();
+    // A rotated log has a further extension, as in `app.log.1`.
+    has_log_directory_name(&path.with_extension(""))
+        || path.ancestors().any(has_log_directory_name)
+        || EXTENSIONS.iter().any(|other| extension == *other)
 }
 
 /// Whether all files in a directory are text files or rotated logs. The directory's name is not

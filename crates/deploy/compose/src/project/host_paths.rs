@@ -1,7 +1,7 @@
 //! Recognises mounts that expose the host itself to a container. They are meant to differ between
 //! hosts, so `sidecar up` never copies them.
 
-use std::path::Path;
+use std::{fs::Metadata, path::Path};
 
 use super::{ComposeService, MountRole, ServiceMount, contents::has_log_directory_name};
 
@@ -57,25 +57,46 @@ impl ComposeService {
     /// count as project files.
     pub fn mount_exposes_host(&self, mount: &ServiceMount, project_directory: &Path) -> bool {
         let path = Path::new(&mount.source);
+        mount.role == MountRole::Logs
+            || has_log_directory_name(path)
+            || (mount.is_bind()
+                && !path.starts_with(project_directory)
+                && self.is_part_of_host(mount))
+    }
+
+    /// Gives the role [`MountRole::Config`] to the writable mounts below `/etc` that are no part of
+    /// the host, such as the directory in which a VPN server keeps its accounts.
+    pub(super) fn mark_own_system_mounts(&mut self) {
+        for position in 0..self.volumes.len() {
+            let mount = &self.volumes[position];
+            let is_special_file = |file: Metadata| !file.is_file() && !file.is_dir();
+            if mount.role == MountRole::System
+                && mount.is_bind()
+                && !mount.read_only
+                && !self.is_part_of_host(mount)
+                && !Path::new(&mount.source)
+                    .metadata()
+                    .is_ok_and(is_special_file)
+            {
+                self.volumes[position].role = MountRole::Config;
+            }
+        }
+    }
+
+    fn is_part_of_host(&self, mount: &ServiceMount) -> bool {
+        let path = Path::new(&mount.source);
         let is_monitor = self
             .volumes
             .iter()
             .any(|own| ["/", "/proc", "/sys"].contains(&&*own.source));
-        match mount.role {
-            MountRole::Logs => true,
-            _ if has_log_directory_name(path) => true,
-            _ if !mount.is_bind() || path.starts_with(project_directory) => false,
-            MountRole::System if !path.starts_with("/etc") => true,
-            _ => {
-                (is_monitor && !path.is_file())
-                    || SYSTEM_FILE_SUFFIXES.iter().any(|name| path.ends_with(name))
-                    || HOST_DIRECTORIES
-                        .iter()
-                        .any(|directory| path == Path::new(directory))
-                    || SYSTEM_DIRECTORY_TREES
-                        .iter()
-                        .any(|tree| path.starts_with(tree))
-            }
-        }
+        (mount.role == MountRole::System && !path.starts_with("/etc"))
+            || (is_monitor && !path.is_file())
+            || SYSTEM_FILE_SUFFIXES.iter().any(|name| path.ends_with(name))
+            || HOST_DIRECTORIES
+                .iter()
+                .any(|directory| path == Path::new(directory))
+            || SYSTEM_DIRECTORY_TREES
+                .iter()
+                .any(|tree| path.starts_with(tree))
     }
 }

@@ -1,9 +1,12 @@
 //! A project, as `docker compose config --format json` prints it. Strings keep Compose's `$$`
 //! escape for a dollar sign.
 
+pub(crate) mod changed_mounts;
 pub mod container;
 pub mod contents;
+pub mod hooks;
 mod host_paths;
+mod keys;
 pub(crate) mod mount;
 mod saved_container;
 pub mod sections;
@@ -32,7 +35,8 @@ pub use self::{
     saved_container::SavedContainerMetadata,
     service::ComposeService,
     storage::{
-        DataMountRecord, MountFilesKind, MountScanResults, MountSource, ScannedMountSummary,
+        DataMountRecord, ForeignMount, MountFilesKind, MountScanResults, MountSource,
+        ScannedMountSummary,
     },
 };
 use self::{
@@ -82,12 +86,11 @@ impl Project {
                 error.line()
             )
         })?;
-        for mount in project
-            .services
-            .values_mut()
-            .flat_map(|service| &mut service.volumes)
-        {
-            mount.resolve_source_and_role(&project.volumes);
+        for service in project.services.values_mut() {
+            for mount in &mut service.volumes {
+                mount.resolve_source_and_role(&project.volumes);
+            }
+            service.mark_own_system_mounts();
         }
         project.document = document.to_owned();
         Ok(project)
@@ -344,6 +347,12 @@ impl Project {
 
     pub fn mount_contents(&self, mount: &ServiceMount) -> ScannedMountSummary {
         self.scan.contents_of(mount.real_source.as_ref())
+    }
+
+    /// Whether a service has changed this mount, although it looks like configuration.
+    pub fn has_changed_mount(&self, name: &str, mount: &ServiceMount) -> bool {
+        let mut changed = self.scan.changed_mounts.iter();
+        changed.any(|changed| changed.is(name, mount))
     }
 
     /// The secrets and configs of a service, as the project declares them.

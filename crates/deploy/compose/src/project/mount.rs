@@ -21,7 +21,8 @@ pub enum MountRole {
     #[default]
     System,
     ReadOnly,
-    /// The mount holds a text file or scripts. It is writable only because the user omitted `:ro`.
+    /// The mount holds a text file or scripts, or lies below `/etc`. Unless its service
+    /// [changes it](super::changed_mounts), it is writable only because the user omitted `:ro`.
     Config,
     /// The mount is a directory for logs or sockets, so it need not move with its service.
     Logs,

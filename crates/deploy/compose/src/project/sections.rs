@@ -4,7 +4,7 @@
 use std::{collections::HashMap, net::IpAddr, ops::Deref};
 
 use catalog::Protocol;
-use docker::{ExecCommand, IpamPool, RestartPolicy};
+use docker::{IpamPool, RestartPolicy};
 use routes::PortKey;
 use serde::{
     Deserialize, Deserializer,
@@ -199,33 +199,6 @@ pub(crate) enum UpdateOrder {
     #[default]
     #[serde(other)]
     Unstated,
-}
-
-/// An entry of `pre_stop`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct PreStopHook {
-    command: Option<Vec<String>>,
-    user: String,
-    working_dir: String,
-    privileged: bool,
-    environment: Map<String, Value>,
-}
-
-impl PreStopHook {
-    pub(crate) fn to_exec(&self) -> ExecCommand {
-        let words = self.command.iter().flatten();
-        let variables = self.environment.iter().filter_map(|(name, value)| {
-            Some(format!("{name}={}", unescape_dollars(value.as_str()?)))
-        });
-        ExecCommand {
-            command: words.map(|word| unescape_dollars(word)).collect(),
-            user: unescape_dollars(&self.user),
-            directory: unescape_dollars(&self.working_dir),
-            environment: variables.collect(),
-            is_privileged: self.privileged,
-        }
-    }
 }
 
 /// A network of the project.

@@ -13,10 +13,10 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::{
+    hooks::Hook,
     mount::{DataPersistence, ServiceMount},
     sections::{
-        Build, Dependency, DeploySection, Healthcheck, NetworkAttachment, Port, PreStopHook,
-        WithRawJson,
+        Build, Dependency, DeploySection, Healthcheck, NetworkAttachment, Port, WithRawJson,
     },
     storage::MountSource,
 };
@@ -52,7 +52,10 @@ pub struct ComposeService {
     pub(crate) scale: Option<i64>,
     pub(crate) deploy: DeploySection,
     pub(crate) stop_grace_period: Option<String>,
-    pub(crate) pre_stop: Vec<PreStopHook>,
+    /// The steps, as Compose prints them.
+    pub(crate) pre_start: Vec<Map<String, Value>>,
+    pub(crate) post_start: Vec<Hook>,
+    pub pre_stop: Vec<Hook>,
     pub(crate) pull_policy: String,
     pub(crate) mac_address: Option<String>,
     pid: String,
@@ -239,9 +242,26 @@ impl ComposeService {
                 .any(|text| host_of_url(text) == Some(host))
     }
 
-    /// Returns the values of the service's variables, and the words of its command.
+    /// The paths at which Compose puts the service's secrets and configs.
+    pub(crate) fn secret_and_config_paths(&self) -> impl Iterator<Item = String> {
+        let grants = self.secrets.iter().chain(&self.configs);
+        // A secret without an absolute path is below `/run`.
+        grants.filter_map(|grant| {
+            let path = grant["target"]
+                .as_str()
+                .or_else(|| grant["source"].as_str())?;
+            Some(format!("/{}", path.trim_start_matches('/')))
+        })
+    }
+
+    /// Returns the values of the service's variables, and the words of its command and of its
+    /// `pre_start` steps.
     fn env_values_and_command_words(&self) -> impl Iterator<Item = &str> {
-        let words = self.command.as_array().into_iter().flatten();
+        let steps = self.pre_start.iter().filter_map(|step| step.get("command"));
+        let words = steps
+            .chain([&self.command])
+            .filter_map(Value::as_array)
+            .flatten();
         self.environment
             .values()
             .chain(words)

@@ -9,6 +9,8 @@ use std::{
 use catalog::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::options::ChangedMount;
+
 /// The source of a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -68,10 +70,19 @@ pub struct MountScanResults {
     pub(crate) contents: Vec<(MountSource, ScannedMountSummary)>,
     /// The directories that a service stops mounting, and that hold only logs.
     pub(crate) log_directories: Vec<MountSource>,
-    /// The mount sources of running containers of other projects, each with the container's name.
-    pub(crate) foreign_mounts: Vec<(String, DataMountRecord)>,
+    /// The mounts that look like configuration, but that their service has changed.
+    pub(crate) changed_mounts: Vec<ChangedMount>,
+    pub(crate) foreign_mounts: Vec<ForeignMount>,
     /// The names of the containers in other projects that have the same services as this one.
     pub(crate) similar_containers: Vec<String>,
+}
+
+/// A data mount of a running container of another project.
+#[derive(Debug)]
+pub struct ForeignMount {
+    pub(crate) project: String,
+    pub(crate) container: String,
+    pub(crate) record: DataMountRecord,
 }
 
 /// Adds `record` to `records`. If the same mount is already recorded, marks it as in use again

@@ -372,7 +372,7 @@ impl MountFilesReport {
 pub enum MountAccess {
     #[default]
     ReadOnly,
-    /// The mount is writable (no `:ro`), but holds a configuration file or scripts.
+    /// The mount is writable (no `:ro`), but holds a text file or scripts, or lies below `/etc`.
     Config,
     /// This or another service may store files in the mount, so the data-loss checks apply to it.
     Data,
@@ -419,6 +419,10 @@ pub struct DiskUsage {
     /// back and left a modified copy there. The host makes the backup before it receives a new
     /// copy.
     pub backup: Option<PlannedBackup>,
+    /// The names of the running one-off containers that can write to the mount source. Version 0.9.0
+    /// reports none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tasks: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -1,15 +1,16 @@
 //! The input of the planner: the options of `sidecar up`, and what each host has reported.
 
 use compose::{
-    options::{DeployOptions, DeployStage},
+    options::{ChangedMount, DeployOptions, DeployStage},
     rules::{FixAdviceWording, ServiceDataPresence, ServiceDeployAction},
 };
 use deploy_state::ServiceStatus;
 use problem::Problem;
 
 use crate::messages::{
-    Container, DataMount, HostDescription, HostReport, ImageVariableHistory, MountFilesReport,
-    ProtocolRevision, RemainingHostDeployWork, Service, TeardownPlan, compat::StageRequest,
+    Container, DataMount, HostDescription, HostReport, ImageVariableHistory, MountAccess,
+    MountFilesReport, ProtocolRevision, RemainingHostDeployWork, Service, TeardownPlan,
+    compat::StageRequest,
 };
 
 /// The command-line arguments of `sidecar up`.
@@ -147,6 +148,17 @@ impl Host {
     pub(super) fn data_mounts(&self, name: &str) -> &[DataMount] {
         self.service(name)
             .map_or(&[], |service| &service.data_mounts)
+    }
+
+    /// The mounts that look like configuration, but that their services have changed on this host.
+    pub(super) fn changed_mounts(&self) -> impl Iterator<Item = ChangedMount> {
+        let inputs = self.report.inputs.iter();
+        let changed =
+            inputs.filter(|input| input.access == MountAccess::Config && input.is_written);
+        changed.map(|input| ChangedMount {
+            service: input.mount.service.clone(),
+            target: input.mount.target.clone(),
+        })
     }
 
     /// Returns the services that leave this host in this run but remain in the project. Services

@@ -127,10 +127,14 @@ pub(super) fn plan_read_only_copies(
             let has_local_writer = writer.is_some_and(|writer| host.will_run(writer));
             match pair.required_sync_action(storage) {
                 None => {}
-                // No separate copy is needed: moving a service includes all its writable files.
-                Some(_) if is_moving && old.access == MountAccess::Config => {}
+                // No separate copy is needed: moving a service includes its writable files.
+                Some(MountSyncAction::Copy | MountSyncAction::Move)
+                    if is_moving && old.access == MountAccess::Config => {}
                 Some(MountSyncAction::Move) if options.deploy.move_data => {
                     moves::add_move(moves, hosts, name, from, to);
+                }
+                Some(MountSyncAction::Copy) if options.deploy.move_data && pair.splits_data() => {
+                    failed.push(FailedCheck::data_at_risk(name, pair.split_error(options)));
                 }
                 Some(MountSyncAction::Copy) if options.deploy.move_data => {
                     if old.is_written || (writer.is_some() && !has_local_writer) {
@@ -323,6 +327,25 @@ impl MountOnTwoHosts<'_> {
         };
         Problem::warning(PROBLEM_CATEGORY, what)
             .with_remedy(format!("if {name} needs the same files, {fix}"))
+    }
+
+    /// Whether the service leaves the host on which it has written these files, for several others.
+    /// It would go on writing there after the copy.
+    fn splits_data(&self) -> bool {
+        self.old.access == MountAccess::Config
+            && self.old.is_written
+            && !self.hosts[self.from].will_run(&self.new.mount.service)
+    }
+
+    fn split_error(&self, options: &UpOptions) -> Problem {
+        let ([from, _], name) = (self.host_names(), &self.new.mount.service);
+        let what = format!("{name} would leave {from} for several hosts, without its last writes");
+        let disposable = options.fix_advice_wording().how_to_mark_disposable(name);
+        Problem::failed(PROBLEM_CATEGORY, what)
+            .with_cause(format!("it has changed {}", self.old.display_name()))
+            .with_remedy(format!(
+                "list {name} under one host only; if those changes do not matter, {disposable}"
+            ))
     }
 
     fn divergence_warning(&self) -> Problem {

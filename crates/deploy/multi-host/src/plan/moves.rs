@@ -5,12 +5,17 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{FailedCheck, FixAdviceWording, data::data_path_mismatch_error};
+use compose::{
+    output::format_size,
+    rules::{FailedCheck, FixAdviceWording, data::data_path_mismatch_error},
+};
 use jiff::Timestamp;
 use problem::{Error, Problem, shell_quote};
 
 use super::facts::Host;
-use crate::messages::{DataMount, DiskUsage, MountDigest};
+use crate::messages::{
+    DataMount, DiskUsage, MountAccess, MountDigest, MountFilesReport, NonCheckoutFiles,
+};
 
 /// A planned move of some services and their data from one host to another. The services share
 /// files or a namespace, so they stop together.
@@ -137,6 +142,7 @@ pub fn check_and_fill_in_moves(
             .services
             .iter()
             .flat_map(|name| old.data_mounts(name))
+            .filter(|mount| !has_own_configuration(old, new, mount))
             .collect();
         // Sort by path, so that a directory is handled before the mounts inside it.
         sources.sort_by_key(|mount| &mount.source);
@@ -145,6 +151,33 @@ pub fn check_and_fill_in_moves(
         }
     }
     Ok(preflight.problems)
+}
+
+/// Whether a mount has configuration that its service has not changed, and the new host has its own.
+fn has_own_configuration(old: &Host, new: &Host, mount: &DataMount) -> bool {
+    let is_same = |input: &&MountFilesReport| {
+        (&input.mount.service, &input.mount.target) == (&mount.service, &mount.target)
+    };
+    let [old, new] = [old, new].map(|host| host.report.inputs.iter().find(is_same));
+    old.zip(new).is_some_and(|(old, new)| {
+        old.access == MountAccess::Config
+            && !old.is_written
+            && matches!(new.host_files, NonCheckoutFiles::Some(_))
+    })
+}
+
+/// The error for one-off containers that would keep writing to the old copy.
+pub(crate) fn running_tasks_problem(mount: &DataMount, host: &str, tasks: &[String]) -> Problem {
+    let names = tasks.join(", ");
+    Problem::failed(
+        "data",
+        format!("cannot move {} while {names} runs on {host}", mount.service),
+    )
+    .with_cause(format!(
+        "that one-off container can write to {}, and its writes would stay behind",
+        mount.source
+    ))
+    .with_remedy("wait until it has ended, or stop it, and run the command again")
 }
 
 struct DataMoveValidator<'a> {
@@ -232,6 +265,10 @@ impl DataMoveValidator<'_> {
                 ),
             ));
             return Ok(());
+        }
+        if !original.tasks.is_empty() {
+            self.problems
+                .push(running_tasks_problem(mount, old, &original.tasks));
         }
         let existing = self.storage.measure_disk_usage(target)?;
         let needed = self.needed_bytes.entry(planned.to).or_default();
@@ -406,14 +443,4 @@ pub(super) fn describe_usage(usage: &DiskUsage) -> String {
         None if usage.has_data => format_size(usage.used_bytes),
         None => "empty".to_owned(),
     }
-}
-
-/// Formats a size in decimal units, as Docker does.
-pub fn format_size(bytes: u64) -> String {
-    let (unit, name) = match bytes {
-        ..1_000_000 => (1e3, "kB"),
-        1_000_000..1_000_000_000 => (1e6, "MB"),
-        _ => (1e9, "GB"),
-    };
-    format!("{:.1} {name}", bytes as f64 / unit)
 }

@@ -412,8 +412,12 @@ impl<'a> Scheduler<'a> {
         }
         let arriving = self.pending_moves.iter().filter(|open| open.to == index);
         let reversible = self.moves.iter().filter(|moved| moved.is_reversible);
+        let changed = self.hosts.iter().flat_map(Host::changed_mounts);
         DeployStage {
             services,
+            changed_mounts: changed
+                .filter(|mount| moving.contains(&mount.service))
+                .collect(),
             moving,
             reversible: reversible
                 .flat_map(|moved| moved.services.clone())

@@ -2,7 +2,10 @@
 
 use std::{io, path::Path, thread, time::Instant};
 
-use compose::files::{Manifest, content, git, prefix_error_with_path};
+use compose::{
+    files::{Manifest, content, git, prefix_error_with_path},
+    output::format_size,
+};
 use problem::{Error, Problem};
 use sys::text::{format_list, format_list_up_to, pluralize};
 
@@ -12,7 +15,7 @@ use super::{
 };
 use crate::{
     messages::{HostOnlyFile, Request},
-    plan::{Host, UpOptions, moves::format_size, variables},
+    plan::{Host, UpOptions, variables},
     project::Checkout,
     transport::{
         Session,

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use compose::output::format_size;
+
 use super::hosts::Reporter;
-use crate::plan::moves::format_size;
 
 /// Interval between progress lines when the output is not a terminal.
 const NON_TERMINAL_INTERVAL: Duration = Duration::from_secs(5);

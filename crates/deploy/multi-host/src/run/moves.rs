@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use compose::{output::format_size, rules::ServiceDataPresence};
 use problem::{Error, Problem};
 
 use super::{
@@ -14,7 +15,7 @@ use crate::{
     plan::{
         DataMove, UpOptions,
         inputs::ReadOnlyMountCopy,
-        moves::{HostStorageQueries, MountOnHost, MountTransfer, format_size},
+        moves::{HostStorageQueries, MountOnHost, MountTransfer},
         rollback::FailedRun,
     },
     transport::{Session, frames::forward_stream},
@@ -60,6 +61,11 @@ pub(super) fn execute_data_move(hosts: &mut Hosts, planned: &DataMove) -> Result
         .expect("a move has two hosts");
     let services = planned.services.join(", ");
     let home = &hosts.facts[planned.to].description.name;
+    let mut moved = planned
+        .services
+        .iter()
+        .filter_map(|name| hosts.facts[planned.from].service(name));
+    let has_home = moved.any(|service| service.data != ServiceDataPresence::None);
     let (old_host, mut began) = (from.destination.clone(), Instant::now());
     let mut done = |action: &str| {
         hosts
@@ -75,7 +81,9 @@ pub(super) fn execute_data_move(hosts: &mut Hosts, planned: &DataMove) -> Result
             done(&describe_copy(transfer, to));
         }
         from.call::<()>(&Request::MoveHome(home.clone()))?;
-        done(&format!("make {home} its home"));
+        if has_home {
+            done(&format!("make {home} its home"));
+        }
         hosts.reporter.print_note(
             &old_host,
             &format!("{services}: the old data stays on {old_host}"),

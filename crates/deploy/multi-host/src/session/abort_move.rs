@@ -46,11 +46,11 @@ pub(super) async fn stop_if_unwritten(
     if may_have_writes().await {
         return Ok(false);
     }
-    containers::stop_containers(&context.docker, &new).await?;
+    containers::stop_for_move(&context.docker, &new, &deployment.hooks).await?;
     // Check again, since the first client may have connected just before the stop.
     if may_have_writes().await {
         new.retain(|container| container.is_running);
-        containers::start_containers(&context.docker, &new).await?;
+        containers::start_containers(&context.docker, &new, &deployment.hooks).await?;
         return Ok(false);
     }
     for received in received {

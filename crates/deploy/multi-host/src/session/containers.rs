@@ -1,10 +1,14 @@
 //! Stops, starts and inspects the containers of services that move to another host or are taken
 //! down.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use compose::{
-    daemon, errors::DockerErrorContext as _, image_check, plan::Plan, project::LocalContainer,
+    daemon,
+    errors::DockerErrorContext as _,
+    image_check,
+    plan::Plan,
+    project::{LocalContainer, hooks::ServiceHooks},
 };
 use docker::DockerClient;
 use futures_util::future::join_all;
@@ -15,18 +19,43 @@ use crate::messages::ServiceImage;
 /// The exit code after `SIGKILL`.
 const SIGKILL_EXIT_CODE: i64 = 137;
 
-/// Stops containers concurrently. Returns a warning for each stateful container that had to be
+/// How long a move waits for a service that is shutting down, unless it has a `stop_grace_period`.
+/// A database may take far longer than Docker's 10 s to save what it has in memory.
+const MOVE_GRACE_PERIOD: Duration = Duration::from_secs(60);
+
+/// Runs the `pre_stop` hooks of these containers, and stops them like [`stop_containers`].
+pub(super) async fn stop_for_move(
+    docker: &DockerClient,
+    containers: &[LocalContainer],
+    hooks: &BTreeMap<String, ServiceHooks>,
+) -> Result<Vec<Problem>, Error> {
+    for container in containers {
+        if let Some(hooks) = hooks.get(&container.service) {
+            daemon::run_stop_hooks(docker, container, &hooks.pre_stop).await;
+        }
+    }
+    let info = docker.daemon_info().await.unwrap_or_default();
+    let of_daemon = info.daemon_variant().stop_timeout.unwrap_or_default();
+    stop_containers(docker, containers, Some(MOVE_GRACE_PERIOD.max(of_daemon))).await
+}
+
+/// Stops containers concurrently. Those that have no grace period of their own, and that react to
+/// their stop signal, get `grace`. Returns a warning for each stateful container that had to be
 /// killed.
 pub(super) async fn stop_containers(
     docker: &DockerClient,
     containers: &[LocalContainer],
+    grace: Option<Duration>,
 ) -> Result<Vec<Problem>, Error> {
     let stop = async |container: &LocalContainer| {
         let (id, name) = (&container.id, &container.name);
-        docker
-            .stop_container(id)
-            .await
-            .context(format!("cannot stop {name}"))?;
+        let stopped = match grace.filter(|_| container.stop_timeout.is_none()) {
+            Some(grace) if daemon::reacts_to_stop_signal(docker, container).await => {
+                docker.stop_container_within(id, grace).await
+            }
+            _ => docker.stop_container(id).await,
+        };
+        stopped.context(format!("cannot stop {name}"))?;
         // Ignore errors: a container of `docker compose run --rm` is removed as soon as it stops.
         let stopped = docker.inspect_container_json(id).await.unwrap_or_default();
         let is_intended = matches!(
@@ -53,12 +82,19 @@ pub(super) async fn stop_containers(
 pub(super) async fn start_containers(
     docker: &DockerClient,
     containers: &[LocalContainer],
+    hooks: &BTreeMap<String, ServiceHooks>,
 ) -> Result<(), Error> {
     let mut containers = Vec::from_iter(containers);
     containers.sort_by_key(|container| &container.created);
     let mut outcome = Ok(());
-    for LocalContainer { id, name, .. } in containers {
-        let started = docker.start_container(id).await;
+    for LocalContainer {
+        id, name, service, ..
+    } in containers
+    {
+        let hooks = hooks
+            .get(service)
+            .map_or(&[][..], |hooks| &hooks.post_start);
+        let started = daemon::start_with_hooks(docker, id, hooks).await;
         outcome = started.context(format!("cannot start {name}")).and(outcome);
     }
     outcome

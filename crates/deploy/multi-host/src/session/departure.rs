@@ -4,11 +4,16 @@
 //! The old host records the new home itself. So even if the connection is lost, it knows whether
 //! the move took effect or its containers must restart.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use api_types::WaitOutcome;
 use catalog::HomeReason;
-use compose::{project::LocalContainer, rules::ServiceDataPresence};
+use compose::{
+    daemon::tasks_writing_to,
+    project::{LocalContainer, hooks::ServiceHooks},
+    rules::ServiceDataPresence,
+};
+use docker::DockerClient;
 use problem::{CommandExitCode, Error};
 
 use super::{
@@ -16,6 +21,7 @@ use super::{
     deployment::HostDeployment,
     machine::{MemberAgent, SessionContext},
 };
+use crate::{messages::DataMount, plan::moves::running_tasks_problem};
 
 /// How long the rollback of a data move waits for a restarted container to become healthy and get
 /// traffic.
@@ -31,6 +37,7 @@ struct DepartingService {
     qualified: String,
     /// The service's containers that were running before the move stopped them.
     containers: Vec<LocalContainer>,
+    hooks: ServiceHooks,
     /// Whether the service is stateful. This is false if only a configuration file moves with the
     /// service. In that case the cluster records no home for the service.
     is_stateful: bool,
@@ -62,11 +69,30 @@ impl ServicesStoppedForMove {
                 qualified: service.qualified.clone(),
                 is_stateful: service.data != ServiceDataPresence::None,
                 containers: own.cloned().collect(),
+                hooks: deployment.hooks.get(name).cloned().unwrap_or_default(),
                 home: DataHomeMoveState::ThisHost,
             });
         }
-        let warnings = containers::stop_containers(&context.docker, &running).await?;
+        let warnings =
+            containers::stop_for_move(&context.docker, &running, &deployment.hooks).await?;
         context.console.warn(warnings);
+        Ok(())
+    }
+
+    /// Fails if a task can write to the data of a stopped service. It may have started after the
+    /// preflight checks.
+    pub(super) async fn require_no_task(
+        &self,
+        docker: &DockerClient,
+        host: &str,
+        mount: &DataMount,
+    ) -> Result<(), Error> {
+        if self.0.iter().any(|service| service.name == mount.service)
+            && let tasks = tasks_writing_to(docker, &mount.source).await?
+            && !tasks.is_empty()
+        {
+            return Err(running_tasks_problem(mount, host, &tasks).into());
+        }
         Ok(())
     }
 
@@ -111,7 +137,7 @@ impl ServicesStoppedForMove {
         hostname: &str,
         names: &[String],
     ) -> Result<Vec<String>, Error> {
-        let (agent, mut old) = (&context.agent, Vec::new());
+        let (agent, mut old, mut hooks) = (&context.agent, Vec::new(), BTreeMap::new());
         for service in self
             .0
             .extract_if(.., |service| names.contains(&service.name))
@@ -122,13 +148,14 @@ impl ServicesStoppedForMove {
                     .await?;
             }
             old.extend(service.containers);
+            hooks.insert(service.name, service.hooks);
         }
         let present = context.containers_of_services(names).await?;
         let gone = old.extract_if(.., |container| {
             present.iter().all(|other| other.id != container.id)
         });
         let gone = gone.map(|container| container.service).collect();
-        containers::start_containers(&context.docker, &old).await?;
+        containers::start_containers(&context.docker, &old, &hooks).await?;
         // Wait only for containers with sidecar's labels, since the agent does not know those of
         // plain Compose.
         for LocalContainer { id, name, .. } in old.iter().filter(|container| container.has_labels) {
@@ -153,7 +180,7 @@ impl ServicesStoppedForMove {
         self,
         context: &SessionContext<impl MemberAgent>,
     ) -> Result<(), Error> {
-        let mut staying = Vec::new();
+        let (mut staying, mut hooks) = (Vec::new(), BTreeMap::new());
         for service in self.0 {
             let has_moved = match service.home {
                 DataHomeMoveState::ThisHost => false,
@@ -167,9 +194,10 @@ impl ServicesStoppedForMove {
             };
             if !has_moved {
                 staying.extend(service.containers);
+                hooks.insert(service.name, service.hooks);
             }
         }
-        containers::start_containers(&context.docker, &staying).await?;
+        containers::start_containers(&context.docker, &staying, &hooks).await?;
         for LocalContainer { name, .. } in staying {
             (context.console.line)(&format!(
                 "! restarted {name} on its old host, because the move did not finish"

@@ -1,7 +1,7 @@
 //! The uploaded files on this host, and the `deploy` child processes that use them.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     env, io,
     os::unix::net::UnixDatagram,
     path::{Path, PathBuf},
@@ -14,9 +14,11 @@ use compose::{
     files::{
         Manifest, MountedFileUpdatePhase, ProjectDirectory, ScratchDirectory, Upload,
         content::{blob_id_or_size, make_private_directory},
+        keep_state_outside,
         scratch::MIRROR_SUBDIRECTORY,
     },
     options::DeployStageKind,
+    project::hooks::ServiceHooks,
 };
 use deploy_state::{DeployEvent, DesiredDeployState, ProjectRevision};
 use problem::Error;
@@ -78,6 +80,7 @@ pub(super) struct HostDeployment {
     is_history_requested: bool,
     rollout_mark: Option<UnixDatagram>,
     secrets: Vec<String>,
+    pub(super) hooks: BTreeMap<String, ServiceHooks>,
 }
 
 impl HostDeployment {
@@ -125,6 +128,7 @@ impl HostDeployment {
             is_history_requested: false,
             rollout_mark: None,
             secrets: Vec::new(),
+            hooks: BTreeMap::new(),
         })
     }
 
@@ -203,6 +207,7 @@ impl HostDeployment {
             work,
             desired_state,
             secrets,
+            hooks,
             answers,
             outdated,
             is_settled,
@@ -212,6 +217,7 @@ impl HostDeployment {
         self.is_override_outdated = work.is_override_outdated;
         self.desired_state = Some(desired_state);
         self.secrets = secrets;
+        self.hooks = hooks;
         self.compose_cache = answers;
         self.outdated = Some(outdated);
         self.is_settled = is_settled;
@@ -324,6 +330,7 @@ impl HostDeployment {
         if let Some(projects) = parent.filter(|parent| parent.ends_with(PROJECTS_DIRECTORY)) {
             make_private_directory(projects)?;
         }
+        keep_state_outside(&self.upload.directory.root, &self.home)?;
         self.upload.write_to_project()?;
         ProjectDirectory::open(&self.upload.directory.root)
     }

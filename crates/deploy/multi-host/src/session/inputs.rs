@@ -104,6 +104,7 @@ impl<'a> MountInspector<'a> {
                         let contents = plan.project.mount_contents(mount);
                         input.is_written =
                             contents.files == MountFilesKind::Data && contents.shows_use;
+                        input.is_written |= plan.project.has_changed_mount(name, mount);
                         self.inspect_host_path_mount(&mut input, &mount.source);
                     }
                     Some(source @ MountSource::Volume(volume))
@@ -195,16 +196,12 @@ impl<'a> MountInspector<'a> {
             }
         };
         let container = self.plan.last_container(&input.mount.service);
-        if input.is_in_use
+        // A file that differs from the uploaded one has been written at some time.
+        input.is_written |= input.is_in_use
+            && input.is_sent
             && input.access == MountAccess::Config
-            && let NonCheckoutFiles::Some(_) = input.host_files
-            && let Ok(file) = path.metadata()
-            && file.is_file()
-        {
-            let modified = file.modified().ok().map(Timestamp::from);
-            input.is_written = input.is_sent
-                || container.is_some_and(|container| modified > container.created.parse().ok());
-        }
+            && matches!(input.host_files, NonCheckoutFiles::Some(_))
+            && path.is_file();
         let previous = container
             .and_then(|container| container.binds.get(&input.mount.target))
             .filter(|previous| {

@@ -204,11 +204,9 @@ impl SessionState {
                 ));
             }
             Request::Measure(mount) => {
-                return to_frame(data::measure_mount(
-                    deployment?,
-                    &mount,
-                    &path_of(&mount).await?,
-                ));
+                let mut usage = data::measure_mount(deployment?, &mount, &path_of(&mount).await?)?;
+                usage.tasks = compose::daemon::tasks_writing_to(docker, &mount.source).await?;
+                return Ok(Frame::from_message(&usage));
             }
             Request::Digest(mount) => {
                 return to_frame(digest::compute_mount_digest(
@@ -237,7 +235,11 @@ impl SessionState {
             }
             Request::Stop(services) => departures.stop(context, deployment?, &services).await?,
             Request::Send(mount) => {
-                return to_frame(storage::send_archive(&path_of(&mount).await?, input));
+                let checksum = storage::send_archive(&path_of(&mount).await?, input)?;
+                departures
+                    .require_no_task(docker, &host.name, &mount)
+                    .await?;
+                return Ok(Frame::from_message(&checksum));
             }
             Request::Receive(mount) => {
                 let received = data::receive_copy(context, deployment?, mount, input).await?;

@@ -1,7 +1,11 @@
 //! The preflight checks and the build on a host, in a child process of the session that runs in the
 //! scratch directory.
 
-use std::{collections::BTreeSet, fs, io, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::Path,
+};
 
 use compose::{
     compose_cli::OutputCache,
@@ -11,9 +15,11 @@ use compose::{
     deploy::{ProjectVersion, effects::ProgressReporter, images, inspect, logs},
     image_check,
     invocation::Invocation,
+    lost_values::find_lost_values,
     notes,
     override_file::renewal::mark_outdated_stand_ins,
     preparation::{ClusterClient, PlanInputs, ProjectSource},
+    project::hooks::ServiceHooks,
 };
 use deploy_state::DesiredDeployState;
 use problem::{CommandExitCode, Error};
@@ -35,6 +41,7 @@ pub(super) struct PrepareResponse {
     pub(super) desired_state: DesiredDeployState,
     /// The values to hide in logs.
     pub(super) secrets: Vec<String>,
+    pub(super) hooks: BTreeMap<String, ServiceHooks>,
     pub(super) answers: OutputCache,
     /// The IDs of the containers that are to be replaced.
     pub(super) outdated: BTreeSet<String>,
@@ -75,6 +82,10 @@ pub async fn run(
     let found_files = found.map(|path| path.display().to_string()).collect();
     let unset_variables = source.project.unset_variables.clone();
     let override_text = fs::read_to_string(&source.target.path).unwrap_or_default();
+    let (user_files, files_directory) = (
+        source.files.user_files.clone(),
+        source.files.directory.clone(),
+    );
     let mut mounts = preview::replace_with_preview(scratch, &directory, &mut source)?;
     let facts = PlanInputs::gather(source, invocation, agent, console).await?;
     facts.require_deploy_support()?;
@@ -103,12 +114,27 @@ pub async fn run(
     let deployed = plan
         .service_names()
         .filter(|name| is_named(name) && plan.is_in_running_project(name));
+    let mut deployed = Vec::from_iter(deployed);
+    let lost = find_lost_values(
+        &facts.source,
+        &plan,
+        &deployed,
+        &user_files,
+        &files_directory,
+    )
+    .await;
+    deployed.retain(|name| !lost.contains_key(*name));
+    failed_checks.extend(lost.into_values().map(Into::into));
     let warnings = review
         .warnings
         .into_iter()
         .chain(other_name)
         .chain(other_files)
-        .chain(deployed.filter_map(|name| notes::lost_env_or_image_warning(&plan, name)));
+        .chain(
+            deployed
+                .iter()
+                .filter_map(|name| notes::lost_env_or_image_warning(&plan, name)),
+        );
     failed_checks.extend(warnings.map(|warning| warning.into_warning().into()));
     record_forced_copies(&mut plan);
     mark_outdated_stand_ins(&mut plan, options.renew_stand_ins);
@@ -156,6 +182,7 @@ pub async fn run(
     work.stops.retain(|stop| is_named(&stop.service));
     let has_work = !steps.is_empty() || work.has_more || has_overrides || changes.was_interrupted();
     let secrets = logs::collect_secrets(plan.project);
+    let hooks = version.hooks_by_service(&changes);
     let notes = notes::notes_for_up_command(&plan, is_named);
     work.warnings.extend(notes.warnings);
     work.notes = notes.routine;
@@ -163,6 +190,7 @@ pub async fn run(
         work,
         desired_state,
         secrets,
+        hooks,
         answers: invocation.compose_cache.borrow().clone(),
         outdated: changes.outdated,
         is_settled: !has_work && facts.is_plan_already_applied(plan, &override_text),

@@ -34,6 +34,7 @@ use crate::messages::{DataMount, TeardownPlan};
 /// The HTTP status with which Docker rejects the removal of a container that it is already
 /// removing.
 const HTTP_CONFLICT: u16 = 409;
+const HOOK_LABEL: &str = "com.docker.compose.hook";
 
 /// What the user wants done with the project's volumes.
 #[derive(Debug, Clone, Copy)]
@@ -116,7 +117,14 @@ impl ProjectRemoval {
             }
             removal.plan_container_removal(container);
         }
-        for description in forwarder::list_project_forwarders(docker, name).await? {
+        // Compose keeps the container of a failed `pre_start` step.
+        let filters = [
+            Filter::Label(&project_label(name)),
+            Filter::Label(HOOK_LABEL),
+        ];
+        let steps = inspect_containers(docker, &filters).await?;
+        let forwarders = forwarder::list_project_forwarders(docker, name).await?;
+        for description in forwarders.into_iter().chain(steps) {
             let mut container = LocalContainer::new(name, &description);
             container.is_stand_in = true;
             removal.plan_container_removal(container);
@@ -254,9 +262,10 @@ impl ProjectRemoval {
         containers.retain(|container| !container.is_stand_in && names.contains(&container.service));
         for container in &containers {
             let service = self.project.services.get(&container.service);
-            run_stop_hooks(&self.docker, container, service).await;
+            let hooks = service.map_or(&[][..], |service| &service.pre_stop);
+            run_stop_hooks(&self.docker, container, hooks).await;
         }
-        let mut warnings = containers::stop_containers(&self.docker, &containers).await?;
+        let mut warnings = containers::stop_containers(&self.docker, &containers, None).await?;
         // Defer any error from saving: a full disk must not keep the user from taking a project
         // down.
         let mut errors = Vec::from_iter(self.save_stopped_containers(names).await.err());

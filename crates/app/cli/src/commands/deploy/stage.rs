@@ -46,7 +46,7 @@ pub(in crate::commands) async fn run_remote_deploy_stage(
     let task = async {
         let mut invocation = Invocation {
             options: request.options()?,
-            services: ServiceSelection::Stage(request.stage),
+            services: ServiceSelection::Stage(Box::new(request.stage)),
             compose_cache: answers.clone(),
             ..Invocation::default()
         };

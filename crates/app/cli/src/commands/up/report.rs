@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use compose::{options::DeployStageKind, rules::ServiceDeployAction};
+use compose::{options::DeployStageKind, output::format_size, rules::ServiceDeployAction};
 use multi_host::{
-    plan::{Host, RunStep, UpOptions, inputs::ReadOnlyMountCopy, moves::format_size},
+    plan::{Host, RunStep, UpOptions, inputs::ReadOnlyMountCopy},
     run::up::DeployRunPlan,
 };
 use sys::text::pluralize;

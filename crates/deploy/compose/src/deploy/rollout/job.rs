@@ -69,7 +69,7 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
         for container in self.daemon.containers(&lock).await? {
             // A lock container left running would keep requesting the lock, and then block the
             // other hosts.
-            self.daemon.stop(&container, None).await?;
+            self.daemon.stop(&container, &[]).await?;
             if container.status == ContainerState::Exited && container.exit_code != 0 {
                 let reason = self.daemon.last_log_lines(&container.id).await.pop();
                 let reason = reason.unwrap_or_else(|| error.to_string());

@@ -3,6 +3,7 @@
 //! Each step runs as one task, or as one task per replaced service. The modules are:
 //! - `task`: progress output and polling for one task.
 //! - `replacement` and `job`: the actions that replace a service or run a job.
+//! - `pre_start`: runs those steps of a service beside its old containers.
 //! - `rollback`: stops old containers and restores them. No other module does that.
 //! - `health` and `traffic_watch`: check the health and error rate of new containers.
 //! - `crash_loop`: ends the wait for a moved service that keeps crashing.
@@ -18,6 +19,7 @@ mod forwarding;
 mod health;
 mod job;
 mod newcomers;
+mod pre_start;
 mod predecessors;
 mod replacement;
 mod rollback;
@@ -28,16 +30,18 @@ mod verify;
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     fmt,
 };
 
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 use problem::{CommandExitCode, Error};
 
 use self::{health::RestartTolerance, task::RolloutTask};
 use super::{
     changes::DeployChanges,
     effects::{ActionOutcome, AgentApi, DaemonApi, ProgressReporter, RecreatePolicy},
+    logs,
     version::{DeployStep, ProjectVersion, ServiceReplacement},
 };
 use crate::{
@@ -151,7 +155,16 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
         };
         // When a service moves between hosts, its container replaces its stand-in or the reverse,
         // and should get the same IP address.
-        let outcome = self.with_ips_preserved(services, Box::pin(start)).await;
+        let mut start: LocalBoxFuture<'_, _> =
+            Box::pin(self.with_ips_preserved(services, Box::pin(start)));
+        // Hosts start a new service at the same time, but must take turns with its `pre_start`. All
+        // take the locks in the same order.
+        for name in BTreeSet::from_iter(services) {
+            if self.version.has_pre_start(name) {
+                start = Box::pin(self.with_deploy_lock(name, start));
+            }
+        }
+        let outcome = start.await;
         for name in services
             .iter()
             .filter(|name| self.version.runs_real_service(name))
@@ -164,13 +177,30 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     /// Runs `docker compose up`. A failed start gets the same exit code as a container that turns
     /// unhealthy.
     async fn compose_up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error> {
+        if matches!(
+            existing,
+            RecreatePolicy::ReplaceOutdated | RecreatePolicy::ReplaceAll
+        ) {
+            let old = services
+                .iter()
+                .flat_map(|name| self.version.containers_before_deploy(name));
+            for container in old.filter(|container| self.is_marked_for_replacement(container)) {
+                self.keep_own_files(container).await?;
+            }
+        }
         self.daemon
             .update_mounted_files(services, MountedFileUpdatePhase::Start)?;
         let started = self.daemon.compose_up(services, existing).await;
         for name in services {
             self.warn_if_failed(self.restore_container_names(name).await);
         }
-        started.map_err(|error| error.with_exit_code(CommandExitCode::Unhealthy))
+        started.map_err(|mut error| {
+            // Compose quotes the output of a failed hook.
+            let secrets = logs::collect_secrets(self.version.plan.project);
+            let cause = vec![std::mem::take(&mut error.problem.cause)];
+            error.problem.cause = logs::redact_secrets(cause, &secrets).concat();
+            error.with_exit_code(CommandExitCode::Unhealthy)
+        })
     }
 
     async fn check_health(&self, services: &[&str]) -> Result<(), Error> {

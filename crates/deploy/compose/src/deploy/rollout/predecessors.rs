@@ -10,7 +10,7 @@ use crate::{
     deploy::{
         effects::{ActionOutcome, AgentApi, DaemonApi},
         ports::{self, PortUsage, Ports, RequiredListeningPorts},
-        record::StateForNextDeploy,
+        record::{StartHooks, StateForNextDeploy},
         version::{DeployStep, ReplacementStrategy},
     },
     files::MountedFileUpdatePhase,
@@ -228,6 +228,13 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
             else {
                 continue;
             };
+            let hooks = StartHooks {
+                config_hash: container.hash.clone(),
+                hooks: self.version.service(name).post_start.clone(),
+            };
+            self.record_mut()
+                .start_hooks
+                .insert((*name).to_owned(), hooks);
             let Some(listeners) = self.daemon.listening_sockets(container) else {
                 continue;
             };
@@ -310,9 +317,9 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
         record.unfinished.clear();
         record.pending_addresses.clear();
         record.pending_names.clear();
-        record
-            .ports
-            .retain(|name, _| self.version.plan.runs_here(name));
+        let plan = self.version.plan;
+        record.ports.retain(|name, _| plan.runs_here(name));
+        record.start_hooks.retain(|name, _| plan.runs_here(name));
     }
 
     /// Stores the state for the next deploy, and then deletes the snapshots of containers that a

@@ -29,7 +29,10 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
         });
         self.print_stop_first_notice(replacement);
         let outcome = if replacement.strategy == ReplacementStrategy::StartFirst {
-            attempt.await
+            match self.version.has_pre_start(name) {
+                true => self.with_deploy_lock(name, attempt).await,
+                false => attempt.await,
+            }
         } else {
             let attempt = Box::pin(self.with_ips_preserved(&replacement.services, attempt));
             self.with_deploy_lock(name, attempt).await
@@ -87,6 +90,11 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
             let (batch, later) = old.split_at(old.len().min(service.update_parallelism()));
             let wanted = service.replicas().saturating_sub(later.len()).max(1);
             let scale = running.len().max(old.len() + wanted);
+            // With no running container, Compose runs the steps. With a new one, they have run.
+            if self.version.has_pre_start(name) && !old.is_empty() && old.len() == running.len() {
+                let steps = Box::pin(self.run_pre_start(name, scale));
+                steps.await?;
+            }
             let new = self
                 .start_and_verify(&[name], RecreatePolicy::ScaleTo(scale), &running)
                 .await?;

@@ -7,19 +7,20 @@
 use std::{collections::BTreeMap, slice};
 
 use futures_util::future::join_all;
-use problem::{CommandExitCode, Error};
+use problem::{CommandExitCode, Error, printable};
 
 use super::{health::RestartTolerance, task::RolloutTask};
 use crate::{
     deploy::{
         effects::{ActionOutcome, AgentApi, DaemonApi},
+        own_files::KeptFiles,
         snapshots::ContainerSnapshot,
         version::{
             ReplacementStrategy, ServiceReplacement, containers_label, format_container_names,
         },
     },
     files::MountedFileUpdatePhase,
-    project::LocalContainer,
+    project::{LocalContainer, hooks::ServiceHooks},
 };
 
 /// Maximum number of a service's containers stopped in parallel, as in `docker stop`. Each needs a
@@ -48,9 +49,11 @@ impl Predecessor {
 }
 
 impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
-    /// Decides whether to snapshot the services' old containers before they are removed.
+    /// Decides whether to snapshot the services' old containers before they are removed. Even a
+    /// stateful service returns to them if its `pre_start` fails.
     pub(super) fn snapshot_policy_for(&self, services: &[&str]) -> SnapshotPolicy {
-        if self.version.can_roll_back(services) {
+        let has_pre_start = services.iter().any(|name| self.version.has_pre_start(name));
+        if self.version.can_roll_back(services) || has_pre_start {
             SnapshotPolicy::Yes
         } else {
             SnapshotPolicy::No
@@ -105,16 +108,15 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
             .chunk_by(|one, other| one.service == other.service)
             .rev();
         for batch in services.flat_map(|of_service| of_service.chunks(PARALLEL_STOPS_MAX)) {
-            let name = &batch[0].service;
             self.begin_progress_action(
                 &containers_label(batch),
                 &format!("stop {}", format_container_names(batch)),
             );
-            let service = self.version.project.services.get(name);
+            let hooks = self.hooks_of(&batch[0]).pre_stop;
             for stopped in join_all(
                 batch
                     .iter()
-                    .map(|container| self.daemon.stop(container, service)),
+                    .map(|container| self.daemon.stop(container, &hooks)),
             )
             .await
             {
@@ -151,9 +153,34 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
         containers: &[LocalContainer],
     ) -> Result<(), Error> {
         for container in containers {
+            self.keep_own_files(container).await?;
             self.daemon.remove(&container.id).await?;
         }
         Ok(())
+    }
+
+    /// Keeps the files of a container of plain Compose that is about to be removed.
+    pub(super) async fn keep_own_files(&self, container: &LocalContainer) -> Result<(), Error> {
+        let service = self.version.plan.project.services.get(&container.service);
+        if let Some(service) = service.filter(|_| container.is_unmanaged())
+            && let Some(KeptFiles { image, example }) =
+                self.daemon.keep_own_files(container, service).await?
+        {
+            self.warn(&format!(
+                "{} has files outside its volumes, such as {}, which a new container lacks; they \
+                 are kept in the image {image}. To remove it, run this on the host: docker image rm \
+                 {image}",
+container.name,
+printable::escape_message(&example)
+));
+        }
+        Ok(())
+    }
+
+    fn hooks_of(&self, container: &LocalContainer) -> ServiceHooks {
+        let record = &self.deploy_changes().record;
+        self.version
+            .hooks_of(&container.service, Some(container), record)
     }
 
     /// Drains, stops and removes containers, without a snapshot.
@@ -388,7 +415,8 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
                 None => container.id.clone(),
             };
             self.deploy_changes_mut().outdated.insert(id.clone());
-            self.daemon.start(&id).await?;
+            let hooks = self.hooks_of(container).post_start;
+            self.daemon.start(&id, &hooks).await?;
             started.push(self.daemon.inspect(&id).await?);
         }
         self.begin_progress_action(&containers_label(&started), "wait until healthy");

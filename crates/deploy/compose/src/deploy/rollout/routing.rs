@@ -271,6 +271,14 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
         let own = instances
             .iter()
             .find(|instance| instance.id == container.id);
+        if container.has_service_port_label
+            && own.is_some_and(|own| own.ports_with_service_port().next().is_none())
+        {
+            self.warn(&format!(
+                "{name} has no service port, although it or its image has a label ServicePort_…; \
+                 `sidecar status` on the host says why"
+            ));
+        }
         if let Some(reason) = own.and_then(|own| unrouted_reason(own, &instances)) {
             self.warn(&format!("{name} {reason}"));
             return Ok(());

@@ -19,7 +19,7 @@ use catalog::Timestamp;
 use deploy_state::{DeployEvent, DesiredStateMismatch, ServiceStatus};
 use docker::{ContainerState, LastContainerRun};
 use problem::Error;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::{sync::Notify, task::yield_now, time::Instant};
 
 use crate::{
@@ -29,11 +29,12 @@ use crate::{
             ActionOutcome, AgentApi, DaemonApi, HealthCheckResult, InstanceCallStats,
             ProgressReporter, RecreatePolicy,
         },
+        own_files::KeptFiles,
         record::StateForNextDeploy,
         snapshots::ContainerSnapshot,
     },
     files::MountedFileUpdatePhase,
-    project::{ComposeService, LocalContainer, Project},
+    project::{ComposeService, LocalContainer, Project, hooks::Hook},
 };
 
 pub(super) const CRASHES: &str = "crashes";
@@ -361,15 +362,36 @@ impl DaemonApi for Fake<'_> {
         Ok(())
     }
 
-    async fn start(&self, id: &str) -> Result<(), Error> {
+    async fn create_containers(&self, service: &str, total: usize) -> Result<(), Error> {
+        let mut world = self.call("up: create").await?;
+        while world.of(service).len() < total {
+            let settings = self.settings(service, &world.of(service));
+            world.create(settings)?;
+        }
+        Ok(())
+    }
+
+    async fn start_step(&self, _: &str, _: &Value, _: &str) -> Result<(), Error> {
+        unreachable!("no project of these tests has `pre_start`")
+    }
+
+    async fn remove_step(&self, _: &str) -> Result<(), Error> {
+        unreachable!("no project of these tests has `pre_start`")
+    }
+
+    async fn keep_own_files(
+        &self,
+        _: &LocalContainer,
+        _: &ComposeService,
+    ) -> Result<Option<KeptFiles>, Error> {
+        Ok(None)
+    }
+
+    async fn start(&self, id: &str, _: &[Hook]) -> Result<(), Error> {
         self.call("start").await?.start(id)
     }
 
-    async fn stop(
-        &self,
-        container: &LocalContainer,
-        _: Option<&ComposeService>,
-    ) -> Result<(), Error> {
+    async fn stop(&self, container: &LocalContainer, _: &[Hook]) -> Result<(), Error> {
         let mut world = self.call("stop").await?;
         if !world.drained.contains(&container.id) {
             self.outages.borrow_mut().insert(container.service.clone());
