@@ -33,6 +33,11 @@ pub fn stable_compose() -> PathBuf {
     stable_plugins().join("docker-compose")
 }
 
+/// Fetches the Compose of `tests/scripts/newest-compose`, which has all kinds of hooks, and returns the program.
+pub fn newest_compose() -> PathBuf {
+    fetched("newest-compose", "newest-compose").join("docker-compose")
+}
+
 /// A project on one host.
 #[derive(Debug)]
 pub struct ProjectDirectory<'lab> {
@@ -84,6 +89,11 @@ impl<'lab> ProjectDirectory<'lab> {
     /// Gives its `docker` the Compose of the distribution's stable release.
     pub fn use_stable_compose(&self) {
         self.use_plugins(&[&stable_compose()]);
+    }
+
+    /// Gives its `docker` the newest Compose.
+    pub fn use_newest_compose(&self) {
+        self.use_plugins(&[&newest_compose()]);
     }
 
     /// Replaces the `sidecar` of its commands.

@@ -36,8 +36,9 @@ const SUPERVISE: &str = r#"
 echo 32768-33767 > /proc/sys/net/ipv4/ip_local_reserved_ports || exit 1
 mountpoint -q /sys/fs/cgroup || cgroupfs-mount
 mount -t tmpfs none /run && ln -s "$2" /run/docker.sock || exit 1
+mount --bind "$3" /etc/opt || exit 1
 down="$1"
-shift 2
+shift 3
 while :; do
     "$@"
     sleep 0.1
@@ -130,7 +131,16 @@ impl DockerDaemon {
         let down = dir.join("down");
         let (data, exec, pid) = (at("data"), at("exec"), at("pid"));
         let group = format!("/{}", lab.tag());
-        let supervisor = ["sh", "-c", SUPERVISE, "sh", &at("down"), &at("docker.sock")];
+        let etc = lab.own_etc(host).display().to_string();
+        let supervisor = [
+            "sh",
+            "-c",
+            SUPERVISE,
+            "sh",
+            &at("down"),
+            &at("docker.sock"),
+            &etc,
+        ];
         let files = [
             "--data-root",
             &data,

@@ -126,6 +126,16 @@ impl Lab {
         &self.dir
     }
 
+    /// The directory that a host's Docker daemon and SSH server see as `/etc/opt`. All hosts share the rest of `/etc`.
+    ///
+    /// # Panics
+    /// When the lab's directory is not writable.
+    pub fn own_etc(&self, host: &Host) -> PathBuf {
+        let directory = self.dir.join(format!("etc-{}", host.name));
+        fs::create_dir_all(&directory).expect("the lab's directory is writable");
+        directory
+    }
+
     /// Common prefix of the names of this lab's namespaces and directories.
     pub(crate) fn tag(&self) -> &str {
         &self.tag

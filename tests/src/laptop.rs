@@ -4,7 +4,7 @@ use std::{fmt::Write as _, fs, os::unix::fs::symlink, path::PathBuf};
 
 use crate::{Lab, Process, ProjectDirectory, WAIT_TIMEOUT, eventually, sidecar, tools};
 
-/// Gives a server its own `/run`, and a root that is not locked and has no profile.
+/// Gives a server its own `/run` and `/etc/opt`, and a root that is not locked and has no profile.
 const SERVE: &str = r#"
 mount -t tmpfs -o mode=755 tmpfs /run
 mkdir /run/sshd
@@ -12,6 +12,8 @@ printf 'root:*:0:0::/:/bin/sh\nsshd:*:99:99::/:/bin/false\n' >/run/passwd
 mount --bind /run/passwd /etc/passwd
 echo 'root:*:1::::::' >/run/shadow
 mount --bind /run/shadow /etc/shadow
+mount --bind "$1" /etc/opt
+shift
 exec "$@"
 "#;
 
@@ -84,10 +86,14 @@ impl<'lab> Laptop<'lab> {
             "-oForceCommand=exec env HOME={} {variables} sh -c \"$SSH_ORIGINAL_COMMAND\"",
             home.display()
         );
-        let [sshd, settings] =
-            [&tools::require("sshd"), &self.server_settings].map(|path| path.display().to_string());
+        let paths = [
+            &self.lab.own_etc(host),
+            &tools::require("sshd"),
+            &self.server_settings,
+        ];
+        let [etc, sshd, settings] = paths.map(|path| path.display().to_string());
         let command = [
-            "sh", "-ec", SERVE, "sh", &sshd, "-De", "-f", &settings, &login,
+            "sh", "-ec", SERVE, "sh", &etc, &sshd, "-De", "-f", &settings, &login,
         ];
         self.servers.push(Process::start(
             host,

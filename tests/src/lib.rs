@@ -65,7 +65,7 @@ mod wait;
 pub use agent::{API_PORT, Agent, AgentBuilder, GOSSIP_PORT, Instance, PROXY_IP, Route, Status};
 pub use binary::{builds, minimal_sidecar, sidecar, stripped};
 pub use browser::{Browser, Key};
-pub use compose::{ProjectDirectory, plugin_directory, stable_compose};
+pub use compose::{ProjectDirectory, newest_compose, plugin_directory, stable_compose};
 pub use daemon::{DockerDaemon, IMAGE};
 pub use deploys::{Deploys, Round};
 pub use documentation::{Block, Note, Page, project_root};

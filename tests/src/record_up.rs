@@ -132,7 +132,7 @@ fn record(result: &Path) -> io::Result<()> {
     // It also remembers the deleted file.
     checkout.run("git checkout .; rm obsolete; echo 'exit 3' >start; ! RELEASE=two sidecar up");
     hosts[0].run(&format!(
-        "cd ../sidecar-projects/shop; cp -r start .sidecar-up {result}/deployed; rm {result}/deployed/.sidecar-up/.gitignore
+        "cd ../sidecar-projects/shop; cp -rH start .sidecar-up {result}/deployed; rm {result}/deployed/.sidecar-up/.gitignore
         cp {directory}/state-one/deploys.json {result}/state"
     ));
     checkout.write("sidecar.yaml", &moved);
