@@ -1,7 +1,6 @@
 //! Random Compose projects on one host and on two: `cargo bench -p blackbox --bench spread`. See `blackbox::spread`.
 //!
-//! The defaults are `SPREAD_SEED=1` for the first seed, and `SPREAD_SEEDS=50` for their number. `SPREAD_COMPOSE` is the absolute
-//! path of a directory with a further `docker-compose`, such as version 5, for every third seed.
+//! The defaults are `SPREAD_SEED=1` for the first seed, and `SPREAD_SEEDS=50` for their number.
 
 #[cfg(target_os = "linux")]
 fn main() {

@@ -3,6 +3,7 @@
 //! | arguments | effect |
 //! |---|---|
 //! | `serve NAME PORT…` | prints `ready`, and answers each connection with its identity: `NAME/$BUILD#$IMAGE_RELEASE.$FILE_RELEASE` |
+//! | `hook KIND NAME` | writes its kind and its identity to the journal |
 //! | `check PORT…` | fails unless these ports of its container answer |
 //! | `ask NAME HOST:PORT…` | prints its identity, and `HOST:PORT ANSWER at ADDRESS` for each address that answers |
 //!
@@ -10,6 +11,8 @@
 //! |---|---|
 //! | `SIDE_PORT` | opens this port some time before the others |
 //! | `PID_FILE` | does not start if this file exists, and removes it at SIGTERM |
+//! | `LEDGER` | keeps rewriting this file from memory, each time with a further record, which it then acknowledges in the journal |
+//! | `JOURNAL` | the journal: a log that also has each start |
 //! | `FAULT=NAME:KIND` | breaks the server of that name: `Crash`, `OnlySidePort` or `WrongPort` |
 
 use std::{
@@ -22,7 +25,7 @@ use std::{
     },
     net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _},
     thread,
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use tokio::signal::unix::{SignalKind, signal};
@@ -33,11 +36,13 @@ const WARM_UP: Duration = Duration::from_millis(500);
 /// The side port of a broken release whose predecessor had none.
 const NEW_SIDE_PORT: &str = "9101";
 const WRONG_PORT: &str = "3000";
+const RECORD_INTERVAL: Duration = Duration::from_millis(100);
 
 fn main() -> io::Result<()> {
     let arguments = Vec::from_iter(env::args().skip(1));
     match &arguments[..] {
         [command, name, ports @ ..] if command == "serve" => serve(name, ports),
+        [command, kind, name] if command == "hook" => note(kind, &identity(name)),
         [command, ports @ ..] if command == "check" => ports.iter().try_for_each(|port| {
             let port = port.parse().map_err(io::Error::other)?;
             answer_of((Ipv4Addr::LOCALHOST, port).into()).map(drop)
@@ -70,10 +75,39 @@ async fn serve(name: &str, ports: &[String]) -> io::Result<()> {
         writeln!(file, "{}", std::process::id())?;
     }
     writeln!(io::stdout(), "starting")?;
+    note("start", &identity(name))?;
     open_ports(name, ports)?;
+    if let Ok(path) = env::var("LEDGER") {
+        let records = fs::read_to_string(&path)?;
+        thread::spawn(move || keep_writing(&path, records));
+    }
     writeln!(io::stdout(), "ready")?;
     terminate.recv().await;
     pid_file.map_or(Ok(()), fs::remove_file)
+}
+
+fn note(event: &str, subject: &str) -> io::Result<()> {
+    let Some(path) = env::var_os("JOURNAL") else {
+        return Ok(());
+    };
+    let mut journal = File::options().create(true).append(true).open(path)?;
+    journal.write_all(format!("{event} {subject}\n").as_bytes())
+}
+
+fn keep_writing(path: &str, mut records: String) -> io::Result<()> {
+    loop {
+        let record = UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_nanos()
+            .to_string();
+        records += &format!("{record}\n");
+        // The file is not truncated, so a kill loses nothing.
+        let mut file = File::options().write(true).open(path)?;
+        file.write_all(records.as_bytes())?;
+        note("saved", &record)?;
+        thread::sleep(RECORD_INTERVAL);
+    }
 }
 
 fn open_ports(name: &str, ports: &[String]) -> io::Result<()> {

@@ -127,7 +127,7 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     ("→ to roll it back", None),
     // Such files are left by a move that has failed.
     ("if these files are data rather than configuration", None),
-    ("if proxy needs files in it, create them on the host", None),
+    ("needs files in it, create them on the host", None),
 ];
 
 /// A line that suggests something.

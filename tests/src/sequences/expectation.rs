@@ -9,7 +9,7 @@ use std::{
 use super::{
     findings::{Finding, Invariant},
     hosts::{CALLER, Container, Hosts, instances},
-    project::{Place, Service},
+    project::{CLERK, Place, Service},
     state::Expected,
     status::{Status, Symptom},
     writes::{Promise, Store, Writes, name_if_whole},
@@ -61,24 +61,20 @@ impl Expectation {
             }));
         let outdated = self
             .has_proxy_left_behind(&containers)
-            .then_some(Service::Proxy);
+            .then_some(Service::Proxy.name());
         containers.retain(|container| self.is_confirmed(container));
+        let servers = self.servers_among(&containers);
         for container in &containers {
             match container.service {
                 Service::Web => {
                     findings.extend(call_from_another_project(hosts, container.place));
                     findings.extend(call_servers(
-                        hosts,
-                        container,
-                        &containers,
-                        outdated,
-                        writes,
-                        unseen,
+                        hosts, container, &servers, outdated, writes, unseen,
                     ));
                 }
                 Service::Worker => {
                     let files = words(&hosts.exec(container.place, &container.id, "list"));
-                    findings.extend(compare_data(Service::Worker, &files, writes, unseen));
+                    findings.extend(compare_data(Service::Worker.name(), &files, writes, unseen));
                 }
                 // Their callers see their data.
                 Service::Db | Service::App | Service::Proxy => {}
@@ -90,6 +86,15 @@ impl Expectation {
             }
         }
         findings
+    }
+
+    /// Returns the names of the servers that have to respond, given the `confirmed` containers.
+    fn servers_among(&self, confirmed: &[Container]) -> Vec<&'static str> {
+        let runs = |service: &Service| confirmed.iter().any(|one| one.service == *service);
+        let servers = [Service::Db, Service::App, Service::Proxy].into_iter();
+        let has_clerk = self.progress == Progress::Complete && runs(&Service::Worker);
+        let names = servers.filter(runs).map(Service::name);
+        names.chain(has_clerk.then_some(CLERK)).collect()
     }
 
     /// Expects each service to stay as it is, where a failure has allowed several states.
@@ -178,7 +183,7 @@ impl Expectation {
         };
         let mut requests = Vec::new();
         for &store in stores {
-            let Some(writer) = first(store.writer()) else {
+            let Some(writer) = first(store.owner()) else {
                 continue;
             };
             let write = hosts.queue.writes().next(store);
@@ -197,7 +202,7 @@ impl Expectation {
         };
         let urls = requests
             .iter()
-            .map(|(store, write)| format!("{}?{write}", url(store.writer().name())));
+            .map(|(store, write)| format!("{}?{write}", url(store.writer())));
         let responses = call(
             hosts,
             web.place,
@@ -215,27 +220,21 @@ impl Expectation {
     }
 }
 
-/// Asks the servers among the `confirmed` containers for their data, from a container of `web`. The `outdated` one only has to respond.
+/// Asks these servers for their data, from a container of `web`. The `outdated` one only has to respond.
 fn call_servers(
     hosts: &Hosts<'_>,
     web: &Container,
-    confirmed: &[Container],
-    outdated: Option<Service>,
+    servers: &[&str],
+    outdated: Option<&str>,
     writes: &Writes,
     unseen: &mut Vec<String>,
 ) -> Vec<Finding> {
-    let mut servers = vec![Service::Db, Service::App, Service::Proxy];
-    servers.retain(|service| {
-        confirmed
-            .iter()
-            .any(|container| container.service == *service)
-    });
-    let urls = Vec::from_iter(servers.iter().map(|service| url(service.name())));
+    let urls = Vec::from_iter(servers.iter().map(|service| url(service)));
     let responses = call(hosts, web.place, &web.id, CALL_SECONDS, &urls);
     let mut findings = Vec::new();
-    for (service, (_, response)) in servers.into_iter().zip(responses) {
-        if !response.contains(service.name()) {
-            let summary = format!("web does not reach {}", service.name());
+    for (&service, (_, response)) in servers.iter().zip(responses) {
+        if !response.contains(service) {
+            let summary = format!("web does not reach {service}");
             let details = format!("on {}: {response:?}", web.place.name());
             findings.push(Finding::new(Invariant::Deployed, summary, details));
         } else if outdated != Some(service) {
@@ -250,20 +249,26 @@ fn call_from_another_project(hosts: &Hosts<'_>, place: Place) -> Vec<Finding> {
     let urls = [url("web"), url("shop-web-1")];
     let mut findings = Vec::new();
     for (url, response) in call(hosts, place, CALLER, CALL_SECONDS, &urls) {
-        if !response.contains("web") {
-            let summary = format!("another project does not reach {url}");
-            findings.push(Finding::new(
-                Invariant::Deployed,
-                summary,
-                format!("{response:?}"),
-            ));
-        }
+        let summary = if !response.contains("web") {
+            format!("another project does not reach {url}")
+        } else if !response.contains("migrated") {
+            "web serves without its pre_start".to_owned()
+        } else if !response.contains("warm") {
+            "web serves without its post_start".to_owned()
+        } else {
+            continue;
+        };
+        findings.push(Finding::new(
+            Invariant::Deployed,
+            summary,
+            format!("{response:?}"),
+        ));
     }
     findings
 }
 
 fn compare_data(
-    service: Service,
+    service: &str,
     contents: &BTreeSet<String>,
     writes: &Writes,
     unseen: &mut Vec<String>,
@@ -273,11 +278,7 @@ fn compare_data(
     let mut findings = Vec::new();
     for (store, names) in writes.unseen_by(service, &files) {
         unseen.extend_from_slice(&names);
-        let summary = format!(
-            "{} runs without some of its {}",
-            service.name(),
-            store.name()
-        );
+        let summary = format!("{service} runs without some of its {}", store.name());
         findings.push(Finding::new(Invariant::Deployed, summary, names.join(" ")));
     }
     findings

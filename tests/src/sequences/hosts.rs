@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{
-    project::{ARCHIVE_VOLUME, BASE_IMAGE, Place, SHARED_NETWORK, Service, Tag},
+    project::{ARCHIVE_VOLUME, BASE_IMAGE, LEDGER_FILE, Place, SHARED_NETWORK, Service, Tag},
     queue::Queue,
     snapshot::{ContainerRun, Snapshot},
     state::{Instance, Instances, Version},
@@ -94,6 +94,7 @@ impl<'lab> Hosts<'lab> {
             ));
             let mut shell = ProjectDirectory::new(lab, number, &daemon, "shell");
             shell.variables.extend(SHORT_GO_PROGRAMS.map(str::to_owned));
+            shell.use_newest_compose();
             laptop.start_ssh_server(&shell);
             Server {
                 daemon,
@@ -123,8 +124,9 @@ impl<'lab> Hosts<'lab> {
                 "docker ps -aqf label=com.docker.compose.project | xargs -r docker rm -f
                 docker network prune -f
                 docker volume ls -q | xargs -r docker volume rm
-                rm -rf ../sidecar-projects ../*.backup-* {}",
-                state.display()
+                rm -rf ../sidecar-projects ../.sidecar-up.* ../*.backup-* {} {}/*",
+                state.display(),
+                self.lab.own_etc(server.shell.host).display()
             ));
             server.shell.install(program);
             let agent = server.daemon.agent(self.lab, number);
@@ -249,12 +251,13 @@ impl<'lab> Hosts<'lab> {
         outcome.unwrap_or_else(|error| error)
     }
 
-    /// Returns the names of the whole writes in all volumes and home directories, backups included.
+    /// Returns the names of the whole writes in all volumes, home directories and `/etc`, backups included.
     pub(super) fn stored_writes(&self) -> BTreeSet<String> {
         let mut directories = Vec::<PathBuf>::new();
         for server in &self.servers {
             directories.push(server.daemon.socket().with_file_name("data/volumes"));
             directories.push(server.shell.path().with_file_name(""));
+            directories.push(self.lab.own_etc(server.shell.host));
         }
         let mut names = BTreeSet::new();
         while let Some(directory) = directories.pop() {
@@ -262,6 +265,9 @@ impl<'lab> Hosts<'lab> {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                     directories.push(entry.path());
+                } else if name.starts_with(LEDGER_FILE) {
+                    let text = fs::read_to_string(entry.path()).unwrap_or_default();
+                    names.extend(text.lines().filter_map(name_if_whole).map(str::to_owned));
                 } else if name.starts_with("write-")
                     && fs::read_to_string(entry.path())
                         .is_ok_and(|text| name_if_whole(text.trim_end()) == Some(&name))

@@ -2,11 +2,14 @@
 //!
 //! | service | has |
 //! |---|---|
-//! | `web` | the forwarded tag and secret, and a caller from another project |
+//! | `web` | the forwarded tag and secret, a caller from another project, and all three hooks |
 //! | `db` | a named volume, an anonymous one, and one that is or becomes external |
 //! | `app` | `./storage` |
 //! | `proxy` | `./storage/public`, read-only |
 //! | `worker` | no port, and a volume with its results |
+//! | `clerk` | mounts that look like configuration: a file that it rewrites from memory, and a directory below `/etc` |
+//!
+//! The clerk is replaced with each tag, and moves with the worker. Only its writes are checked, so it is no [`Service`].
 
 use std::fmt;
 
@@ -18,6 +21,11 @@ pub(super) const BASE_IMAGE: &str = "shop:base";
 pub(super) const SHARED_NETWORK: &str = "edge";
 /// Docker's name of the volume that is or becomes external.
 pub(super) const ARCHIVE_VOLUME: &str = "shop_archive";
+
+/// The name of the service whose mounts look like configuration.
+pub(super) const CLERK: &str = "clerk";
+/// The file in which the clerk keeps its writes, one in each line.
+pub(super) const LEDGER_FILE: &str = "ledger.txt";
 
 /// One of the two hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,6 +139,8 @@ pub(super) struct Layout {
     pub(super) has_external_archive: bool,
     /// Whether the database has `data: false`, which only a suggested fix sets.
     pub(super) has_disposable_database: bool,
+    /// Whether the ledger is under `exclude`, as `up` suggests once the host has changed it.
+    pub(super) excludes_ledger: bool,
 }
 
 impl Layout {
@@ -143,6 +153,7 @@ impl Layout {
             has_named_journal: false,
             has_external_archive,
             has_disposable_database: false,
+            excludes_ledger: false,
         }
     }
 
@@ -209,7 +220,7 @@ impl Code {
 }
 
 /// Returns the name and the text of each file of a checkout. `queue` is the URL from which `web` and the worker take their writes.
-pub(super) fn files(code: &Code, layout: &Layout, queue: &str) -> [(&'static str, String); 3] {
+pub(super) fn files(code: &Code, layout: &Layout, queue: &str) -> [(&'static str, String); 4] {
     [
         (
             "compose.yaml",
@@ -218,6 +229,7 @@ pub(super) fn files(code: &Code, layout: &Layout, queue: &str) -> [(&'static str
         ("sidecar.yaml", format!("{:#}\n", settings(layout))),
         // Stands for the source code of the image, so that each tag has a commit.
         ("web.txt", format!("{}\n", code.tag)),
+        (LEDGER_FILE, "ledger\n".to_owned()),
     ]
 }
 
@@ -229,6 +241,16 @@ fn compose_file(code: &Code, layout: &Layout, queue: &str) -> Value {
                 "image": "shop:${TAG}",
                 "environment": { "DATABASE_URL": "postgres://shop:${DB_PASSWORD}@db/shop", "QUEUE": queue },
                 "networks": ["default", SHARED_NETWORK],
+                "pre_start": [{ "command": ["/service", "migrate"] }],
+                "post_start": [{ "command": ["sh", "-c", ": >/warm"] }],
+                "pre_stop": [{ "command": ["sh", "-c", "rm -f /warm"] }],
+            },
+            CLERK: {
+                "image": BASE_IMAGE,
+                "restart": "unless-stopped",
+                "environment": { "ROLE": CLERK, "QUEUE": queue, "VERSION": code.tag.number.to_string() },
+                "expose": ["80"],
+                "volumes": [format!("./{LEDGER_FILE}:/{LEDGER_FILE}"), "/etc/opt/accounts:/accounts"],
             },
             "db": {
                 "environment": { "PGDATA": format!("/data/{}", layout.data_directory()) },
@@ -275,10 +297,19 @@ fn settings(layout: &Layout) -> Value {
     for place in Place::ALL {
         let services = Service::ALL.into_iter();
         let placed = services.filter(|service| layout.placement.runs(*service, place));
-        let names = Vec::from_iter(placed.map(Service::name));
+        let mut names = Vec::from_iter(placed.map(Service::name));
+        names.extend(
+            layout
+                .placement
+                .runs(Service::Worker, place)
+                .then_some(CLERK),
+        );
         if !names.is_empty() || layout.lists_second_host {
             settings["hosts"][place.name()] = json!(names);
         }
+    }
+    if layout.excludes_ledger {
+        settings["exclude"] = json!([LEDGER_FILE]);
     }
     if layout.has_disposable_database {
         settings["services"] = json!({ "db": { "data": false } });

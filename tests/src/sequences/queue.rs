@@ -12,13 +12,13 @@ use std::{
 };
 
 use super::{
-    project::Service,
+    project::{CLERK, Service},
     writes::{Promise, Store, Writes},
 };
 use crate::{CONNECT_TIMEOUT, Host};
 
 const PORT: u16 = 8400;
-/// The delay before each write to a service that moves. It is short enough for writes to meet the stop and the copy.
+/// The delay before each write to a service that moves, and to the clerk. It is short enough for writes to meet the stop and the copy.
 const INTERVAL_DURING_MOVE: Duration = Duration::from_millis(200);
 /// The delay for other services, which saves processor time.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ pub(super) struct Load {
 
 impl Load {
     fn interval(&self, service: &str) -> Duration {
-        if self.moving.iter().any(|moving| moving.name() == service) {
+        if service == CLERK || self.moving.iter().any(|moving| moving.name() == service) {
             INTERVAL_DURING_MOVE
         } else {
             INTERVAL
@@ -46,6 +46,8 @@ impl Load {
 /// |---|---|
 /// | `/job` | returns a write for the worker's start |
 /// | `/done/WRITE` | acknowledges that write |
+/// | `/migrate/RELEASE` | records that the `pre_start` of a release of `web` has run |
+/// | `/schema/RELEASE` | returns `migrated` if it has |
 /// | `/next/SERVICE/RESULT` | records the last write in the background, or `failed`; waits for the next one, and returns it |
 pub(super) struct Queue {
     host: Arc<Host>,
@@ -130,6 +132,14 @@ impl Shared {
                 lock(&self.writes).acknowledge(write, Promise::Exists);
                 String::new()
             }
+            ["", "migrate", release] => {
+                lock(&self.writes).migrated.insert(release.to_owned());
+                String::new()
+            }
+            ["", "schema", release] => match lock(&self.writes).migrated.contains(release) {
+                true => "migrated".to_owned(),
+                false => String::new(),
+            },
             ["", "next", service, result] => {
                 match result {
                     "" => {}
@@ -154,7 +164,7 @@ impl Shared {
         let mut control = lock(&self.control);
         while !control.is_stopped {
             let mut stores = control.load.stores.clone();
-            stores.retain(|store| store.writer().name() == service);
+            stores.retain(|store| store.writer() == service);
             if let Some(write) = lock(&self.writes).next_among(&stores) {
                 return Some(write);
             }

@@ -1,13 +1,14 @@
 //! The record of acknowledged writes.
 //!
 //! A write is the text `write-STORE-SERIAL.PAYLOAD.CHECKSUM`. Its file has the first part as its name, and all of it as its content.
+//! In the ledger, it is a line.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Instant,
 };
 
-use super::project::Service;
+use super::project::{CLERK, Service};
 use crate::faults::Random;
 
 /// Length of a payload, in letters.
@@ -28,16 +29,22 @@ pub(super) enum Store {
     Photos,
     /// The worker's volume.
     Results,
+    /// The clerk's mounted file.
+    Ledger,
+    /// The clerk's directory below `/etc`.
+    Accounts,
 }
 
 impl Store {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::Orders,
         Self::Journal,
         Self::Archive,
         Self::Uploads,
         Self::Photos,
         Self::Results,
+        Self::Ledger,
+        Self::Accounts,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -48,19 +55,29 @@ impl Store {
             Self::Uploads => "uploads",
             Self::Photos => "photos",
             Self::Results => "results",
+            Self::Ledger => "ledger",
+            Self::Accounts => "accounts",
         }
     }
 
-    pub(super) fn writer(self) -> Service {
+    /// The service that has the store, or with which the clerk runs.
+    pub(super) fn owner(self) -> Service {
         match self {
             Self::Orders | Self::Journal | Self::Archive => Service::Db,
             Self::Uploads | Self::Photos => Service::App,
-            Self::Results => Service::Worker,
+            Self::Results | Self::Ledger | Self::Accounts => Service::Worker,
         }
     }
 
-    fn is_read_by(self, service: Service) -> bool {
-        service == self.writer() || (self, service) == (Self::Photos, Service::Proxy)
+    pub(super) fn writer(self) -> &'static str {
+        match self {
+            Self::Ledger | Self::Accounts => CLERK,
+            _ => self.owner().name(),
+        }
+    }
+
+    fn is_read_by(self, service: &str) -> bool {
+        service == self.writer() || (self, service) == (Self::Photos, Service::Proxy.name())
     }
 }
 
@@ -80,6 +97,8 @@ pub(super) struct Writes {
     acknowledged: BTreeMap<String, (Store, Promise)>,
     /// The time of the last write that got no acknowledgement.
     pub(super) last_failure: Option<Instant>,
+    /// The releases of `web` whose `pre_start` has run.
+    pub(super) migrated: BTreeSet<String>,
 }
 
 impl Writes {
@@ -134,7 +153,7 @@ impl Writes {
     }
 
     /// Returns the writes that a service should see, but that are not among its whole files.
-    pub(super) fn unseen_by(&self, service: Service, files: &BTreeSet<String>) -> Missing {
+    pub(super) fn unseen_by(&self, service: &str, files: &BTreeSet<String>) -> Missing {
         self.missing(files, |store, promise| {
             promise == Promise::IsServed && store.is_read_by(service)
         })
@@ -206,8 +225,17 @@ mod tests {
         }
         writes.delete_project_volumes();
         let lost = Vec::from_iter(writes.lost(&BTreeSet::new()).into_keys());
-        assert_eq!(lost, [Store::Archive, Store::Uploads, Store::Photos]);
-        let unseen = writes.unseen_by(Service::Proxy, &BTreeSet::new());
+        assert_eq!(
+            lost,
+            [
+                Store::Archive,
+                Store::Uploads,
+                Store::Photos,
+                Store::Ledger,
+                Store::Accounts
+            ]
+        );
+        let unseen = writes.unseen_by("proxy", &BTreeSet::new());
         assert_eq!(
             unseen,
             Missing::from([(Store::Photos, vec!["write-photos-5".to_owned()])])

@@ -10,6 +10,7 @@
 //!
 //! Then `releases` runs `sidecar deploy` on the two hosts. `versions` chooses Compose and the image store.
 
+mod journal;
 mod project;
 mod releases;
 mod site;
@@ -28,9 +29,12 @@ use self::{
     site::{ComposeHost, Programs},
     versions::{Plugins, Store},
 };
-use crate::{Lab, WAIT_TIMEOUT, binary::stripped, eventually, faults::variable, image::Image};
+use crate::{
+    Agent, Lab, WAIT_TIMEOUT, binary::stripped, eventually, faults::variable, image::Image, sidecar,
+};
 
-const HOSTS: [&str; 3] = ["plain", "left", "right"];
+/// The names of the hosts that a lab needs.
+pub const HOSTS: [&str; 3] = ["plain", "left", "right"];
 
 /// Runs `SPREAD_SEEDS` seeds, or else `count`, from `SPREAD_SEED` on, and prints a line for each. `program` is `lab-spread`.
 /// The seeds of one image store share a lab, which `new_lab` makes.
@@ -62,35 +66,38 @@ pub fn compare(new_lab: fn(&[&str]) -> Lab, program: &Path, count: u64) {
     );
 }
 
+/// Runs only the releases of one seed, with this `sidecar`. Returns the first fault.
+///
+/// # Errors
+/// When there is one.
+pub fn release_with(lab: &Lab, program: &Path, sidecar: &Path, seed: u64) -> Result<(), String> {
+    let (image, plugins) = (image_of(lab, program), Plugins::of(seed));
+    let (compose_hosts, _agents) = start_hosts(lab, &image, Store::of(seed), sidecar);
+    compose_hosts
+        .iter()
+        .for_each(|host| host.use_plugins(&plugins));
+    run(
+        &compose_hosts,
+        &mut Project::new(seed, plugins.has_hooks),
+        true,
+    )
+    .map(drop)
+}
+
 /// Returns the seeds that have failed.
 fn run_seeds(lab: &Lab, program: &Path, store: Store, seeds: &[u64]) -> Vec<u64> {
-    let program = stripped(lab, program);
-    let image = Image::from_files(lab, &[(program.as_ref(), &PROGRAM[1..])]);
-    let compose_hosts = [0, 1, 2].map(|host| ComposeHost::start(lab, host, &image, store));
-    let key = compose_hosts[0].directory.run("sidecar keygen");
-    let agents = [1, 2].map(|host| {
-        let agent = compose_hosts[host]
-            .daemon
-            .agent(lab, host)
-            .env("SIDECAR_GOSSIP_KEY", &key);
-        agent
-            .env("SIDECAR_SEEDS", &lab.host(1).ip.to_string())
-            .start()
-    });
-    for agent in &agents {
-        eventually("the agent is ready", WAIT_TIMEOUT, || agent.expect_ready());
-    }
+    let image = image_of(lab, program);
+    let (compose_hosts, _agents) = start_hosts(lab, &image, store, &sidecar());
+    let only_releases = variable("SPREAD_ONLY_RELEASES") == Some(1);
     let mut failed = Vec::new();
     for &seed in seeds {
         let plugins = Plugins::of(seed);
-        let version = plugins.compose_version();
-        for compose_host in &compose_hosts {
-            compose_host
-                .directory
-                .use_plugins(&[&plugins.compose, &plugins.buildx]);
-        }
-        let (start, mut project) = (Instant::now(), Project::new(seed));
-        let verdict = match run(&compose_hosts, &mut project) {
+
+        compose_hosts
+            .iter()
+            .for_each(|host| host.use_plugins(&plugins));
+        let (start, mut project) = (Instant::now(), Project::new(seed, plugins.has_hooks));
+        let verdict = match run(&compose_hosts, &mut project, only_releases) {
             Ok(summary) => summary,
             Err(difference) => {
                 failed.push(seed);
@@ -106,12 +113,45 @@ fn run_seeds(lab: &Lab, program: &Path, store: Store, seeds: &[u64]) -> Vec<u64>
         on_all(&compose_hosts, ComposeHost::clear).expect("the engines work");
         writeln!(
             io::stderr(),
-            "seed {seed}, Compose {version}, {store:?} store, {:.0?}: {verdict}",
+            "seed {seed}, {} Compose, {store:?} store, {:.0?}: {verdict}",
+            plugins.name,
             start.elapsed()
         )
         .expect("the output is open");
     }
     failed
+}
+
+fn image_of(lab: &Lab, program: &Path) -> Image {
+    let program = stripped(lab, program);
+    Image::from_files(lab, &[(program.as_ref(), &PROGRAM[1..])])
+}
+
+fn start_hosts<'lab>(
+    lab: &'lab Lab,
+    image: &'lab Image,
+    store: Store,
+    sidecar: &Path,
+) -> ([ComposeHost<'lab>; 3], [Agent; 2]) {
+    let compose_hosts = [0, 1, 2].map(|host| ComposeHost::start(lab, host, image, store));
+    compose_hosts
+        .iter()
+        .for_each(|host| host.directory.install(sidecar));
+    let key = compose_hosts[0].directory.run("sidecar keygen");
+    let agents = [1, 2].map(|host| {
+        let agent = compose_hosts[host]
+            .daemon
+            .agent(lab, host)
+            .program(sidecar)
+            .env("SIDECAR_GOSSIP_KEY", &key);
+        agent
+            .env("SIDECAR_SEEDS", &lab.host(1).ip.to_string())
+            .start()
+    });
+    for agent in &agents {
+        eventually("the agent is ready", WAIT_TIMEOUT, || agent.expect_ready());
+    }
+    (compose_hosts, agents)
 }
 
 /// The state of all hosts after `up`, the plain one first.
@@ -122,9 +162,12 @@ struct Deployment {
 }
 
 /// Returns a summary of what was compared.
-fn run(compose_hosts: &[ComposeHost<'_>], project: &mut Project) -> Result<String, String> {
+fn run(
+    compose_hosts: &[ComposeHost<'_>],
+    project: &mut Project,
+    only_releases: bool,
+) -> Result<String, String> {
     let mut changes = project.changes().to_vec();
-    let only_releases = variable("SPREAD_ONLY_RELEASES") == Some(1);
     if only_releases {
         // The seed keeps its releases.
         for change in changes.drain(..) {

@@ -6,7 +6,8 @@
 //! | broken release | 6 | the broken server has its old release, unless it has data; each other has one of the two on each host |
 //! | repetition | 0 | no container was replaced or restarted |
 //!
-//! After each release, the same calls are answered as with plain Compose, and data is in the same volumes.
+//! After each release, the same calls are answered as with plain Compose, and data is in the same volumes. A server with a
+//! ledger has written to it throughout, has lost no record, and has had its hooks.
 
 use std::collections::BTreeSet;
 
@@ -94,7 +95,8 @@ fn release(
     let settled = settle(look, |after| {
         let mut hosts = compose_hosts.iter().zip(before).zip(after);
         hosts.try_for_each(|((compose_host, before), after)| {
-            expectation.check_programs(compose_host.name, before, after)
+            expectation.check_programs(compose_host.name, before, after)?;
+            compose_host.check_ledgers(project)
         })
     });
     settled.map_err(|fault| format!("{fault}\n{}", outputs.join("\n")))?;

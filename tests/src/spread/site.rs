@@ -2,15 +2,17 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    fs, io,
+    path::PathBuf,
     sync::Mutex,
 };
 
 use serde_json::Value;
 
 use super::{
+    journal,
     project::{DATA, IMAGE, PROGRAM, Project, TOOL},
-    versions::Store,
+    versions::{Plugins, Store},
 };
 use crate::{
     DockerDaemon, Host, Lab, ProjectDirectory, WAIT_TIMEOUT,
@@ -48,6 +50,8 @@ pub(super) struct ComposeHost<'lab> {
     host: &'lab Host,
     /// The files of all images.
     image: &'lab Image,
+    /// The directory that its daemon and its commands see as `/etc/opt`.
+    etc: PathBuf,
     /// The instructions of the image behind each tag. A second import would make another image.
     imported: Mutex<BTreeMap<String, Vec<String>>>,
 }
@@ -74,8 +78,30 @@ impl<'lab> ComposeHost<'lab> {
             side,
             host,
             image,
+            etc: lab.own_etc(host),
             imported: Mutex::default(),
         }
+    }
+
+    pub(super) fn use_plugins(&self, plugins: &Plugins) {
+        self.directory
+            .use_plugins(&[&plugins.compose, &plugins.buildx]);
+    }
+
+    /// Compares the ledger of each server that has one here with its journal.
+    pub(super) fn check_ledgers(&self, project: &Project) -> Result<(), String> {
+        for server in project.servers(self.side) {
+            let Some(ledger) = project.ledger(server) else {
+                continue;
+            };
+            let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
+            // The journal first, since the server keeps writing.
+            let journal = read(self.directory.path().join(ledger.journal()));
+            let records = read(ledger.path(self.directory.path(), &self.etc));
+            journal::check(&journal, &records, ledger.has_hooks)
+                .map_err(|fault| format!("{server} on {} {fault}", self.name))?;
+        }
+        Ok(())
     }
 
     pub(super) fn runs(&self, project: &Project, server: &str) -> bool {
@@ -86,6 +112,24 @@ impl<'lab> ComposeHost<'lab> {
     pub(super) fn receive(&self, project: &Project) {
         for (name, text) in project.files() {
             self.directory.write(&name, &text);
+        }
+        for ledger in project
+            .servers(None)
+            .filter_map(|name| project.ledger(name))
+        {
+            let project = self.directory.path();
+            for path in [
+                ledger.path(project, &self.etc),
+                project.join(ledger.journal()),
+            ] {
+                if path.exists() {
+                    continue;
+                }
+                // An empty file could be a database, and so would make the server stateful.
+                fs::create_dir_all(path.with_file_name(""))
+                    .and_then(|()| fs::write(path, "\n"))
+                    .expect("the lab's directory is writable");
+            }
         }
         let mut imported = self.imported.lock().expect("no import has panicked");
         let servers = project.servers(self.side);
@@ -131,7 +175,11 @@ impl<'lab> ComposeHost<'lab> {
     /// Runs `sidecar deploy`, which has to exit with this code, and returns its output.
     pub(super) fn deploy(&self, flags: &str, exit: u8) -> Result<String, String> {
         let command = format!("sidecar deploy {flags}");
-        let output = self.try_run(&format!("set +e; {command}; echo exit code $?"))?;
+        let with_own_etc = format!(
+            "unshare --mount sh -c 'mount --bind {} /etc/opt && {command}'",
+            self.etc.display()
+        );
+        let output = self.try_run(&format!("set +e; {with_own_etc}; echo exit code $?"))?;
         let output = format!("{}: `{command}` says:\n{output}", self.name);
         if output.ends_with(&format!("exit code {exit}")) {
             Ok(output)

@@ -1,8 +1,8 @@
 //! The Compose and the image store of a seed. Any six consecutive seeds have all combinations.
 
-use std::{env, path::PathBuf};
+use std::path::PathBuf;
 
-use crate::{compose, daemon::newest_programs, tools};
+use crate::{compose, daemon::newest_programs};
 
 /// The image store of the two hosts over which a project is spread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,26 +22,28 @@ impl Store {
 
 /// Paths of the plugins of `docker`.
 pub(super) struct Plugins {
+    pub(super) name: &'static str,
+    /// Whether its Compose has all kinds of hooks.
+    pub(super) has_hooks: bool,
     pub(super) compose: PathBuf,
     pub(super) buildx: PathBuf,
 }
 
 impl Plugins {
     pub(super) fn of(seed: u64) -> Self {
-        let directory = match (seed % 3, env::var_os("SPREAD_COMPOSE")) {
-            (1, _) => compose::stable_plugins(),
-            (0, Some(directory)) => directory.into(),
-            _ => compose::plugin_directory(),
+        let (name, compose) = match seed % 3 {
+            1 => ("stable", compose::stable_compose()),
+            2 => ("newest", compose::newest_compose()),
+            _ => (
+                "packaged",
+                compose::plugin_directory().join("docker-compose"),
+            ),
         };
         Self {
-            compose: directory.join("docker-compose"),
+            name,
+            has_hooks: seed % 3 == 2,
+            compose,
             buildx: newest_programs().join("docker-buildx"),
         }
-    }
-
-    pub(super) fn compose_version(&self) -> String {
-        let program = self.compose.display().to_string();
-        let output = tools::run(&["env", &program, "version", "--short"]);
-        output.trim().to_owned()
     }
 }

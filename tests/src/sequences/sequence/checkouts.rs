@@ -139,6 +139,7 @@ impl<'run, 'lab> Checkouts<'run, 'lab> {
     }
 
     pub(super) fn mark_deployed(&mut self, commit: String) {
+        self.layout.excludes_ledger = true;
         self.deployed_layout = self.layout;
         self.deployed.push(commit);
     }

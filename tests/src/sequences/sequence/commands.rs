@@ -82,7 +82,7 @@ impl Sequence<'_, '_> {
     fn load(&self, containers: &[Container]) -> Load {
         let places = |service| instances(containers, service).working().places();
         let mut stores = self.stores.clone();
-        stores.retain(|store| !places(store.writer()).is_empty());
+        stores.retain(|store| !places(store.owner()).is_empty());
         let mut moving = Service::STATEFUL.to_vec();
         moving
             .retain(|&service| places(service) != [self.checkouts.layout.placement.home(service)]);

@@ -1,17 +1,18 @@
 //! A random Compose project, its split over two hosts, and its changes. Pure.
 
 mod image;
+mod ledger;
 mod releases;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use self::image::Recipe;
 pub(super) use self::{
     image::DATA,
     releases::{Fault, Releases},
 };
+use self::{image::Recipe, ledger::Ledger};
 use crate::faults::Random;
 
 pub(super) const IMAGE: &str = "lab/spread:1";
@@ -46,6 +47,9 @@ pub(super) struct Project {
     releases_made: usize,
     networks_used: usize,
     has_fixed_addresses: bool,
+    /// Whether its Compose has all kinds of hooks.
+    has_hooks: bool,
+    ledgers: BTreeMap<String, Ledger>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,10 +70,12 @@ enum Shape {
     BothHosts,
     Replicas,
     Twin,
+    /// It keeps writing to a mount that looks like configuration.
+    Ledger,
 }
 
 impl Shape {
-    const CHOICES: [Self; 9] = [
+    const CHOICES: [Self; 12] = [
         Self::Single,
         Self::Single,
         Self::Single,
@@ -79,11 +85,14 @@ impl Shape {
         Self::BothHosts,
         Self::Replicas,
         Self::Twin,
+        Self::Ledger,
+        Self::Ledger,
+        Self::Ledger,
     ];
 }
 
 impl Project {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64, has_hooks: bool) -> Self {
         let mut random = Random(seed);
         let mut project = Self {
             name: format!("seed{seed}"),
@@ -95,6 +104,8 @@ impl Project {
             releases_made: 0,
             networks_used: 1 + random.below(2),
             has_fixed_addresses: random.below(4) == 0,
+            has_hooks,
+            ledgers: BTreeMap::new(),
             random,
         };
         for _ in 0..3 {
@@ -185,7 +196,11 @@ impl Project {
 
     pub(super) fn has_data(&self, name: &str) -> bool {
         let recipe = self.images.get(self.image_of(name));
-        self.services[name]["volumes"].is_array() || recipe.is_some_and(Recipe::has_data)
+        self.has_named_volume(name) || recipe.is_some_and(Recipe::has_data)
+    }
+
+    fn has_named_volume(&self, name: &str) -> bool {
+        self.services[name]["volumes"].is_array() && !self.ledgers.contains_key(name)
     }
 
     pub(super) fn published_port(&self, name: &str) -> Option<u16> {
@@ -267,10 +282,16 @@ impl Project {
                 service["deploy"]["replicas"] = json!(2);
             }
             Shape::Twin => self.add_excluded_twin(&name, &mut service),
+            Shape::Ledger => self.add_ledger(&name, &mut service),
             Shape::Single | Shape::Replicas | Shape::InheritedVolume => {}
         }
         if matches!(shape, Shape::NamedVolume | Shape::InheritedVolume) && self.one_in(3) {
             service["deploy"]["update_config"]["failure_action"] = json!("rollback");
+        }
+        if self.has_hooks && shape != Shape::Twin && (shape == Shape::Ledger || self.one_in(2)) {
+            for hook in ["pre_start", "post_start", "pre_stop"] {
+                service[hook] = json!([{ "command": [PROGRAM, "hook", hook, name] }]);
+            }
         }
         if self.one_in(7) {
             self.add_job(&name, &mut service);
@@ -363,7 +384,7 @@ impl Project {
     fn add_tool(&mut self) {
         let (mut tool, server) = (self.service(TOOL), self.any_server());
         tool["profiles"] = json!(["tools"]);
-        let volume = if self.services[&server]["volumes"].is_array() {
+        let volume = if self.has_named_volume(&server) {
             &server
         } else {
             TOOL

@@ -26,6 +26,21 @@ fn write_that_version_0_7_0_deletes_is_found() {
 }
 
 #[test]
+fn writes_and_the_step_that_version_0_9_0_loses_are_found() {
+    let released = Release::all().find(|release| release.version == "0.9.0");
+    let sequences = Sequences::new(&released.unwrap().program(), None);
+    let findings = sequences.replay("1 deploy deploy move:worker").unwrap();
+    assert_says(
+        &findings.concat(),
+        &[
+            "a write to the ledger exists on no host",
+            "clerk runs without some of its accounts",
+            "web serves without its pre_start",
+        ],
+    );
+}
+
+#[test]
 fn sample_of_the_sequences_has_no_finding() {
     assert_eq!(Sequences::new(&sidecar(), None).sample(8), [""; 0]);
 }
