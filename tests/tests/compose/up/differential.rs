@@ -223,8 +223,13 @@ fn compare(inputs: &[Input], program: &Path) -> Result<String, String> {
         // What a refusal has named does not excuse the run that follows its advice.
         let output = checkout.try_run(&up).unwrap_or_else(|refusal| {
             all_output += &refusal;
-            assert_says(&refusal, &["--move-data", "nothing was changed"]);
-            checkout.run(&format!("{up} --move-data"))
+            let flag = if step == "hand-over" {
+                "--force"
+            } else {
+                "--move-data"
+            };
+            assert_says(&refusal, &[flag, "nothing was changed"]);
+            checkout.run(&format!("{up} {flag}"))
         });
         let warnings: String = output
             .lines()

@@ -2,14 +2,18 @@
 
 mod after_down;
 mod callers;
+mod changed_mounts;
 mod database;
 mod desired_state;
 mod differential;
 mod down;
+mod first_deploy;
+mod hooks;
 mod inputs;
 mod lifecycle;
 mod moves;
 mod order;
+mod other_projects;
 mod output;
 mod pipeline;
 mod plain_compose;

@@ -76,3 +76,62 @@ fn build_gets_no_stored_variable_and_prints_no_part_of_a_password() {
         );
     });
 }
+
+#[test]
+fn service_that_mounts_the_project_cannot_read_the_stored_variables() {
+    on_hosts(|_, checkout, [one], _| {
+        checkout.write("sidecar.yaml", "{hosts: {one: [web]}, environment: [KEY]}");
+        let deploy = |program: &Path, number: u8, variables: &str| {
+            [checkout, one]
+                .iter()
+                .for_each(|machine| machine.install(program));
+            write_web(
+                checkout,
+                &format!("volumes: ['.:/site:ro'], environment: [KEY, N={number}]"),
+                "",
+            );
+            checkout.run(&format!("{variables} {UP}"));
+            assert_eq!(in_web(checkout, "echo $KEY"), "hidden-key");
+            in_web(
+                checkout,
+                "/bin/busybox grep -rls hidden-key /site /site/.sidecar-up/ || :",
+            )
+        };
+        let released = Release::up_to("0.9.0").program();
+        assert_says(
+            &deploy(&released, 1, "KEY=hidden-key"),
+            &["/site/.sidecar-up/"],
+        );
+        assert_eq!(deploy(&sidecar(), 2, ""), "");
+        assert_eq!(deploy(&released, 3, ""), "");
+    });
+}
+
+#[test]
+fn new_host_without_a_required_variable_is_named_once() {
+    on_hosts(|_, checkout, [_, _], _| {
+        write_web(
+            checkout,
+            "environment: ['KEY=${KEY:?}', 'SAME=${KEY:?}', 'OTHER=${OTHER:-}']",
+            "",
+        );
+        let place = |two: &str| {
+            let hosts = format!("{{one: [web], {two}}}");
+            checkout.write(
+                "sidecar.yaml",
+                &format!("{{hosts: {hosts}, environment: [KEY, OTHER]}}"),
+            );
+        };
+        place("");
+        checkout.run(&format!("KEY=1 {UP}"));
+        place("two: [web]");
+        let refusal = checkout.try_run(UP).unwrap_err();
+        let errors = Vec::from_iter(refusal.lines().filter(|line| line.starts_with('✗')));
+        assert_eq!(errors.len(), 1, "{refusal}");
+        assert_says(
+            errors[0],
+            &["✗ two", "requires KEY, which", "export KEY, and"],
+        );
+        checkout.run(&format!("KEY=1 {UP}"));
+    });
+}
