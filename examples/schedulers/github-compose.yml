@@ -17,7 +17,7 @@ jobs:
           - { host: web-02, services: web api worker }
     runs-on: [self-hosted, "${{ matrix.host }}"]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           clean: false # keeps .env, and data in the project's directory
       - run: sidecar deploy ${{ matrix.services }} --http web,api

@@ -24,7 +24,7 @@ runs:
         echo "CARGO_INSTALL_ROOT=$HOME/tools" >>"$GITHUB_ENV"
         echo "$HOME/tools/bin" >>"$GITHUB_PATH"
     - if: inputs.cache == 'true'
-      uses: actions/cache@v4
+      uses: actions/cache@v6
       with:
         key: ${{ github.job }}-${{ steps.install.outputs.version }}-${{ hashFiles('Cargo.*', 'tests/releases', 'tests/run', 'packaging/tools') }}
         restore-keys: ${{ github.job }}-${{ steps.install.outputs.version }}-
