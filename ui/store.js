@@ -42,7 +42,7 @@ function searchable(instance) {
     status: [instance.status.toLowerCase()], version: `${instance.version}\n${instance.image}`.toLowerCase(), port: ports,
   };
   const words = [fields.name, fields.host, fields.id, ...fields.status, fields.version, ...ports];
-  // Links of earlier versions have the API's word.
+  // A search may also use the API's word.
   if (instance.status === GONE) fields.status.push("tombstone");
   return { fields, text: words.join("\n") };
 }

@@ -1,4 +1,4 @@
-//! The released version from which tests upgrade. The build under test never takes its place.
+//! The released versions that tests run beside this one. The build under test never takes their place.
 
 use std::path::PathBuf;
 
@@ -10,49 +10,31 @@ const RELEASES: &str = include_str!("../releases");
 pub struct Release {
     /// First digits of its commit.
     pub commit: &'static str,
-    /// Its number. The programs before 0.4.0 all print 0.1.0.
+    /// Its number.
     pub version: &'static str,
 }
 
 impl Release {
-    /// All releases, the oldest first.
-    pub fn all() -> impl Iterator<Item = Self> {
+    fn all() -> impl Iterator<Item = Self> {
         let lines = RELEASES.lines().filter_map(|line| line.split_once(' '));
         lines.map(|(commit, version)| Self { commit, version })
     }
 
-    /// The latest release, or the one whose commit `tests/scripts/compatibility` names in `SIDECAR_COMMIT_BEFORE`.
+    /// The latest release, from which hosts upgrade.
     ///
     /// # Panics
-    /// When that commit is no release.
-    pub fn selected() -> Self {
-        let Ok(commit) = std::env::var("SIDECAR_COMMIT_BEFORE") else {
-            return Self::all().last().expect("there are releases");
-        };
-        let release = Self::all().find(|release| release.commit == commit);
-        release.unwrap_or_else(|| panic!("SIDECAR_COMMIT_BEFORE={commit} is not in tests/releases"))
+    /// When there is none.
+    pub fn previous() -> Self {
+        Self::all().last().expect("there are releases")
     }
 
-    /// The selected release, but none after this version: for a test of what later ones no longer do.
+    /// The release with this version: for a test of its stored data, of its refusal, or of a fault that it has.
     ///
     /// # Panics
     /// When there is no such release.
-    pub fn up_to(version: &str) -> Self {
-        let selected = Self::selected();
-        if selected.is_before(version) {
-            return selected;
-        }
+    pub fn of(version: &str) -> Self {
         let release = Self::all().find(|release| release.version == version);
         release.expect("the version is in tests/releases")
-    }
-
-    /// Whether it is older than the release with this version.
-    ///
-    /// # Panics
-    /// When there is no such release.
-    pub fn is_before(self, version: &str) -> bool {
-        let place = |version| Self::all().position(|release| release.version == version);
-        place(self.version) < Some(place(version).expect("the version is in tests/releases"))
     }
 
     /// Its program, as `tests/scripts/released-program` has built it.

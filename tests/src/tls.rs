@@ -4,7 +4,7 @@ use std::{fs, io, net::TcpStream, path::Path, sync::Arc};
 
 use rustls::{
     ServerConfig, ServerConnection, StreamOwned,
-    crypto::ring,
+    crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
 
@@ -42,8 +42,8 @@ impl Identity {
         let read = |path: &str| fs::read(path).unwrap_or_else(|error| panic!("{path}: {error}"));
         let certificate = CertificateDer::from_pem_slice(&read(&cert)).expect("openssl wrote it");
         let key = PrivateKeyDer::from_pem_slice(&read(&key)).expect("openssl wrote it");
-        #[expect(deprecated, reason = "the program uses the same provider")]
-        let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+
+        let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .and_then(|builder| {
                 builder

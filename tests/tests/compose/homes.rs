@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use blackbox::{AgentBuilder, Release, Status};
+use blackbox::{AgentBuilder, Status};
 
 use super::*;
 use crate::fixtures::{
@@ -238,60 +238,6 @@ fn partition_ends_with_one_home_and_a_report(
     wait_reads(front, "restored");
 }
 
-#[test]
-fn agent_of_a_release_is_named_and_reaches_no_outdated_copy() {
-    let lab = Lab::new(&NAMES);
-    let daemons =
-        [OLD, NEW, FRONT].map(|host| DockerDaemon::start(&lab, lab.host(host), NAMES[host]));
-    let mut agents = agents(&lab, &daemons);
-    let [old, new, front] =
-        [OLD, NEW, FRONT].map(|host| ProjectDirectory::new(&lab, host, &daemons[host], "shop"));
-    for (project, services) in [(&old, "db"), (&front, "web")] {
-        project.write("compose.yaml", &shop());
-        project.run(&format!(
-            "sidecar compose {services} && docker compose up -d"
-        ));
-    }
-    store(&old, "first");
-    let last_without_homes = Release::up_to("0.4.0");
-    replace(&mut agents[FRONT], &last_without_homes.program());
-    wait_reads(&front, "first");
-    wait("doctor names the agent", || {
-        contains(
-            new.run("sidecar doctor || true"),
-            "agents before 0.5.0 run on front",
-        )
-    });
-
-    // A move as the manual describes it.
-    old.run("docker compose stop db");
-    new.write("compose.yaml", &shop());
-    new.run(&format!(
-        "docker run --rm -v shop_rows:/data {IMAGE} /bin/busybox sh -c 'echo moved > /data/index.html'"
-    ));
-    wait("the database has stopped", || {
-        contains(new.try_run("sidecar home")?, "stopped")
-    });
-    assert_says(
-        &new.run("sidecar compose db && docker compose up -d"),
-        &[
-            "The home of shop/db is new",
-            "agents before 0.5.0 run on front",
-        ],
-    );
-    assert_says(&new.run("sidecar home"), &["it was moved there"]);
-    wait_reads(&front, "moved");
-
-    // The released agent prefers the older container, whose own host refuses it.
-    old.run("docker compose start db");
-    wait_fails_with(&new, "a second copy of shop/db runs on old");
-    wait("the released agent has changed its route", || {
-        let rows = read(&front);
-        assert_ne!(rows.as_deref(), Ok("first"));
-        ensure(rows.is_err(), rows)
-    });
-}
-
 /// A directory of scripts is the first mount of its database.
 fn shop_with_scripts() -> String {
     shop()
@@ -363,39 +309,6 @@ fn wait_for_home(agents: &[Agent], host: &str) {
     on_all(&format!("the home is {host}"), agents, |agent| {
         equals(&get_v2_json(agent, "homes")?["homes"][0]["host"], host)
     });
-}
-
-#[test]
-fn move_during_a_downgrade_is_not_undone() {
-    let lab = Lab::new(&NAMES[..2]);
-    let daemons = [OLD, NEW].map(|host| DockerDaemon::start(&lab, lab.host(host), ""));
-    let mut agents = agents(&lab, &daemons);
-    run_database(&daemons[OLD]);
-    wait_for_home(&agents, "old");
-    // The first upgraded agent is once that of the new host, and once the other.
-    for (from, to) in [(OLD, NEW), (NEW, OLD)] {
-        for agent in &mut agents {
-            replace(agent, &Release::up_to("0.4.0").program());
-        }
-        let runs_on = |hosts: &[&str]| {
-            on_all("all know where it runs", &agents, |agent| {
-                let mut instances = agent.instances("shop/db")?;
-                instances.retain(|instance| instance.status != Status::Tombstone);
-                ensure(
-                    instances.iter().map(|instance| &instance.host).eq(hosts),
-                    &instances,
-                )
-            });
-        };
-        daemons[from].cli("rm -f db");
-        runs_on(&[]);
-        run_database(&daemons[to]);
-        runs_on(&[NAMES[to]]);
-        for host in [NEW, OLD] {
-            replace(&mut agents[host], &sidecar());
-            wait_for_home(&agents[host..=host], NAMES[to]);
-        }
-    }
 }
 
 #[test]

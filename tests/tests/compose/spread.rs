@@ -17,7 +17,7 @@ fn random_projects_behave_as_on_one_host() {
 #[test]
 fn records_that_version_0_9_0_loses_are_found() {
     let program = env!("CARGO_BIN_EXE_lab-spread").as_ref();
-    let released = blackbox::Release::up_to("0.9.0").program();
+    let released = blackbox::Release::of("0.9.0").program();
     let fault = spread::release_with(&Lab::new(&spread::HOSTS), program, &released, 1);
     assert_says(&fault.unwrap_err(), &["has lost"]);
 }

@@ -162,10 +162,9 @@ fn script_replaces_containers_or_keeps_the_old_ones() {
 }
 
 #[test]
-fn script_of_an_earlier_release_succeeds_beside_a_job() {
+fn drain_of_a_job_succeeds_and_that_of_a_hidden_container_fails() {
     let fixture = SchedulerFixture::start();
-    let script = include_str!("schedulers/deploy-0.3.0.sh");
-    fixture.run(script, 0);
+    fixture.run(&format!("set -- $1 1\n{}", example("deploy.sh")), 0);
     let run = |name, label| {
         let labels = format!("--label ServiceName={SERVICE} --label {label}");
         fixture
@@ -177,7 +176,7 @@ fn script_of_an_earlier_release_succeeds_beside_a_job() {
         fixture.run("sidecar drain job --wait", 0),
         "is a one-off container (docker compose run)",
     );
-    // The playbook of that release calls the API, and older programs its first paths.
+    // Playbooks call the API, and Go Sidecar's clients its first paths.
     for (path, expected) in [
         ("v2/instances/ID/drain?wait=30s", r#""unconfirmed":[]"#),
         ("services/ID/drain", "Message"),
@@ -186,10 +185,6 @@ fn script_of_an_earlier_release_succeeds_beside_a_job() {
         let post = format!("curl -sf -X POST 'http://127.0.0.1:7777/api/{path}'");
         assert_parts(fixture.run(&post, 0), expected);
     }
-    let before = fixture.daemon.containers(false);
-    fixture.run(script, 0);
-    let after = fixture.daemon.containers(false);
-    assert!(after.len() == 1 && !before.contains(&after[0]), "{after:?}");
 
     run("hidden", "SidecarDiscover=false");
     assert_parts(fixture.run("sidecar drain hidden", 1), "is not announced");

@@ -31,10 +31,9 @@ fn with_name_server(lab: &Lab, title: &str, program: &Path) -> PathBuf {
     NameServer::client_script(lab, 0, title, program)
 }
 
-/// The same with the first release that resolves names.
+/// The same with the previous release.
 fn released(lab: &Lab) -> PathBuf {
-    let release = Release::all().find(|release| release.version == "0.7.0");
-    with_name_server(lab, "released", &release.unwrap().program())
+    with_name_server(lab, "released", &Release::previous().program())
 }
 
 /// Prepares the agent of the first host, which announces `entries`.

@@ -64,11 +64,8 @@ fn only_sessions_of_the_excluded_end_after_several_replacements() {
 
 #[test]
 fn released_proxy_ends_with_a_guest_that_it_may_serve() {
-    if Release::selected().is_before("0.4.0") {
-        return;
-    }
     let lab = Lab::new(&["home", "laptop"]);
-    let mut agents = cluster(&lab, &Release::up_to("0.4.0").program());
+    let mut agents = cluster(&lab, &Release::of("0.4.0").program());
     let (_ana, of_ana) = guest(&lab, "ana", 7001);
     replace(&mut agents[0], &sidecar());
     restart(&mut agents[0], "1");

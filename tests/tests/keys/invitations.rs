@@ -1,6 +1,10 @@
 //! Hosts that join by an invitation, and hosts that are expelled.
 
-use std::{fs, io::ErrorKind, io::Read as _, path::PathBuf};
+use std::{
+    fs,
+    io::{ErrorKind, Read as _},
+    path::PathBuf,
+};
 
 use blackbox::{
     Agent, GOSSIP_PORT, Lab, PROXY_IP, Responder, eventually, sidecar, under_load_from,
@@ -194,14 +198,7 @@ fn earlier_build_keeps_an_invited_host_and_follows_key_changes() {
     let key_pair = fingerprint(&agents[1], "invited").unwrap();
     replace(&mut agents[1], &before());
     await_members(&agents, &names);
-    if blackbox::Release::selected().is_before("0.4.0") {
-        eventually("the older agent is known", WAIT_TIMEOUT, || {
-            ensure(fingerprint(&agents[0], "invited").is_err(), "a fingerprint")
-        });
-        operate(&lab, 0, "expel third").assert_fails(1, &["invited does not support"]);
-    } else {
-        assert_eq!(fingerprint(&agents[1], "invited"), Ok(key_pair));
-    }
+    assert_eq!(fingerprint(&agents[1], "invited"), Ok(key_pair));
     for driver in [0, 1] {
         let earlier = stored_key(&lab, 0);
         join_token(&lab, lab.host(driver), "--rotate").token();

@@ -1,6 +1,6 @@
 //! A failing health check on another host.
 
-use blackbox::{AgentBuilder, Key, MockResponse, Release};
+use blackbox::{AgentBuilder, Key, MockResponse};
 
 use super::{WebUiFixture, appearance::assert_readable, services};
 
@@ -62,24 +62,4 @@ fn failing_check_of_another_host_shows_its_cause() {
     fixture.eval("location.hash = '#services?open=shared'");
     fixture.until(&format!("{CELL}.includes('{OUTPUT}')"));
     fixture.assert_no_errors();
-}
-
-#[test]
-fn failing_check_of_a_release_needs_the_token() {
-    // It sends the whole output, even if asked for the short result.
-    let program = Release::up_to("0.8.0").program();
-    let fixture = WebUiFixture::start(2, |lab, host| {
-        let agent = AgentBuilder::new(lab, host).services(&services(host));
-        match host {
-            0 => agent.program(&program),
-            _ => agent.env("SIDECAR_API_TOKEN", TOKEN),
-        }
-    });
-    fail_check(&fixture);
-    let hidden = "(hidden without the API token)";
-    fixture.until_eq(CELL, hidden);
-    fixture.browser.click("#tabs a[href^='#changes']");
-    fixture.until_eq(REASON, hidden);
-    sign_in(&fixture);
-    fixture.until(&format!("{REASON}.includes('{OUTPUT}')"));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use blackbox::{Release, Route, sidecar, throughout};
+use blackbox::{sidecar, throughout};
 
 use super::*;
 use crate::upgrade::{before, replace};
@@ -24,12 +24,7 @@ fn earlier_build_routes_published_and_relays_private_ports() {
     wait("the published port is routed", || {
         served_by(&lab.hosts()[..2], &["both"])
     });
-    if Release::selected().is_before("0.3.0") {
-        let unpublished = service_port(0, Protocol::Database);
-        assert_eq!(earlier.host.route(unpublished), Route::Closed);
-    } else {
-        wait_session(&earlier.host, 0, Protocol::Database);
-    }
+    wait_session(&earlier.host, 0, Protocol::Database);
 
     // The late host can get the record only from the earlier build.
     let apart = format!(

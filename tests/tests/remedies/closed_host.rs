@@ -67,7 +67,7 @@ fn invitation_admits_the_refused_host() {
 #[test]
 fn first_host_of_a_plain_text_cluster_stays_open_until_it_has_had_a_key() {
     let lab = Lab::new(&NAMES);
-    let first = without_seeds(&lab).program(&Release::up_to("0.9.0").program());
+    let first = without_seeds(&lab).program(&Release::of("0.9.0").program());
     let mut agents = [first, AgentBuilder::new(&lab, 1)].map(AgentBuilder::start);
     await_members(&agents, &NAMES);
     agents[0].signal(Signal::USR1);

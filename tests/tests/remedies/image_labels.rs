@@ -95,7 +95,7 @@ fn open_host_runs_the_command_of_an_image_only_if_it_is_trusted() {
 fn repository_that_was_routed_before_the_upgrade_stays_routed() {
     let lab = Lab::new(&["dock"]);
     let daemon = DockerDaemon::start(&lab, lab.host(0), PAGE);
-    let release = Release::up_to("0.9.0").program();
+    let release = Release::of("0.9.0").program();
     let agents = vec![daemon.agent(&lab, 0).program(&release).start()];
     let mut docker = DockerFixture {
         agents,

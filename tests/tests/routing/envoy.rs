@@ -125,35 +125,29 @@ fn ask(mut stream: &TcpStream, request: &str) -> String {
     response
 }
 
-/// Envoy drains the connections of a listener that changes, and those of 0.6.0 lack HTTP/1.0, and those of 0.8.0 retries.
+/// Envoy drains the connections of a listener that changes.
 #[test]
-fn upgrade_and_later_restarts_replace_no_listener() {
-    let [older, newer] = ["0.6.0", "0.8.0"].map(|version| Release::up_to(version).program());
-    for (first_program, bootstrap) in [
-        (older.clone(), Bootstrap::delta()),
-        (older, Bootstrap::sotw()),
-        (newer.clone(), Bootstrap::delta()),
-        (newer, Bootstrap::sotw()),
-        (sidecar().to_path_buf(), Bootstrap::sotw()),
-    ] {
+fn upgrade_and_downgrade_replace_no_listener() {
+    let earlier = Release::previous().program();
+    for bootstrap in [Bootstrap::delta(), Bootstrap::sotw()] {
         let lab = Lab::new(&[HOST]);
         let host = lab.host(0);
         let _server = respond(host, 8001, "web");
         let mut services = vec![web()];
-        let mut agent = agent(&lab, &services).program(&first_program).start();
+        let mut agent = agent(&lab, &services).program(&earlier).start();
         let _envoy = Envoy::start(&lab, 0, &bootstrap);
         wait_served(host, WEB, "web");
         let kept = host.connect(proxied(WEB)).unwrap();
-        agent.replace_program(&sidecar());
-        for port in [LATE, LATE + 1] {
+        for (port, program) in [(LATE, &sidecar()), (LATE + 1, &earlier)] {
             stop_for_restart(&mut agent);
+            agent.replace_program(program);
             services.push(target(&format!("late-{port}"), "http", 8001, port));
             write_services(&lab, host, &services);
             agent.restart();
             wait_served(host, port, "web");
             contains(ask(&kept, GET), "200 OK").unwrap();
             let modified = Envoy::statistic(host, "listener_manager.listener_modified");
-            assert_eq!(modified, Ok(0), "{}", first_program.display());
+            assert_eq!(modified, Ok(0), "{}", program.display());
         }
     }
 }

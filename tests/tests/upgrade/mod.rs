@@ -32,7 +32,7 @@ const PER_SECOND: u32 = 100;
 
 /// The released program from which tests upgrade.
 pub(crate) fn before() -> PathBuf {
-    Release::selected().program()
+    Release::previous().program()
 }
 
 fn service(name: &str, port: u16, service_port: u16) -> Value {
@@ -93,7 +93,7 @@ fn rolling_upgrade_and_downgrade_fail_no_request() {
 #[test]
 fn members_show_the_version_of_a_host_before_and_after_its_upgrade() {
     let current = env!("CARGO_PKG_VERSION");
-    let earlier = Release::selected().version;
+    let earlier = Release::previous().version;
     assert_ne!(earlier, current, "a release is followed by a new version");
     let lab = Lab::new(&NAMES[..2]);
     let _alpha = AgentBuilder::new(&lab, 0).start();
@@ -107,6 +107,28 @@ fn members_show_the_version_of_a_host_before_and_after_its_upgrade() {
     wait("the earlier version is listed", || beta_runs(earlier));
     replace(&mut beta, &sidecar());
     wait("this version is listed", || beta_runs(current));
+}
+
+#[test]
+fn older_agent_is_reported_and_routed_until_it_is_upgraded() {
+    let lab = Lab::new(&NAMES[..2]);
+    let _services = [0, 1].map(|host| backend(&lab, host));
+    let agent = |host| AgentBuilder::new(&lab, host).services(&[shop()]);
+    let _alpha = agent(0).start();
+    let mut beta = agent(1).program(&Release::of("0.7.0").program()).start();
+    for host in lab.hosts() {
+        wait("both hosts are routed", || {
+            balances(host, SHOP, &NAMES[..2])
+        });
+    }
+    let status = || cli_ok(lab.host(0), "status");
+    wait("the older agent is named", || {
+        contains(status(), "agents before 0.9.0 run on beta")
+    });
+    replace(&mut beta, &before());
+    wait("the previous release is accepted", || {
+        contains(status(), "no problems found")
+    });
 }
 
 /// Services of the first host before each upgrade: `shop`, the owner of [`DISPUTED`], and the latest new service.

@@ -271,11 +271,7 @@ impl Agent {
     ) {
         let gossip_port = self.config.gossip_bind.port();
         let ready = self.proxy_ready.clone();
-        #[cfg(target_os = "linux")]
-        if let Some(rules) = takeover::LegacyNatTable::find(gossip_port) {
-            let (views_rx, leaving) = (planes.views_rx.clone(), self.leaving.clone());
-            self.spawn_until_shutdown(rules.drain_and_remove(views_rx, ready.clone(), leaving));
-        }
+
         let proxy_takeover = StartupPortTakeover {
             kind: self.config.proxy,
             planes,

@@ -10,6 +10,7 @@ use cluster_state::{
     gossip_delegate::CatalogDelegate,
     join::{GossipKeyFetcher, SeedJoiner, known_members::KnownMembers},
     member_meta::{self, MemberMeta, TunnelMode},
+    outdated_agents,
     peer_query::QueryResponder,
     reachability::{self, broken_paths, problems},
     readiness::FIRST_JOIN_TIMEOUT,
@@ -100,6 +101,7 @@ impl Agent {
             own,
             status_tx.subscribe(),
         ));
+        self.spawn_until_shutdown(outdated_agents::report(handle.clone()));
         address::publish_advertised_address(status_tx, advertised, handle.local_addr().port());
         self.start_address_monitor(selector, handle.clone(), advertised);
         let (unreached_tx, unreached_rx) = mpsc::channel(broken_paths::PATH_TESTED_PEERS_MAX);
@@ -118,7 +120,7 @@ impl Agent {
         ));
         let (guests_tx, guests_rx) = mpsc::channel(CONNECTION_QUEUE_DEPTH);
         if let Some(keys) = &keys {
-            self.start_gossip_key_tasks(keys, &handle, &responder, connections_rx, guests_tx);
+            self.start_gossip_key_tasks(keys, &handle, connections_rx, guests_tx);
         }
         let gossip = RunningGossip {
             handle,

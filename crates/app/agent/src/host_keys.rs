@@ -10,11 +10,10 @@ use std::{
 
 use anyhow::Context as _;
 use catalog::{LocalHost, TunnelKey};
-use cluster_state::peer_query::QueryResponder;
 use config::Config;
 use keys::{
     background_sync,
-    exchange::{KeyServer, compat},
+    exchange::KeyServer,
     guest_connection::IncomingGuest,
     key_file::{self, GossipKeySource},
     peer_connection::HostIdentity,
@@ -121,7 +120,7 @@ impl Agent {
         &self,
         keys: &HostKeys,
         gossip: &Handle,
-        responder: &QueryResponder,
+
         connections_rx: mpsc::Receiver<NonGossipConnection>,
         guests_tx: mpsc::Sender<IncomingGuest>,
     ) {
@@ -131,7 +130,7 @@ impl Agent {
         ));
         if let Some((store, line)) = keys.store.as_ref().zip(self.config.join_line_source()) {
             store.attach_gossip(gossip.clone());
-            compat::register_key_query_handler(responder, store.clone());
+
             self.spawn_until_shutdown(
                 KeyServer::Store(store.clone(), guests_tx).serve(connections_rx),
             );
@@ -143,7 +142,7 @@ impl Agent {
             KeyServer::ManualKeys(keys.identity.clone(), gossip.clone()).serve(connections_rx),
         );
         self.spawn_until_shutdown(problems::report_manual_key_problems(gossip.clone()));
-        compat::serve_manual_keys(responder, gossip.clone());
+
         if let GossipKeySource::File(path) = &self.config.gossip_security.keys {
             let follow =
                 key_file::watch_key_file(path.clone(), gossip.clone(), self.shutdown.clone());

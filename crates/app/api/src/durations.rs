@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+pub use sys::text::units::format_duration;
 
 /// Formats the time from `then` to `now`: `3 s`, `5 min`, `2 h`, `8 d`; `-` if either is not a
 /// valid timestamp. If `then` is in the future because of clock skew, the age is zero.
@@ -16,18 +17,6 @@ pub fn format_age(then: &str, now: &str) -> String {
     }
     let seconds = now.duration_since(then).as_secs().max(0);
     format_duration(Duration::from_secs(seconds.unsigned_abs()))
-}
-
-/// Formats a duration as a whole number, rounded down: `90 s`, `2 min`, `47 h`. It uses the largest
-/// unit in which that number is at least 2.
-pub fn format_duration(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3_600),
-        _ => format!("{} d", seconds / 86_400),
-    }
 }
 
 /// Formats a time given in milliseconds: as `123 ms` below 10 s, and like `format_duration` above.

@@ -22,7 +22,10 @@ use drivers::{
 };
 use keys::{key_file::parse_key, token::JoinToken};
 use memberlist::{Keyring, Subnet};
-use net::{connector::Address, http_client::validate_url};
+use net::{
+    connector::{Address, split_authority},
+    http_client::validate_url,
+};
 use proxy::client_acl::AllowedClient;
 use sys::text::values::{parse_bool, parse_duration, parse_int, parse_list};
 use tracing::Level;
@@ -284,11 +287,8 @@ pub fn host_port(text: &str) -> Option<HostPort> {
     if let Ok(ip) = bracketed().unwrap_or(text).parse::<IpAddr>() {
         return Some((ip.to_string(), None));
     }
-    let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) => (host, Some(non_zero(from_str(port)?)?)),
-        None => (text, None),
-    };
-    is_host_name(host).then(|| (host.to_owned(), port))
+    let (host, port) = split_authority(text).ok()?;
+    (is_host_name(&host) && port != Some(0)).then_some((host, port))
 }
 
 pub(super) fn seeds(text: &str) -> Parsed<Vec<HostPort>> {

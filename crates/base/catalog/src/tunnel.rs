@@ -38,7 +38,7 @@ pub struct TunnelHost {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TunnelAuthConfig {
-    /// Seed of this host's key pair. Older agents have none.
+    /// Seed of this host's key pair. A host without a gossip key has none.
     pub host_key: Option<TunnelKey>,
     /// Public key fingerprints of the hosts that were expelled from the cluster.
     pub expelled: BTreeSet<Fingerprint>,

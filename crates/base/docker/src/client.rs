@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures_util::stream::try_unfold;
 use hyper::Method;
 use net::{
-    lines::{Line, LineBuffer},
+    lines::{LineBuffer, LineTooLong},
     percent_encoded,
     resolver::Resolver,
 };
@@ -550,8 +550,8 @@ impl EventStream {
     pub async fn next(&mut self) -> Result<DaemonEvent, DaemonError> {
         loop {
             match self.lines.pop() {
-                Some(Line::Whole(line)) => return Ok(types::parse_event(&line)),
-                Some(Line::TooLong) => {
+                Some(Ok(line)) => return Ok(types::parse_event(&line)),
+                Some(Err(LineTooLong)) => {
                     let reason = format!("it is longer than {EVENT_BYTES_MAX} bytes");
                     let action = EventAction::Unreadable(reason);
                     return Ok(DaemonEvent { action, at: None });

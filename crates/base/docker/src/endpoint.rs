@@ -5,7 +5,7 @@
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
-use net::http_client::without_credentials;
+use net::{connector::split_authority, http_client::without_credentials};
 
 /// Default TCP ports of a Docker daemon, without and with TLS.
 const TCP_PORT_DEFAULT: u16 = 2375;
@@ -95,7 +95,7 @@ impl DaemonEndpoint {
                 };
                 let (host, port) = parse_host_and_port(rest, default).map_err(fail)?;
                 Ok(Self::Tcp {
-                    host: host.to_owned(),
+                    host,
                     port,
                     encryption,
                 })
@@ -115,42 +115,17 @@ impl DaemonEndpoint {
     }
 }
 
-fn parse_host_and_port(text: &str, default: u16) -> Result<(&str, u16), &'static str> {
+fn parse_host_and_port(text: &str, default: u16) -> Result<(String, u16), &'static str> {
     let text = text.strip_suffix('/').unwrap_or(text);
-    if text.contains(['/', '?', '#', '@']) || text.contains(char::is_whitespace) {
+    if text.contains(['/', '?', '#', '@']) {
         return Err("only host and port may follow the scheme");
     }
-    let (host, port) = if let Some(bracketed) = text.strip_prefix('[') {
-        let (host, rest) = bracketed
-            .split_once(']')
-            .ok_or("the bracket is not closed")?;
-        if host.parse::<std::net::Ipv6Addr>().is_err() {
-            return Err("there is no IPv6 address between the brackets");
-        }
-        match rest.strip_prefix(':') {
-            Some(port) => (host, Some(port)),
-            None if rest.is_empty() => (host, None),
-            None => return Err("only host and port may follow the scheme"),
-        }
-    } else {
-        match text.split_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (text, None),
-        }
-    };
-    if host.is_empty() {
-        return Err("it has no host");
+    // The parser's reason may quote a password.
+    let (host, port) = split_authority(text).unwrap_or_default();
+    match port.unwrap_or(default) {
+        port @ 1.. if !host.is_empty() => Ok((host, port)),
+        _ => Err("it has no valid host, or its port is not a number from 1 to 65535"),
     }
-    let port = match port {
-        None => default,
-        Some(port) => port
-            .parse()
-            .map_err(|_| "the port is not a number from 1 to 65535")?,
-    };
-    if port == 0 {
-        return Err("the port is not a number from 1 to 65535");
-    }
-    Ok((host, port))
 }
 
 impl FromStr for DaemonEndpoint {
@@ -234,15 +209,14 @@ mod tests {
             ("unix://", "not absolute"),
             ("unix:///", "not absolute"),
             ("unix://run/docker.sock", "not absolute"),
-            ("tcp://", "no host"),
-            ("tcp://:2375", "no host"),
+            ("tcp://", "no valid host"),
+            ("tcp://:2375", "no valid host"),
             ("tcp://a:0", "1 to 65535"),
             ("tcp://a:65536", "1 to 65535"),
             ("tcp://a:b", "1 to 65535"),
-            ("tcp://::1", "no host"),
-            ("tcp://[::1", "not closed"),
-            ("tcp://[a]:1", "no IPv6 address"),
-            ("tcp://[::1]x", "only host and port"),
+            ("tcp://[::1", "no valid host"),
+            ("tcp://[a]:1", "no valid host"),
+            ("tcp://[::1]x", "no valid host"),
             ("tcp://a:1/v1.40", "only host and port"),
             ("ssh://a", "unknown"),
         ] {

@@ -18,6 +18,7 @@ use rustls::{
     ClientConfig,
     pki_types::{CertificateDer, ServerName},
 };
+use sys::{process::descriptors::is_resource_exhaustion, text::truncate_to_millis};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -32,7 +33,6 @@ use super::{
     resolver::{ResolveError, Resolver},
     trusted_certs::{self, ServerNameCheck},
 };
-use sys::{process::descriptors::is_resource_exhaustion, text::truncate_to_millis};
 
 /// Opens connections. Cheap to clone; clones share the loaded root certificates.
 #[derive(Debug, Clone)]
@@ -196,7 +196,7 @@ fn host_or_loopback(host: &str) -> &str {
 }
 
 /// Splits a URL's authority into the host, without IPv6 brackets, and the port if there is one.
-pub(super) fn split_authority(authority: &str) -> Result<(String, Option<u16>), String> {
+pub fn split_authority(authority: &str) -> Result<(String, Option<u16>), String> {
     if authority.is_empty() {
         return Err("it has no host and no port".to_owned());
     }
@@ -439,9 +439,9 @@ impl Dialer {
 #[cfg(test)]
 mod tests {
     use rustix::io::Errno;
+    use sys::process::descriptors::is_caused_by_resource_exhaustion;
 
     use super::*;
-    use sys::process::descriptors::is_caused_by_resource_exhaustion;
 
     #[tokio::test]
     async fn shortage_is_reported_although_another_address_refuses() {

@@ -10,11 +10,6 @@
 use std::{fmt, io, sync::Arc};
 
 use catalog::{Fingerprint, TunnelKey};
-use ring::{
-    digest::{SHA256, digest},
-    hkdf::{HKDF_SHA256, Salt},
-    hmac,
-};
 use rustls::{
     CertificateError, ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName, Error,
     ServerConfig, SignatureScheme,
@@ -22,11 +17,7 @@ use rustls::{
         ResolvesClientCert, Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{
-        CryptoProvider,
-        ring::{cipher_suite, sign::any_eddsa_type},
-        verify_tls13_signature_with_raw_key,
-    },
+    crypto::{CryptoProvider, verify_tls13_signature_with_raw_key},
     pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime},
     server::{
         ResolvesServerCert,
@@ -37,6 +28,15 @@ use rustls::{
 };
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
+
+use crate::{
+    crypto::{
+        digest::{SHA256, digest},
+        hkdf::{HKDF_SHA256, Salt},
+        hmac,
+    },
+    tls_crypto::{cipher_suite, sign::any_eddsa_type},
+};
 
 /// Salt of the keys that are derived from gossip keys.
 const KEY_DERIVATION_SALT: &[u8] = b"sidecar-tunnel/1";
@@ -92,11 +92,6 @@ impl KeyPair {
             fingerprint: fingerprint_of(&public),
             certified: Arc::new(CertifiedKey::new(vec![public.into()], private)),
         }
-    }
-
-    /// Returns the public key in its DER encoding.
-    pub fn public_key_der(&self) -> &[u8] {
-        &self.certified.cert[0]
     }
 }
 
@@ -270,6 +265,15 @@ mod tests {
         assert!(!has_valid_proof(other_host, &proofs, &key));
         assert!(!has_valid_proof(host, &proofs, &other_key));
         assert!(!has_valid_proof(host, &[], &key));
+    }
+
+    #[test]
+    fn key_exchange_is_post_quantum_unless_the_build_has_ring() {
+        let groups = single_suite_provider().kx_groups.clone();
+        let names = Vec::from_iter(groups.iter().map(|group| group.name()));
+        let is_post_quantum = names[0] == rustls::NamedGroup::X25519MLKEM768;
+        assert_eq!(is_post_quantum, !cfg!(feature = "ring"));
+        assert!(names.contains(&rustls::NamedGroup::X25519));
     }
 
     /// Hosts of different versions must derive the same values. The expected ones come from

@@ -532,7 +532,7 @@ fn build_request(
         request = request.header(AUTHORIZATION, credentials);
     }
     if !parts.cookie.is_empty() {
-        request = request.header(COOKIE, &parts.cookie);
+        request = request.header(COOKIE, parts.cookie.as_bytes());
     }
     let request = request.body(Full::new(parts.json.clone().unwrap_or_default()));
     let mut request = request.map_err(|error| HttpError::InvalidUrl {

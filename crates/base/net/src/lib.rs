@@ -37,13 +37,27 @@ pub mod trusted_certs;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::crypto::CryptoProvider;
 
-/// The cryptography of all TLS connections.
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange, but is the only provider that deny.toml allows"
+// Both libraries have the same interface.
+cfg_select! {
+    feature = "ring" => {
+        use aws_lc_rs as _;
+        use ring as crypto;
+        use rustls::crypto::ring as tls_crypto;
+    }
+    _ => {
+        use aws_lc_rs as crypto;
+        use rustls::crypto::aws_lc_rs as tls_crypto;
+    }
+}
+
+/// The cryptography of all TLS connections. It prefers the post-quantum key exchange
+/// X25519MLKEM768, except with the feature `ring`.
+#[cfg_attr(
+    feature = "ring",
+    expect(deprecated, reason = "the feature asks for it")
 )]
 pub fn crypto_provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    tls_crypto::default_provider()
 }
 
 /// All ASCII characters but RFC 3986's unreserved ones.

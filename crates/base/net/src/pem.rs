@@ -1,14 +1,15 @@
 //! Certificates and private keys in PEM (RFC 7468).
 //!
 //! Any of these files may contain a private key, if only by mistake. So, unlike rustls's errors,
-//! these name only a line and what was expected there, and never quote content.
+//! these never quote content.
 
-use data_encoding::BASE64_MIME_PERMISSIVE;
 use rustls::pki_types::{
     CertificateDer, PrivateKeyDer,
-    pem::{PemObject, SectionKind},
+    pem::{self, PemObject},
 };
 use zeroize::Zeroizing;
+
+const SECTION_START: &str = "\n-----BEGIN ";
 
 /// Why PEM text does not contain the expected objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -19,15 +20,14 @@ pub enum PemError {
     /// The text has no private key section, or only an encrypted one.
     #[error("no private key in it")]
     NoPrivateKey,
-    /// The `BEGIN` line has trailing text, because line breaks were lost.
-    #[error("line {0}: expected a line break after -----BEGIN …")]
-    MissingLineBreak(usize),
-    /// The `END` line is missing, or another section begins before it.
-    #[error("line {0}: expected an -----END … after this -----BEGIN …; the file is incomplete")]
-    Unfinished(usize),
-    /// The section contains invalid or truncated base64.
-    #[error("line {0}: expected only base64 between this -----BEGIN … and its -----END …")]
-    NotBase64(usize),
+    /// A `BEGIN` or `END` line is missing, or has other text.
+    #[error(
+        "expected -----BEGIN … and -----END … on lines of their own; the file is incomplete, or has lost its line breaks"
+    )]
+    Unfinished,
+    /// A section contains invalid or truncated base64.
+    #[error("expected only base64 between -----BEGIN … and -----END …")]
+    NotBase64,
 }
 
 /// Parses a PEM certificate chain. The result is never empty.
@@ -35,7 +35,9 @@ pub enum PemError {
 /// # Errors
 /// When there is none, or one is broken.
 pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let certificates: Vec<_> = parse_objects(text).into_iter().collect::<Result<_, _>>()?;
+    let certificates: Vec<_> = parse_objects(text, "CERTIFICATE")
+        .into_iter()
+        .collect::<Result<_, _>>()?;
     match certificates.is_empty() {
         true => Err(PemError::NoCertificate),
         false => Ok(certificates),
@@ -47,7 +49,7 @@ pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, P
 /// # Errors
 /// If there is no valid certificate.
 pub fn parse_ca_bundle(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let valid: Vec<_> = parse_objects(text)
+    let valid: Vec<_> = parse_objects(text, "CERTIFICATE")
         .into_iter()
         .filter_map(Result::ok)
         .collect();
@@ -62,79 +64,34 @@ pub fn parse_ca_bundle(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemE
 /// # Errors
 /// When there is none, or it is broken.
 pub fn parse_private_key(text: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
-    let first = parse_objects(text).into_iter().next();
+    let first = parse_objects(text, "PRIVATE KEY").into_iter().next();
     first.unwrap_or(Err(PemError::NoPrivateKey))
 }
 
-/// Parses the PEM sections that contain a `T`. If there are none but another section is broken,
-/// returns the error of the first broken section, because the user may have meant it to hold the
-/// `T`.
-fn parse_objects<T: PemObject>(text: &[u8]) -> Vec<Result<T, PemError>> {
-    let (mut objects, mut fault) = (Vec::new(), None);
-    for section in split_sections(text) {
-        let label = section.label.split(|byte| *byte == b'-').next();
-        let kind = SectionKind::try_from(label.unwrap_or_default());
-        let content = match section.fault {
-            Some(fault) => Err(fault),
-            None => BASE64_MIME_PERMISSIVE
-                .decode(&section.base64)
-                .map_err(|_| PemError::NotBase64(section.line)),
-        };
-        let error = content.as_ref().err().copied();
-        let object = kind.map(|kind| T::from_pem(kind, content.unwrap_or_default()));
-        match (object, error) {
-            (Ok(Some(_)), Some(error)) => objects.push(Err(error)),
-            (Ok(Some(object)), None) => objects.push(Ok(object)),
-            (Ok(None) | Err(()), error) => fault = fault.or(error),
-        }
-    }
-    if objects.is_empty() {
-        objects.extend(fault.map(Err));
-    }
-    objects
-}
-
-struct PemSection<'a> {
-    /// The rest of the first line, after `-----BEGIN `.
-    label: &'a [u8],
-    /// Line number of the section's `BEGIN` line, counted from 1.
-    line: usize,
-    fault: Option<PemError>,
-    base64: Zeroizing<Vec<u8>>,
-}
-
-fn split_sections(text: &[u8]) -> Vec<PemSection<'_>> {
-    let mut sections: Vec<PemSection<'_>> = Vec::new();
-    let lines = text.split(|byte| *byte == b'\n').zip(1..);
-    // Old programs end lines with a carriage return alone.
-    let lines = lines.flat_map(|(line, number)| {
-        let parts = line.split(|byte| *byte == b'\r');
-        parts.map(move |part| (part.trim_ascii(), number))
+/// Parses each section with a label that ends in `label`, so that a broken one hides no other.
+fn parse_objects<T: PemObject>(text: &[u8], label: &str) -> Vec<Result<T, PemError>> {
+    // Text from a YAML file or a mail may be indented.
+    let lines = text
+        .split(|byte| b"\r\n".contains(byte))
+        .map(<[u8]>::trim_ascii);
+    let bytes = Zeroizing::new(Vec::from_iter([&[][..]].into_iter().chain(lines)).join(&b'\n'));
+    let text = Zeroizing::new(String::from_utf8_lossy(&bytes).into_owned());
+    let sections = text.split(SECTION_START).skip(1);
+    let wanted = sections.filter(|section| {
+        section
+            .split('-')
+            .next()
+            .is_some_and(|own| own.ends_with(label))
     });
-    for (text, line) in lines {
-        if let Some(label) = text.strip_prefix(b"-----BEGIN ") {
-            let dashes = label.iter().position(|byte| *byte == b'-');
-            let is_whole = dashes.is_some_and(|at| &label[at..] == b"-----");
-            let fault = match is_whole {
-                true => PemError::Unfinished(line),
-                false => PemError::MissingLineBreak(line),
-            };
-            sections.push(PemSection {
-                label,
-                line,
-                fault: Some(fault),
-                base64: Zeroizing::default(),
-            });
-        } else if let Some(open) = sections.last_mut()
-            && let Some(PemError::Unfinished(_)) = open.fault
-        {
-            match text.strip_prefix(b"-----END ") {
-                Some(label) if label.starts_with(open.label) => open.fault = None,
-                _ => open.base64.extend_from_slice(text),
-            }
-        }
-    }
-    sections
+    let parse = |section| match T::from_pem_slice(
+        Zeroizing::new([SECTION_START, section].concat()).as_bytes(),
+    ) {
+        Ok(object) => Some(Ok(object)),
+        Err(pem::Error::NoItemsFound) => None,
+        Err(pem::Error::Base64Decode(_)) => Some(Err(PemError::NotBase64)),
+        Err(_) => Some(Err(PemError::Unfinished)),
+    };
+    wanted.filter_map(parse).collect()
 }
 
 #[cfg(test)]
@@ -163,6 +120,7 @@ mod tests {
             text.replace('\n', "\r\n"),
             text.replace('\n', "\r"),
             text.replace('\n', " \n  "),
+            format!("# {}\n{text}", certificate.replace('\n', "\n# ")),
             // The key has lost its line breaks.
             text.replace(&key, &format!("{}\n", key.replace('\n', " "))),
         ] {
@@ -176,20 +134,24 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_the_line_of_the_broken_section() {
+    fn broken_section_is_an_error() {
         let (certificate, key) = (pem("CERTIFICATE", CERTIFICATE), pem("PRIVATE KEY", KEY));
-        let joined = format!("{key}{certificate}").replace('\n', " ");
-        let name = "friendlyName: a\n";
+        let both = format!("{key}{certificate}");
         let request = key.replace("PRIVATE KEY", "CERTIFICATE REQUEST");
         for (text, error) in [
             (String::new(), None),
             (request, None),
-            (joined, Some(MissingLineBreak(1))),
-            (format!("{name}{}", &key[..99]), Some(Unfinished(2))),
             (
-                format!("{name}{key}").replace("\nM", "\n%"),
-                Some(NotBase64(2)),
+                [&key, &certificate]
+                    .map(|one| one.replace('\n', " "))
+                    .join("\n"),
+                Some(Unfinished),
             ),
+            (
+                format!("{}\n{}", &key[..99], &certificate[..99]),
+                Some(Unfinished),
+            ),
+            (both.replace("\nM", "\n%"), Some(NotBase64)),
         ] {
             let (text, or) = (text.as_bytes(), |absence| error.unwrap_or(absence));
             assert_eq!(parse_certificates(text).unwrap_err(), or(NoCertificate));
@@ -200,7 +162,7 @@ mod tests {
         let half = format!("{certificate}{}", &certificate[..99]);
         assert!(matches!(
             parse_certificates(half.as_bytes()),
-            Err(Unfinished(_))
+            Err(Unfinished)
         ));
         assert_eq!(parse_ca_bundle(half.as_bytes()).unwrap().len(), 1);
     }

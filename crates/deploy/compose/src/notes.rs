@@ -10,10 +10,7 @@ use sys::text::format_list;
 
 use crate::{
     daemon::image,
-    data::{
-        homes::services_gaining_home,
-        local::{find_empty_data_mount, has_files_in_data_mounts, switches_mount_source},
-    },
+    data::local::{find_empty_data_mount, has_files_in_data_mounts, switches_mount_source},
     deploy::{DeployChanges, ProjectVersion, version::format_service_names},
     override_file::{
         renewal::{any_keeps_older_image, outdated_stand_ins},
@@ -436,16 +433,7 @@ fn notes_on_data_homes(plan: &Plan<'_>) -> Vec<DeployNote> {
             )));
         }
     }
-    let mut services = plan.project.services.values();
-    let has_data = services.any(|service| service.is_stateful());
-    // Leave out the note about older agents if a service's data moves to this host, because the
-    // report of that move already names them.
-    if let Some(older) = &cluster.older_agents
-        && has_data
-        && services_gaining_home(plan).is_empty()
-    {
-        notes.push(DeployNote::Warning(format!("{older}.")));
-    }
+
     notes
 }
 
@@ -461,7 +449,7 @@ fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<Str
     } else if plan.project.is_job(name) {
         let reason = match plan.cluster.is_guest {
             true => "`sidecar connect` cannot lock jobs",
-            false => "the agent is older than this command, or does not watch Docker",
+            false => "the agent does not watch Docker",
         };
         notes.push(format!(
             "{name} is a job, and may run on another host at the same time: {reason}."

@@ -56,8 +56,7 @@ pub struct DeployStage {
     pub announced_stops: Vec<String>,
     /// Whether the run includes every host in sidecar.yaml.
     pub covers_all_hosts: bool,
-    /// Whether the host should mention `--move-data` in its suggested fixes. Version 0.7.0 of
-    /// `sidecar up` does not set this field, and rewords the fixes itself.
+    /// Whether the host should mention `--move-data` in its suggested fixes.
     pub has_move_flag: bool,
     /// Whether the host's agent has recorded the deploy's desired state. The host fills this in.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -123,12 +123,7 @@ impl StopFirstNotice {
 
 /// Formats a size in decimal units, as Docker does.
 pub fn format_size(bytes: u64) -> String {
-    let (unit, name) = match bytes {
-        ..1_000_000 => (1e3, "kB"),
-        1_000_000..1_000_000_000 => (1e6, "MB"),
-        _ => (1e9, "GB"),
-    };
-    format!("{:.1} {name}", bytes as f64 / unit)
+    sys::text::units::format_bytes(bytes as f64)
 }
 
 #[cfg(test)]

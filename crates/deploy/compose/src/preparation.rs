@@ -284,8 +284,7 @@ impl PlanInputs {
                 && !has_instance(name)
         });
         let has_lost_home = last.iter().flat_map(|last| &last.services).any(|name| {
-            let mut homes = cluster.homes.iter();
-            let home = homes.find_map(|homes| homes.for_service(&project.cluster_wide_name(name)));
+            let home = cluster.homes.for_service(&project.cluster_wide_name(name));
             home.is_some_and(|home| {
                 home.host != cluster.hostname && home.reason == HomeReason::Command
             })
@@ -339,7 +338,7 @@ impl PlanInputs {
             "agent",
             "the running sidecar agent does not support deploys",
         )
-        .with_cause("it is older than this command, or does not watch Docker")
+        .with_cause("it does not watch Docker")
         .with_remedy("restart the agent with this version, and with `docker` in SIDECAR_DISCOVERY");
         Err(problem.into())
     }

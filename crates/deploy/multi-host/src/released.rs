@@ -190,11 +190,6 @@ fn recorded_session_messages_round_trip() {
             }
         }
         // A new recording must not cover fewer kinds of requests than the last one.
-        let kinds_min = match &*release {
-            "ee514dc2" => 16,
-            "8ac9542e" => 26,
-            _ => 30,
-        };
-        assert!(kinds.len() >= kinds_min, "{release}: {kinds:?}");
+        assert!(kinds.len() >= 30, "{release}: {kinds:?}");
     }
 }

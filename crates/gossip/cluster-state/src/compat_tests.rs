@@ -8,7 +8,7 @@ use data_encoding::HEXLOWER;
 use sys::release_fixtures;
 
 use crate::{
-    member_meta::{Feature, MemberMeta},
+    member_meta::MemberMeta,
     sync::{message::Message, short_status_message::StatusUpdate},
 };
 
@@ -62,27 +62,9 @@ fn messages_of_exchanges_are_read_and_written() {
 
 #[test]
 fn metadata_is_read_and_written_byte_for_byte() {
-    // The first three releases have no recorded gossip. These texts follow their encoders.
-    let earlier = [
-        ("0.1.0", ""),
-        (
-            "0.2.0",
-            r#","Zone":"a","Region":"north","Queries":1,"TestsReach":1"#,
-        ),
-        (
-            "0.3.0",
-            r#","Zone":"a","Tunnels":2,"Queries":2,"Cluster":"ff58ccf8e1437165-3bb6260e","TestsReach":1"#,
-        ),
-    ];
-    for (release, fields) in earlier {
-        let text = format!(r#"{{"ClusterName":"lab","State":"Running","Generation":1{fields}}}"#);
-        let meta = MemberMeta::parse(text.as_bytes());
-        assert_eq!(meta.agent_version().unwrap().number, release);
-        assert_eq!(meta.encode().unwrap(), text);
-    }
     for payload in recorded("metadata") {
         let meta = MemberMeta::parse(&payload);
-        assert!(meta.supports(Feature::ReachTests) && meta.supports(Feature::DetachedHosts));
+        assert!(!meta.is_outdated());
         assert!(meta.level <= MemberMeta::new("").level);
         assert_eq!(meta.encode().unwrap(), payload);
     }

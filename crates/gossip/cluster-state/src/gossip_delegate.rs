@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::{
     detached::change_feed::ChangeFeed,
     member_meta,
-    peer_query::{QueryResponder, QueryTopic},
+    peer_query::QueryResponder,
     readiness,
     sync::{
         anti_entropy,
@@ -65,10 +65,6 @@ impl memberlist::Delegate for CatalogDelegate {
         }
         let snapshot = self.view_rx.borrow().catalog.clone();
         anti_entropy::reply_to_opening_message(&snapshot, theirs, SystemTime::now().into())
-    }
-
-    fn reply_to_encrypted_query(&self, theirs: &Bytes) -> Option<Bytes> {
-        self.responder.respond(QueryTopic::Keys, theirs)
     }
 
     fn answers_while_detached(&self, theirs: &Bytes) -> bool {

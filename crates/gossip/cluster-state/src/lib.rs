@@ -15,6 +15,7 @@ pub mod inventories;
 pub mod join;
 pub mod locks;
 pub mod member_meta;
+pub mod outdated_agents;
 pub mod peer_query;
 pub mod port_confirmation;
 pub mod reachability;

@@ -1,14 +1,14 @@
 //! Request/response queries between agents, where the response returns on the same connection:
-//! reachability tests, history, traffic, departed hosts, homes, locks, inventories, problems,
-//! ports and gossip keys. All responses are JSON.
+//! reachability tests, history, traffic, departed hosts, homes, locks, inventories, problems
+//! and ports. All responses are JSON.
 //!
 //! Route confirmations do not use this mechanism, because their response comes later; see
 //! [`crate::route_ack`].
 //!
-//! Members that do not support a query are skipped.
+//! Members that run other software are skipped.
 //!
-//! A new query implements `PeerQuery` and gets a `QueryTopic`. It also needs a `Feature` in
-//! `member_meta`, so that released agents are not asked.
+//! A new query implements `PeerQuery` and gets a `QueryTopic`. It also needs a new feature level in
+//! `member_meta`, so that the previous release is not asked.
 
 use std::{
     fmt,
@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use crate::{
-    member_meta::{Feature, MemberMeta},
+    member_meta,
     sync::message::{Message, MessageHeader},
     writer::now,
 };
@@ -59,8 +59,6 @@ pub enum QueryTopic {
     Problems,
     /// The member's ephemeral ports, see [`crate::port_confirmation`].
     Ports,
-    /// Gossip keys.
-    Keys,
 }
 
 /// How a query is sent.
@@ -70,8 +68,6 @@ enum QueryTransport {
     Reach,
     /// As a [`Message::Query`], whose JSON object begins with one of these keys.
     Query(&'static [&'static str]),
-    /// Always encrypted, even while gossip is not: see [`Handle::query_encrypted`].
-    Secret,
 }
 
 impl QueryTopic {
@@ -87,7 +83,6 @@ impl QueryTopic {
             Self::MachineCopy => QueryTransport::Query(&["namesake"]),
             Self::Problems => QueryTransport::Query(&["problems"]),
             Self::Ports => QueryTransport::Query(&["ports_of"]),
-            Self::Keys => QueryTransport::Secret,
         }
     }
 
@@ -96,22 +91,6 @@ impl QueryTopic {
         // The first string of a JSON object is its first key.
         let first = query.split(|byte| *byte == b'"').nth(1);
         matches!(self.transport(), QueryTransport::Query(keys) if keys.iter().any(|key| Some(key.as_bytes()) == first))
-    }
-
-    /// Returns the feature that a member needs to handle queries of this topic.
-    fn required_feature(self) -> Feature {
-        match self {
-            Self::Reach => Feature::ReachTests,
-            Self::History => Feature::History,
-            Self::Traffic => Feature::Traffic,
-            Self::Departures => Feature::Departures,
-            Self::Homes => Feature::Homes,
-            Self::Locks => Feature::Locks,
-            Self::Inventory | Self::MachineCopy => Feature::Inventories,
-            Self::Problems => Feature::Problems,
-            Self::Ports => Feature::PortConfirmations,
-            Self::Keys => Feature::GossipKeys,
-        }
     }
 }
 
@@ -135,7 +114,7 @@ pub trait PeerQuery: Serialize + DeserializeOwned {
     }
 }
 
-/// Sends a query from the host `from` to those `members` that support it. Returns each member with
+/// Sends a query from the host `from` to those `members` that are agents. Returns each member with
 /// its response or error.
 pub async fn query_members<Q: PeerQuery>(
     gossip: &Handle,
@@ -145,7 +124,7 @@ pub async fn query_members<Q: PeerQuery>(
 ) -> Vec<(Member, Result<Q::Response, PeerRequestError>)> {
     let body = &query.encode();
     let responses = stream::iter(members).map(|member| async move {
-        let result = if MemberMeta::parse(&member.meta).supports(Q::TOPIC.required_feature()) {
+        let result = if member_meta::is_agent(&member.meta) {
             let response = send_query(
                 gossip,
                 from,
@@ -194,7 +173,6 @@ async fn send_query(
 ) -> Result<Bytes, PeerRequestError> {
     let response = async {
         let message = match topic.transport() {
-            QueryTransport::Secret => return gossip.query_encrypted(address, body).await,
             QueryTransport::Reach => Message::Reach { address: body },
             QueryTransport::Query(_) => {
                 debug_assert!(
@@ -223,15 +201,14 @@ async fn send_query(
 }
 
 fn decode_response<T: DeserializeOwned>(response: Bytes) -> Result<T, PeerRequestError> {
-    // The parser's message is dropped: it may quote a secret.
     serde_json::from_slice(&response).map_err(|_| malformed_response_error())
 }
 
-/// Returns the error for a member that runs other software, or a version without this query.
+/// Returns the error for a member that runs other software.
 pub fn unsupported_query_error() -> PeerRequestError {
     PeerRequestError::new(
         PeerRequestErrorKind::Unsupported,
-        "its version does not support this request",
+        "its software does not support this request",
     )
 }
 
@@ -275,7 +252,7 @@ impl QueryResponder {
     }
 
     /// Returns the response to an encoded query.
-    pub fn respond(&self, topic: QueryTopic, body: &Bytes) -> Option<Bytes> {
+    fn respond(&self, topic: QueryTopic, body: &Bytes) -> Option<Bytes> {
         self.find_handler(&|started| started == topic)?(body)
     }
 
@@ -287,7 +264,7 @@ impl QueryResponder {
         Some(encoded_handler.clone())
     }
 
-    /// Returns the reply to `message`, if it is a query that needs no encryption.
+    /// Returns the reply to `message`, if it is a query.
     pub fn reply(&self, snapshot: &Snapshot, message: &Bytes) -> Option<Bytes> {
         let reply = match Message::decode(message).ok()? {
             (head, Message::Reach { address }) => Message::ReachReport {
@@ -315,7 +292,6 @@ mod tests {
     fn question_reaches_only_the_answerer_of_its_key() {
         let responder = QueryResponder::default();
         for topic in [
-            QueryTopic::Keys,
             QueryTopic::History,
             QueryTopic::Traffic,
             QueryTopic::Departures,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    member_meta::{Feature, MemberMeta},
+    member_meta::MemberMeta,
     peer_query::{PeerQuery, QueryTopic, query_address},
 };
 
@@ -80,9 +80,9 @@ pub async fn confirm_ports(
     mut views_rx: watch::Receiver<Arc<RoutingView>>,
 ) -> bool {
     let own = views_rx.borrow().catalog.hostname.clone();
-    let member = gossip.member(host).filter(|member| {
-        *own != *host && MemberMeta::parse(&member.meta).supports(Feature::PortConfirmations)
-    });
+    let member = gossip
+        .member(host)
+        .filter(|member| *own != *host && MemberMeta::parse(&member.meta).confirms_ports());
     let Some(member) = member else {
         return true;
     };

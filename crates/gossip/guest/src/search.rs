@@ -202,11 +202,11 @@ fn address_of(socket: SocketAddr) -> Address {
 
 fn no_member_problem(errors: &BTreeMap<String, ConnectError>) -> Problem {
     let causes = errors.iter().map(|(address, error)| match error {
-        // This error has three possible causes, and the message lists them all. The guest cannot
+        // This error has two possible causes, and the message lists both. The guest cannot
         // tell them apart, because in each case the connection is closed without a response.
         ConnectError::Failed(error) if is_closed_by_peer(error) => {
             format!(
-                "{address} closed the connection: its agent is down, is older than 0.4.0, \
+                "{address} closed the connection: its agent is down, \
                  or does not list this machine in SIDECAR_GOSSIP_ALLOW"
             )
         }

@@ -8,7 +8,6 @@ use std::{
 };
 
 use catalog::{Status, Timestamp};
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -130,7 +129,7 @@ impl ClusterEvent {
                 reason.clone_from(other_reason);
                 verdict.clone_from(other_verdict);
             }
-            // Agents before 0.8.0 do not record address changes.
+            // Only some hosts may have seen the earlier addresses.
             if address_changes.is_empty() {
                 address_changes.clone_from(other_changes);
             }
@@ -228,8 +227,10 @@ fn merge_key_and_delay(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::HostState;
-    use crate::event::tests::{at, event, record, with_reason};
+    use crate::{
+        HostState,
+        event::tests::{at, event, record, with_reason},
+    };
 
     fn report(from: &str, events: Vec<Event>) -> HostHistory {
         let (from, events) = (from.into(), events.into_iter().map(Arc::new).collect());

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use sys::text::{format_list, suggest};
 
 use crate::{
-    exchange::{KeyExchangeOutcome, RosterSyncScope, compat::lacks_host_key},
+    exchange::{KeyExchangeOutcome, RosterSyncScope},
     key_document::EncryptionMode,
     now, random_bytes,
     roster::{
@@ -88,8 +88,8 @@ pub enum CommandError {
     SharedKey(String),
     /// The named members do not support expulsions.
     #[error(
-        "{0} does not support `sidecar expel`: all members need version 0.4.0 or later and a join \
-         line; upgrade them first, or stop them and give them a new line afterwards"
+        "{0} does not support `sidecar expel`: all members must be agents with a join line; \
+         give them one first, or stop them and give them a new line afterwards"
     )]
     UnsupportedByMembers(String),
     /// The host is expelled, but the key has not changed yet.
@@ -275,7 +275,9 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
         return Err(CommandError::PlainText);
     }
     let members = store.peers();
-    let unable = members.iter().filter(|member| lacks_host_key(member));
+    let unable = members
+        .iter()
+        .filter(|member| member_meta::host_key(&member.meta).is_none());
     fail_naming_members_if_any(unable, CommandError::UnsupportedByMembers)?;
     let unreached = collect_member_rosters(store, subject, &members).await?;
     // Check again: the other members may just have reported that this host is itself expelled.

@@ -18,7 +18,7 @@ use std::{
 
 use catalog::MemberImplementation;
 use cluster_state::member_meta;
-use memberlist::{Key, Member, PeerRequestErrorKind};
+use memberlist::{Key, Member};
 use sys::{task::run_blocking_work, text::suggest};
 
 use crate::{
@@ -100,8 +100,7 @@ pub enum HostKeyProblem {
     NotStored,
     /// The coordinating agent cannot save the new keys, and would lose them on restart.
     NotStoredHere,
-    /// The host runs an older version without key rotation.
-    OutdatedVersion,
+
     /// The member is a Go Sidecar or another memberlist application.
     Foreign(MemberImplementation),
 }
@@ -163,7 +162,7 @@ impl fmt::Display for HostKeyProblem {
             Self::NotStoredHere => f.write_str(
                 "cannot save the keys: make its SIDECAR_STATE_DIR writable, or run the command on another host",
             ),
-            Self::OutdatedVersion => f.write_str("runs a version without key rotation: upgrade it first"),
+
             Self::Foreign(MemberImplementation::Go) => {
                 f.write_str("is a Go Sidecar, which cannot read encrypted gossip")
             }
@@ -492,13 +491,9 @@ impl KeyChangeOutcome {
 
 fn key_problem_from_error(member: &Member, error: ExchangeError) -> HostKeyProblem {
     match (member_meta::software_kind(&member.meta), error) {
-        (MemberImplementation::Ours, ExchangeError::Compat(error))
-            if error.kind == PeerRequestErrorKind::Unsupported =>
-        {
-            HostKeyProblem::OutdatedVersion
-        }
-        (MemberImplementation::Ours, ExchangeError::Compat(error))
-            if error.suggests_key_mismatch() =>
+        // An agent without keys has no host key, and closes the connection.
+        (MemberImplementation::Ours, error)
+            if !error.is_timeout() && member_meta::host_key(&member.meta).is_none() =>
         {
             HostKeyProblem::NoKey
         }

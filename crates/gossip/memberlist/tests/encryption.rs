@@ -265,33 +265,6 @@ fn permissive(name: &str, fills: &[u8]) -> Config {
     config
 }
 
-/// Delegate that responds only to encrypted queries.
-struct Secretive;
-
-impl Delegate for Secretive {
-    fn local_state(&self, _join: bool) -> Bytes {
-        Bytes::new()
-    }
-
-    fn reply_to_encrypted_query(&self, theirs: &Bytes) -> Option<Bytes> {
-        (theirs == "secret?").then(|| "secret!".into())
-    }
-}
-
-#[tokio::test]
-async fn secret_queries_need_a_common_key() {
-    let (a, _a_events_rx) = start_with(permissive("a", &[1, 2]), Arc::new(Secretive)).await;
-    assert!(!a.is_encrypting());
-    for (fills, is_answered) in [(&[2][..], true), (&[1], true), (&[3], false), (&[], false)] {
-        let (b, _b_events_rx) = start(permissive("b", fills)).await;
-        let reply = b.query_encrypted(a.local_addr(), "secret?".into()).await;
-        let expected = is_answered.then(|| "secret!".into());
-        assert_eq!(reply.ok(), expected, "{fills:?}");
-        let plain = b.query(a.local_addr(), "secret?".into()).await;
-        assert_ne!(plain.ok(), Some("secret!".into()));
-    }
-}
-
 #[tokio::test]
 async fn join_works_with_an_old_key_and_after_a_switch() {
     let (a, _a_events_rx) = start(keyed_config("a", "", &[2, 1])).await;
@@ -312,14 +285,16 @@ async fn secret_query_of_a_member_is_not_counted_as_invalid() {
     let (plain, _plain_events_rx) = start(loopback("plain")).await;
     let (member, _member_events_rx) = start(permissive("member", &[1])).await;
     join(&member, &plain).await;
-    let reply = member.query_encrypted(plain.local_addr(), "secret?".into());
+    // Members are known by their IP address. This node sends no gossip, which would count.
+    let (asker, _asker_events_rx) = start(keyed_config("asker", "", &[1])).await;
+    let reply = asker.query(plain.local_addr(), "secret?".into());
     assert!(reply.await.expect_err("no key").suggests_key_mismatch());
     let stranger = Config {
         keyring: ring(&[1]),
         ..config_at("stranger", "127.0.0.2")
     };
     let (stranger, _stranger_events_rx) = start(stranger).await;
-    let reply = stranger.query_encrypted(plain.local_addr(), "secret?".into());
+    let reply = stranger.query(plain.local_addr(), "secret?".into());
     assert!(reply.await.is_err());
     until("counted", || count(&plain, "encryption") == 1).await;
 }

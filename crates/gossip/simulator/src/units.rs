@@ -3,6 +3,9 @@
 //! Not for programs, which read the report as JSON with plain numbers. Sizes are decimal (1 kB is
 //! 1,000 bytes), as is usual for network rates.
 
+pub(super) use sys::text::units::format_bytes;
+use sys::text::units::format_rounded_with_unit;
+
 /// Formats a count: `1,234,567`.
 pub(super) fn format_count(number: u64) -> String {
     match number {
@@ -31,29 +34,9 @@ pub(super) fn format_millis(millis: f64) -> String {
     format_seconds(millis / 1e3)
 }
 
-/// Formats a size: `812 B`, `1.23 kB`, `45.6 MB`.
-pub(super) fn format_bytes(mut size: f64) -> String {
-    for unit in ["B", "kB", "MB", "GB"] {
-        if size < 999.5 {
-            return format_rounded_with_unit(size, unit);
-        }
-        size /= 1e3;
-    }
-    format_rounded_with_unit(size, "TB")
-}
-
 /// Formats a rate: `1.23 kB/s`.
 pub(super) fn format_rate(bytes_per_s: f64) -> String {
     format!("{}/s", format_bytes(bytes_per_s))
-}
-
-fn format_rounded_with_unit(value: f64, unit: &str) -> String {
-    let scale = match value {
-        ..10.0 => 100.0,
-        10.0..100.0 => 10.0,
-        _ => 1.0,
-    };
-    format!("{} {unit}", (value * scale).round() / scale)
 }
 
 #[cfg(test)]

@@ -507,7 +507,7 @@ mod tests {
             ),
             (report(9, 4, r#""web":{"total":1}"#), false, "", false),
             (report(900, 800, r#""web":{"total":9}"#), true, "", true),
-            // An older agent, or clients that have given up.
+            // Clients that have given up.
             (report(900, 800, ""), true, "", false),
             (
                 report(900, 90, r#""web":{"total":200,"errors":90}"#),
@@ -544,16 +544,16 @@ mod tests {
     }
 
     #[test]
-    fn instances_and_versions_add_up_and_an_older_agent_is_named() {
+    fn instances_and_versions_add_up_and_unseen_errors_are_named() {
         let report = r#"{"seconds":10,"services":[{"name":"web","unseen":0,"instances":[
             {"host":"a","id":"1","version":"v1","total":10},{"host":"b","id":"2","version":"v1","total":30},
             {"host":"b","id":"3","version":"v2","total":10,"errors":2,"latency":[[79,10]]}]}]}"#;
-        let older = r#"{"seconds":10,"services":[{"name":"db"}]}"#;
-        let summary = summary(&[("a", Ok(report)), ("b", Ok(report)), ("c", Ok(older))]);
+        let kernel = r#"{"seconds":10,"services":[{"name":"db","unseen":2}]}"#;
+        let summary = summary(&[("a", Ok(report)), ("b", Ok(report)), ("c", Ok(kernel))]);
         let [db, web] = &summary.services[..] else {
             panic!("two services: {summary:?}")
         };
-        assert!(db.unseen_errors[0].contains("older agent") && web.unseen_errors.is_empty());
+        assert!(db.unseen_errors[0].contains("the kernel") && web.unseen_errors.is_empty());
         let instances = web
             .instances
             .iter()

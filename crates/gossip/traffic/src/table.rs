@@ -25,8 +25,7 @@ pub(crate) struct ServiceTrafficRow {
     /// Calls per second over the last ten minutes, oldest first. Only set in a host's response to a
     /// traffic query.
     pub(crate) curve: Vec<f32>,
-    /// Kinds of errors that the data planes cannot detect. Older agents do not send this field.
-    #[serde(default = "undetectable_errors_of_older_agent")]
+    /// Kinds of errors that the data planes cannot detect.
     pub(crate) unseen: UndetectableErrorKinds,
     /// Calls for which the data planes cannot see errors at all.
     #[serde(skip_serializing_if = "is_zero")]
@@ -53,10 +52,6 @@ pub(crate) struct InstanceTrafficRow {
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) waiting: u64,
     pub(crate) latency: Histogram,
-}
-
-fn undetectable_errors_of_older_agent() -> UndetectableErrorKinds {
-    UndetectableErrorKinds::UNCOUNTED_BY_OLDER_AGENT
 }
 
 fn is_zero(count: &u64) -> bool {

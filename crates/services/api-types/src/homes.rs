@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct Homes {
     /// The homes, sorted by service.
     pub homes: Vec<Home>,
-    /// Members with an agent older than 0.5.0. They ignore homes, and route callers to the
-    /// service's oldest instance.
+    /// Always empty.
     pub older_agents: Vec<String>,
     /// With `probe=true`: the home hosts that are cluster members, but did not respond to the
     /// probe.
@@ -64,7 +63,7 @@ pub struct HomeChangeResponse {
     /// Agents that did not respond, or could not store the new home. They learn of it later from
     /// the other agents.
     pub unconfirmed: Vec<String>,
-    /// Members with an agent older than 0.5.0, which cannot apply the decision.
+    /// Always empty.
     pub older_agents: Vec<String>,
 }
 

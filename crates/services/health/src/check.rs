@@ -15,17 +15,18 @@ use std::{
     time::Duration,
 };
 
-use self::target::WrongCheckAddress;
-use super::{
-    arguments::{self, EvaluatedTemplate},
-    policy::{self, CheckPolicy},
-};
 use discovery::{Crash, Diagnostic, DockerHealthResult, Instance};
 use net::{
     connector::Address,
     http_client::{HeaderMap, without_credentials},
 };
 use sys::{subprocess::shell_words, text::suggest::SpellingDictionary};
+
+use self::target::WrongCheckAddress;
+use super::{
+    arguments::{self, EvaluatedTemplate},
+    policy::{self, CheckPolicy},
+};
 
 /// The labels that set a health check's kind and arguments, and the prefix of the labels that add
 /// HTTP headers.
@@ -716,7 +717,7 @@ fn template_error_notice(source: &str, error: &arguments::ArgumentsError) -> Dia
 /// Returns a notice if a check's command uses shell syntax, since it runs without a shell.
 fn shell_syntax_notice(text: &str, args: &str) -> Option<Diagnostic> {
     let syntax = shell_words::find_shell_syntax(text)?;
-    let line = |args: &str| format!("sh -c {}", shell_words::quote(args));
+    let line = |args: &str| format!("sh -c {}", problem::shell_quote(args));
     let notice = Diagnostic::new(format!(
         "the health check command runs without a shell, so {syntax:?} is one of its arguments; write {}",
         line(&without_credentials(args.trim()))

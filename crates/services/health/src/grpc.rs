@@ -1,25 +1,28 @@
 //! Client for `grpc.health.v1.Health/Check`, with a new connection for each call.
 //!
-//! Not a general gRPC client: the check is one unary call with two messages of one field each, so
-//! this module encodes and decodes the few bytes of gRPC and protobuf itself. HTTP/2 is hyper's.
+//! Not a general gRPC client: the check is one unary call, so this module frames its two messages
+//! itself. HTTP/2 is hyper's.
 //! Sources: the gRPC health checking protocol (`grpc/health/v1/health.proto`) and "gRPC over
 //! HTTP2".
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
-    HeaderMap, Request, StatusCode, body::Incoming, client::conn::http2, header::CONTENT_TYPE,
-    header::TE, header::USER_AGENT,
+    HeaderMap, Request, StatusCode,
+    body::Incoming,
+    client::conn::http2,
+    header::{CONTENT_TYPE, TE, USER_AGENT},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio_util::task::AbortOnDropHandle;
-
-use super::check::GrpcTarget;
 use net::{
     connector::{AlpnProtocol, Deadline, DialError, Dialer, TimedOut},
     http_client::{USER_AGENT_VALUE, format_error_chain},
     http_connection::Stream,
 };
+use prost::Message as _;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::check::GrpcTarget;
 
 /// Maximum size of a response body, in bytes. A valid response is 7 bytes long.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024;
@@ -149,27 +152,24 @@ fn build_request(target: &GrpcTarget) -> Result<Request<Full<Bytes>>, GrpcError>
         })
 }
 
-/// Encodes `HealthCheckRequest { string service = 1 }` as one uncompressed gRPC message.
-fn encode_request(service: &str) -> Bytes {
-    let mut message = BytesMut::new();
-    if !service.is_empty() {
-        message.put_u8(1 << 3 | 2);
-        put_varint(&mut message, service.len());
-        message.put_slice(service.as_bytes());
-    }
-    let mut framed = BytesMut::with_capacity(5 + message.len());
-    framed.put_u8(0);
-    framed.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
-    framed.put_slice(&message);
-    framed.freeze()
+#[derive(prost::Message)]
+struct HealthCheckRequest {
+    #[prost(string, tag = "1")]
+    service: String,
 }
 
-fn put_varint(to: &mut BytesMut, mut number: usize) {
-    while number > 0x7f {
-        to.put_u8((number & 0x7f) as u8 | 0x80);
-        number >>= 7;
-    }
-    to.put_u8(number as u8);
+#[derive(prost::Message)]
+struct HealthCheckResponse {
+    #[prost(int32, tag = "1")]
+    status: i32,
+}
+
+/// Encodes the request as one uncompressed gRPC message.
+fn encode_request(service: &str) -> Bytes {
+    let service = service.to_owned();
+    let message = HealthCheckRequest { service }.encode_to_vec();
+    let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
+    [&[0][..], &length.to_be_bytes(), &message].concat().into()
 }
 
 /// Reads the whole response, up to a limit, and its trailers.
@@ -238,8 +238,8 @@ fn serving_status(framed: &[u8]) -> Result<&'static str, GrpcError> {
     if usize::try_from(length) != Ok(message.len()) {
         return Err(broken("it is not exactly one gRPC message"));
     }
-    let status =
-        decode_status_field(message).ok_or_else(|| broken("it is not a HealthCheckResponse"))?;
+    let HealthCheckResponse { status } = HealthCheckResponse::decode(message)
+        .map_err(|_| broken("it is not a HealthCheckResponse"))?;
     Ok(match status {
         0 => "UNKNOWN",
         1 => "SERVING",
@@ -247,41 +247,6 @@ fn serving_status(framed: &[u8]) -> Result<&'static str, GrpcError> {
         3 => "SERVICE_UNKNOWN",
         _ => "a status that the protocol does not know",
     })
-}
-
-/// Decodes field 1 of a protobuf message as a varint. As protobuf requires, the last occurrence
-/// wins, a missing field is 0, and other fields are skipped.
-fn decode_status_field(mut message: &[u8]) -> Option<u64> {
-    let mut status = 0;
-    while !message.is_empty() {
-        let key = read_varint(&mut message)?;
-        match (key >> 3, key & 7) {
-            (0, _) => return None,
-            (1, 0) => status = read_varint(&mut message)?,
-            (1, _) => return None,
-            (_, 0) => drop(read_varint(&mut message)?),
-            (_, 1) => message = message.get(8..)?,
-            (_, 5) => message = message.get(4..)?,
-            (_, 2) => {
-                let length = usize::try_from(read_varint(&mut message)?).ok()?;
-                message = message.get(length..)?;
-            }
-            _ => return None,
-        }
-    }
-    Some(status)
-}
-
-fn read_varint(from: &mut &[u8]) -> Option<u64> {
-    let mut number = 0_u64;
-    for (at, byte) in from.iter().enumerate().take(10) {
-        number |= u64::from(byte & 0x7f).checked_shl(7 * at as u32)?;
-        if byte & 0x80 == 0 {
-            *from = &from[at + 1..];
-            return Some(number);
-        }
-    }
-    None
 }
 
 #[cfg(test)]

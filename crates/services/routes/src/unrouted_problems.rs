@@ -90,9 +90,7 @@ impl RouteExclusion {
                 format!("give all instances of {service} the same ProxyMode")
             }
             ExclusionReason::NoAddress(name) if Port::is_dns_name(name) => {
-                format!(
-                    "make {name} resolve on the host whose static file lists it; that host needs sidecar 0.7.0 or later"
-                )
+                format!("make {name} resolve on the host whose static file lists it")
             }
             ExclusionReason::NoAddress(_) | ExclusionReason::OnLoopback(_) if self.is_static => {
                 format!("set its IP to an address that other hosts can reach, {place}")

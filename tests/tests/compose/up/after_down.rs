@@ -35,9 +35,14 @@ fn changed_data_path_is_refused_and_a_warning_if_the_old_one_was_not_recorded() 
 
         with_path("/pg/17");
         checkout.run(UP);
-        one.install(&Release::up_to("0.7.0").program());
+        let older = Release::of("0.7.0").program();
+        [checkout, one]
+            .iter()
+            .for_each(|machine| machine.install(&older));
         checkout.run("sidecar down");
-        one.install(&sidecar());
+        [checkout, one]
+            .iter()
+            .for_each(|machine| machine.install(&sidecar()));
         with_path("/pg/18");
         assert_says(
             &checkout.run("sidecar up --dry-run"),
@@ -92,18 +97,13 @@ fn kept_container_stays_down_until_up_restores_its_restart_policy() {
 }
 
 #[test]
-fn restart_policy_returns_after_a_downgrade_but_a_manual_change_stays() {
+fn restart_policy_returns_after_down_but_a_manual_change_stays() {
     on_hosts(|_, checkout, [one], [daemon]| {
         let policy = || daemon.inspect("shop-web-1")["HostConfig"]["RestartPolicy"]["Name"].clone();
         write_web(checkout, "volumes: [/jobs], restart: always", "");
         let output = checkout.run(&format!("{UP}; sidecar down"));
         assert!(!output.contains("network"), "{output}");
-        one.install(&Release::up_to("0.7.0").program());
-        checkout.run(UP);
-        assert_eq!(policy(), "unless-stopped");
-        let listed = checkout.try_run("sidecar down --volumes").unwrap_err();
-        assert_says(&listed, &["USED BY", "unknown"]);
-        one.install(&sidecar());
+
         checkout.run(UP);
         assert_eq!(policy(), "always");
 

@@ -2,7 +2,6 @@
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use blackbox::Release;
 use serde_json::{Value, json};
 
 use super::*;
@@ -49,7 +48,7 @@ const PLAIN: [Input; 9] = [
     Input(Channel::Build, Origin::Included),
 ];
 
-/// Version 0.6.0 accepts projects with these too.
+/// These may differ, if a message says so.
 const AWKWARD: [Input; 11] = [
     Input(Channel::Interpolated, Origin::Shell),
     Input(Channel::BareVariable, Origin::Shell),
@@ -182,16 +181,13 @@ fn write_all(inputs: &[Input], version: &str, project: Option<&str>) -> String {
 }
 
 /// Runs all steps. Returns the output of `up`, or the first differences that it has not named.
-fn compare(inputs: &[Input], program: &Path) -> Result<String, String> {
+fn compare(inputs: &[Input]) -> Result<String, String> {
     let lab = Lab::new(&["one", "two", "three", "plain", "laptop"]);
     let daemons = [0, 1, 2, 3].map(|host| DockerDaemon::start(&lab, lab.host(host), "page"));
     let _agents = lone_agents(&lab, &daemons[..HOSTS.len()]);
     let (laptop, hosts) = with_logins(&lab, &daemons);
     let (checkout, [first, .., reference]) = (&laptop.project, &hosts);
-    hosts
-        .iter()
-        .chain([checkout])
-        .for_each(|machine| machine.install(program));
+
     let ignored = inputs.iter().filter(|input| input.1 != Origin::Git);
     let ignored: String = ignored.map(|input| input.name() + "\n").collect();
     for directory in [checkout, first, reference] {
@@ -253,7 +249,7 @@ fn compare(inputs: &[Input], program: &Path) -> Result<String, String> {
 
 #[test]
 fn plain_project_gets_all_its_inputs_without_a_warning() {
-    let output = compare(&PLAIN, &sidecar()).unwrap_or_else(|error| panic!("{error}"));
+    let output = compare(&PLAIN).unwrap_or_else(|error| panic!("{error}"));
     // A hand-over from plain Compose always warns that calls may fail meanwhile.
     let mut lines = output
         .lines()
@@ -267,19 +263,6 @@ fn every_difference_from_plain_compose_is_named() {
     // The hash shuffles them, in the same way in each run.
     inputs.sort_by_key(|input| BuildHasherDefault::<DefaultHasher>::new().hash_one(input.name()));
     for project in inputs.chunks(inputs.len() / 2) {
-        compare(project, &sidecar()).unwrap_or_else(|error| panic!("{project:?}\n{error}"));
+        compare(project).unwrap_or_else(|error| panic!("{project:?}\n{error}"));
     }
-}
-
-#[test]
-fn version_0_6_0_fails_the_comparison() {
-    let error = compare(&AWKWARD, &Release::up_to("0.6.0").program()).unwrap_err();
-    assert_says(
-        &error,
-        &[
-            "Input(BareVariable, Shell)",
-            "Input(Build, Ignored)",
-            "Deployed",
-        ],
-    );
 }

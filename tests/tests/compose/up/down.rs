@@ -125,13 +125,6 @@ fn volume_that_either_file_calls_external_is_kept() {
         write_web(checkout, "volumes: ['cache:/cache']", EXTERNAL);
         assert_eq!(deletions(), "delete the volume shop_cache");
 
-        one.install(&Release::up_to("0.7.0").program());
-        assert_says(
-            &checkout.try_run("sidecar down -v --yes").unwrap_err(),
-            &["would delete the volume shop_rows", "nothing was changed"],
-        );
-        one.install(&sidecar());
-
         // Now only the deployed file calls it external, and no service mounts it.
         checkout.run(UP);
         write_web(checkout, "volumes: ['cache:/cache']", OWN);

@@ -156,7 +156,7 @@ fn large_upload_is_announced() {
     on_hosts(|_, checkout, [one], _| {
         write_web(checkout, "", "");
         let sum = checkout.run("head -c 3000000 /dev/urandom | tee video | cksum");
-        assert_says(&checkout.run(UP), &["files: uploading 2 files (3.0 MB)"]);
+        assert_says(&checkout.run(UP), &["files: uploading 2 files (3 MB)"]);
         assert_eq!(one.run("cksum <../sidecar-projects/shop/video"), sum);
         assert!(!checkout.run(UP).contains("upload"));
     });

@@ -97,7 +97,7 @@ fn service_that_mounts_the_project_cannot_read_the_stored_variables() {
                 "/bin/busybox grep -rls hidden-key /site /site/.sidecar-up/ || :",
             )
         };
-        let released = Release::up_to("0.9.0").program();
+        let released = Release::of("0.9.0").program();
         assert_says(
             &deploy(&released, 1, "KEY=hidden-key"),
             &["/site/.sidecar-up/"],

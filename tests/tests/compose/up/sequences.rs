@@ -12,23 +12,8 @@ fn database_keeps_its_writes_through_a_move_a_crash_and_a_move_back() {
 }
 
 #[test]
-fn write_that_version_0_7_0_deletes_is_found() {
-    let released = Release::all().find(|release| release.version == "0.7.0");
-    let sequences = Sequences::new(&released.unwrap().program(), None);
-    let findings = sequences.replay("1000 down-volumes").unwrap();
-    assert_says(
-        &findings.concat(),
-        &[
-            "a write to the archive exists on no host",
-            "SEQUENCES_REPLAY='1000 down-volumes'",
-        ],
-    );
-}
-
-#[test]
 fn writes_and_the_step_that_version_0_9_0_loses_are_found() {
-    let released = Release::all().find(|release| release.version == "0.9.0");
-    let sequences = Sequences::new(&released.unwrap().program(), None);
+    let sequences = Sequences::new(&Release::of("0.9.0").program(), None);
     let findings = sequences.replay("1 deploy deploy move:worker").unwrap();
     assert_says(
         &findings.concat(),
@@ -36,6 +21,7 @@ fn writes_and_the_step_that_version_0_9_0_loses_are_found() {
             "a write to the ledger exists on no host",
             "clerk runs without some of its accounts",
             "web serves without its pre_start",
+            "SEQUENCES_REPLAY='1 deploy",
         ],
     );
 }

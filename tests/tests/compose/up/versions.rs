@@ -36,29 +36,71 @@ fn deploy_and_move(
 }
 
 #[test]
-fn laptop_with_0_6_0_deploys_to_hosts_with_this_version() {
-    deploy_and_move(
-        &Release::up_to("0.6.0").program(),
-        &sidecar(),
-        |checkout, _| {
-            assert_says(&checkout.run("sidecar up"), &["shop is up to date"]);
-        },
-    );
+fn laptop_with_the_previous_release_deploys_to_hosts_with_this_version() {
+    deploy_and_move(&before(), &sidecar(), |checkout, _| {
+        assert_says(&checkout.run("sidecar up"), &["shop is up to date"]);
+    });
 }
 
 #[test]
-fn hosts_with_0_6_0_take_deploys_and_refuse_down_by_name() {
-    deploy_and_move(
-        &sidecar(),
-        &Release::up_to("0.6.0").program(),
-        |checkout, hosts| {
-            assert_says(
-                &checkout.try_run("sidecar down").unwrap_err(),
-                &["one, two", "`sidecar down` needs sidecar 0.7.0"],
-            );
-            hosts.iter().for_each(|host| host.install(&sidecar()));
-            assert_says(&checkout.run("sidecar up"), &["shop is up to date"]);
-            hosts[0].run("grep ^name: ../sidecar-projects/shop/compose.override.yaml");
-        },
+fn hosts_with_the_previous_release_take_deploys_and_change_nothing_after_their_upgrade() {
+    deploy_and_move(&sidecar(), &before(), |checkout, hosts| {
+        hosts.iter().for_each(|host| host.install(&sidecar()));
+        assert_says(&checkout.run("sidecar up"), &["shop is up to date"]);
+        checkout.run("sidecar down");
+    });
+}
+
+#[test]
+fn host_whose_older_agent_still_runs_is_refused() {
+    let lab = Lab::new(&["one", "laptop"]);
+    let daemons = [DockerDaemon::start(&lab, lab.host(0), "page")];
+    let agent = daemons[0].agent(&lab, 0).env_remove("SIDECAR_SEEDS");
+    let mut agent = agent.program(&Release::of("0.7.0").program()).start();
+    wait_ready(&agent);
+    let (laptop, _hosts) = with_logins(&lab, &daemons);
+    let checkout = &laptop.project;
+    write_web(checkout, "", "");
+    checkout.write("sidecar.yaml", "hosts: {one: [web]}");
+    assert_says(
+        &checkout.try_run(UP).unwrap_err(),
+        &[
+            "the running agent is older than 0.9.0",
+            "nothing was changed",
+        ],
     );
+    replace(&mut agent, &before());
+    checkout.run(UP);
+}
+
+#[test]
+fn older_laptop_or_host_is_refused_before_any_change() {
+    on_hosts(|_, checkout, [one, two], daemons| {
+        let older = Release::of("0.7.0").program();
+        write_web(checkout, "", "");
+        checkout.write("sidecar.yaml", "hosts: {one: [web], two: [web]}");
+        for (machine, expected) in [
+            (two, ["✗ two", "older than 0.9.0 → upgrade it to 0.9.0"]),
+            (
+                checkout,
+                [
+                    "sidecar on your machine is too old",
+                    "upgrade it to 0.9.0 or later",
+                ],
+            ),
+        ] {
+            machine.install(&older);
+            for command in [UP, "sidecar down"] {
+                assert_says(&checkout.try_run(command).unwrap_err(), &expected);
+            }
+            one.run("test ! -e ../sidecar-projects/shop/compose.yaml");
+            assert!(
+                daemons
+                    .iter()
+                    .all(|daemon| daemon.containers(true).is_empty())
+            );
+            machine.install(&before());
+        }
+        checkout.run(UP);
+    });
 }

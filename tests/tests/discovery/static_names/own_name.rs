@@ -5,18 +5,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use blackbox::{API_PORT, AgentBuilder, Haproxy, Lab, MockResponse, Responder, Status, sidecar};
 use serde_json::{Value, json};
 
-use super::{
-    SERVICE_PORT, announcer, database, pooled_connection, released, server, with_name_server,
-};
+use super::{announcer, with_name_server};
 use crate::{
     fixtures::{
-        agent::{get_json, get_v2_json},
         check::{equals, wait},
         plane::*,
         source::record,
     },
     haproxy::api::{companion, runtime},
-    upgrade::replace,
 };
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
@@ -62,61 +58,6 @@ fn port_is_announced_where_other_hosts_reach_it() {
             wait_served(lab.host(1), 10_000 + number, service);
         }
     }
-}
-
-#[test]
-fn upgrade_keeps_the_connections_of_local_clients() {
-    let lab = Lab::new(&["announcer", "other"]);
-    let _server = server(&lab, 0);
-    let entry = with(database("own.lab"), "OnUnhealthy", "close");
-    let mut agent = announcer(&lab, &[entry])
-        .first_host()
-        .program(&released(&lab))
-        .start();
-    let connection = pooled_connection(lab.host(0));
-
-    replace(&mut agent, &with_name_server(&lab, "upgraded", &sidecar()));
-    let _other = AgentBuilder::new(&lab, 1).start();
-    wait_served(lab.host(1), SERVICE_PORT, "announcer");
-    ping(&connection).unwrap();
-    // Servers such as Redis in protected mode admit only clients from a loopback address.
-    let routes = get_v2_json(&agent, "routes").unwrap();
-    contains(routes, &LOOPBACK.to_string()).unwrap();
-}
-
-#[test]
-fn cache_on_each_host_keeps_its_own_clients_through_a_rolling_upgrade() {
-    let lab = Lab::new(&["older", "newer", "client"]);
-    let _servers = [0, 1].map(|host| server(&lab, host));
-    let (released, upgraded) = (
-        released(&lab),
-        with_name_server(&lab, "upgraded", &sidecar()),
-    );
-    // The oldest instance decides on the `Locality`, and is upgraded last.
-    let mut agents = [0, 1].map(|host| {
-        let agent = AgentBuilder::new(&lab, host).services(&[database("own.lab")]);
-        agent.program(&released).start()
-    });
-    let client = AgentBuilder::new(&lab, 2).start();
-    let assert_local = || {
-        for host in &lab.hosts()[..2] {
-            balances(host, SERVICE_PORT, &[&host.name]).unwrap();
-        }
-    };
-    let alive = [("newer", Status::Alive), ("older", Status::Alive)];
-    wait("both are listed", || client.expect_instances("db", &alive));
-
-    replace(&mut agents[1], &upgraded);
-    wait("the new record has arrived", || {
-        let records = get_json(&agents[0], "/api/services.json")?;
-        contains(records, r#""Locality":"host""#)
-    });
-    assert_local();
-    replace(&mut agents[0], &upgraded);
-    wait("a host without a cache reaches both", || {
-        balances(lab.host(2), SERVICE_PORT, &["older", "newer"])
-    });
-    assert_local();
 }
 
 #[test]

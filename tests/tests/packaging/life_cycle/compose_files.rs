@@ -9,12 +9,14 @@ use super::{
     Cluster, HOSTS, Restart, WEB_PORT,
     instances::Instances,
 };
-use crate::fixtures::{
-    check::{ensure, serves, wait},
-    source::{assert_parts, has_parts},
-    status::await_reported_outage,
+use crate::{
+    fixtures::{
+        check::{ensure, serves, wait},
+        source::{assert_parts, has_parts},
+        status::await_reported_outage,
+    },
+    packaging::site::localhost,
 };
-use crate::packaging::site::localhost;
 
 const PLAIN: [&str; 2] = ["compose.yaml", "compose.hello.yaml"];
 const KERNEL: [&str; 2] = ["compose.yaml", "compose.kernel.yaml"];
@@ -241,33 +243,6 @@ fn agent_and_haproxy_in_two_containers() {
         daemon.cli("kill --signal SIGTERM sidecar");
         daemon.cli("wait sidecar");
         cluster.compose(&COMPANION, "down");
-    });
-}
-
-/// Users keep their copies. This one lacks the capability `KILL`, and its agent leaves the cluster when it stops.
-#[test]
-fn two_containers_from_the_file_of_0_7_0() {
-    let lab = Lab::new(&HOSTS);
-    let cluster = Cluster::with_docker(&lab, "http");
-    cluster.site.build_with_haproxy(&lab);
-    let file = ["../tests/vectors/released/8ac9542e/compose.haproxy.yaml"];
-    cluster.compose(&file, "up --detach");
-    cluster.live(&cluster.site.daemon, &[], || {
-        let log = cluster.logs("sidecar-haproxy");
-        assert_parts(&log, "KILL … cap_add");
-        assert!(!log.contains("runs with other settings"), "{log}");
-        let users = wait("only the master and one worker run", || {
-            let top = cluster
-                .site
-                .daemon
-                .cli("top sidecar-haproxy -o uid,pid,comm");
-            let haproxy = top.lines().filter(|line| line.ends_with("haproxy"));
-            let users = haproxy.filter_map(|line| line.split_whitespace().next());
-            let users = Vec::from_iter(users.map(str::to_owned));
-            ensure(users.len() == 2, &top).map(|()| users)
-        });
-        assert_eq!(users, ["0", "99"]);
-        cluster.compose(&file, "down");
     });
 }
 

@@ -3,23 +3,6 @@
 use super::*;
 use crate::upgrade::{before, replace};
 
-/// Translation to a single endpoint for each port, as in the table of the versions that used nf_tables.
-const OLD_RULES: &str = "table inet sidecar_7946 {
-    set live {
-        type inet_service . ipv4_addr . inet_service
-        elements = { 9800 . 10.88.0.2 . 8300, 9802 . 10.88.0.2 . 8302 }
-    }
-    map first {
-        type inet_service : ipv4_addr . inet_service
-        elements = { 9800 : 10.88.0.2 . 8300, 9802 : 10.88.0.2 . 8302 }
-    }
-    chain route { ip daddr 192.168.168.168 dnat ip to tcp dport map @first; }
-    chain nat_prerouting { type nat hook prerouting priority -110; jump route; }
-    chain nat_output { type nat hook output priority -110; jump route; }
-    chain nat_postrouting { type nat hook postrouting priority 90; ct status dnat masquerade; }
-}
-";
-
 /// Hosts whose first agent is of the earlier build, and uses two services of the second.
 struct UpgradeFixture {
     near: Agent,
@@ -42,60 +25,6 @@ impl UpgradeFixture {
         wait_served(lab.host(0), OTHER, "other");
         fixture
     }
-}
-
-/// The host has no other table, so its connections depend on the old one. From the second of the `restarts` on, the agent
-/// finds a table without rules for new connections.
-fn old_rules_are_removed(plane: &str, has_bpf: bool, restarts: usize) {
-    let lab = Lab::new(&["near", "far"]);
-    let host = lab.host(0);
-    let mut fixture =
-        UpgradeFixture::start(&lab, kernel(&lab, 0, &[]).env_remove("SIDECAR_CGROUP"));
-    if table(host, TABLE).is_err() {
-        // This release makes no table, so the test adds that of the first ones.
-        host.output(&["nft", OLD_RULES]);
-    }
-    let to_web = Connection::to(host, WEB, "web");
-    let to_other = Connection::to(host, OTHER, "other");
-    fixture.near.set_env("SIDECAR_PROXY", plane);
-    if has_bpf {
-        let group = host.control_group().display().to_string();
-        fixture.near.set_env("SIDECAR_CGROUP", &group);
-    }
-    under_load(host, &[WEB; 2], || {
-        for _ in 0..restarts {
-            replace(&mut fixture.near, &sidecar());
-            throughout("the connections are open", TWO_CHECKS, || {
-                all_open([&to_web, &to_other])
-            });
-            table(host, TABLE).unwrap();
-        }
-        let new = Connection::to(host, WEB, "web");
-        announce(&lab, &mut fixture.far, &[web(8300)]);
-        to_other.wait_reset();
-        to_web.is_open().unwrap();
-        drop(to_web);
-        wait("no table is left", || {
-            equals(execute(host, "nft list tables")?, "")
-        });
-        new.is_open().unwrap();
-    });
-    assert_eq!(programs(host).exists(), has_bpf);
-}
-
-#[test]
-fn programs_replace_old_rules_without_a_reset() {
-    old_rules_are_removed("kernel", true, 2);
-}
-
-#[test]
-fn built_in_proxy_replaces_old_rules_where_bpf_is_unusable() {
-    old_rules_are_removed("kernel", false, 1);
-}
-
-#[test]
-fn another_data_plane_replaces_old_rules_without_a_reset() {
-    old_rules_are_removed("builtin", false, 1);
 }
 
 #[test]

@@ -19,8 +19,6 @@ const HOSTS_IN_MESSAGE_MAX: usize = 4;
 pub(super) enum HostReportResponse {
     Report(HostProblemReport),
     Silent,
-    /// The host's version does not support the query.
-    Unsupported,
 }
 
 /// Merges the hosts' reports into one list of problems. `responses` holds the name and response of
@@ -88,12 +86,7 @@ pub(super) fn merge_reports(
             "the versions deployed on {hosts} are unknown: Docker did not list them in time"
         ));
     }
-    if let Some(hosts) = hosts_with(|response| matches!(response, HostReportResponse::Unsupported))
-    {
-        document.notes.push(format!(
-            "older agents do not share their problems; run `sidecar doctor` on {hosts}"
-        ));
-    }
+
     document
 }
 
@@ -146,7 +139,6 @@ mod tests {
             ("b", report(&[&everywhere, &twice])),
             ("c", report(&[&Problem::failed("dns", "broken"), &twice])),
             ("frozen", HostReportResponse::Silent),
-            ("old", HostReportResponse::Unsupported),
         ];
         let responses = responses.map(|(host, response)| (host.to_owned(), response));
         let document = merge_reports(&responses, "a", Timestamp::EPOCH);
@@ -158,8 +150,7 @@ mod tests {
         expect_test::expect![[r#"
             [] no answer from frozen
             ["c"] broken
-            ["b", "c"] twice
-            older agents do not share their problems; run `sidecar doctor` on old"#]]
+            ["b", "c"] twice"#]]
         .assert_eq(&lines.join("\n"));
     }
 }

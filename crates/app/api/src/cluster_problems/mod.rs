@@ -31,7 +31,7 @@ use cluster_state::{
 use deploy_state::{DEPLOY_QUERY_TIMEOUT, DeployStore, STATUS_QUERY_TIMEOUT, ServiceStatus};
 use docker::DockerClient;
 use futures_util::future::join_all;
-use memberlist::{Handle, PeerRequestErrorKind};
+use memberlist::Handle;
 use problem::Problem;
 use routes::RoutingView;
 use serde::{Deserialize, Serialize};
@@ -199,13 +199,7 @@ impl ClusterProblemCollector {
         );
         let mut responses = vec![(own_name.clone(), HostReportResponse::Report(own))];
         for (member, result) in others {
-            let response = match result {
-                Ok(report) => HostReportResponse::Report(report),
-                Err(error) if error.kind == PeerRequestErrorKind::Unsupported => {
-                    HostReportResponse::Unsupported
-                }
-                Err(_) => HostReportResponse::Silent,
-            };
+            let response = result.map_or(HostReportResponse::Silent, HostReportResponse::Report);
             let place = responses.partition_point(|(name, _)| *name < member.name);
             responses.insert(place, (member.name, response));
         }

@@ -6,10 +6,7 @@ use problem::{DiagnosticStep, Problem};
 use sys::text::format_list_up_to;
 
 use super::{ExplainContext, LIST_ITEMS_MAX};
-use crate::schema::{Endpoint, Host, HostKind, HostState, Instance, Route};
-
-/// Version prefixes of the releases that do not support the load-balancing labels.
-const UNSUPPORTED_RELEASES: [&str; 3] = ["0.1.", "0.2.", "0.3."];
+use crate::schema::{Endpoint, HostKind, HostState, Instance, Route};
 
 /// Reports the effect of the load-balancing labels on a route.
 pub(super) fn route_balancing_steps(
@@ -91,7 +88,7 @@ pub(super) fn route_balancing_steps(
             "connections are closed when their instance fails, or becomes a standby",
         ));
     }
-    steps.extend(outdated_hosts_step(context));
+    steps.extend(go_hosts_step(context));
     steps
 }
 
@@ -149,18 +146,10 @@ fn is_session_cookie(cookie: &str) -> bool {
     cookie.contains("sess") || cookie == "io" || last_word == Some("sid")
 }
 
-fn outdated_hosts_step(context: &ExplainContext) -> Option<DiagnosticStep> {
-    let is_older = |host: &&Host| {
-        host.kind == HostKind::GoSidecar
-            || UNSUPPORTED_RELEASES
-                .iter()
-                .any(|older| host.agent_version.starts_with(older))
-    };
-    let older = context
-        .hosts
-        .iter()
-        .filter(|host| host.state == HostState::Alive)
-        .filter(is_older);
+fn go_hosts_step(context: &ExplainContext) -> Option<DiagnosticStep> {
+    let hosts = context.hosts.iter();
+    let older =
+        hosts.filter(|host| host.state == HostState::Alive && host.kind == HostKind::GoSidecar);
     let names = Vec::from_iter(older.map(|host| &host.name));
     (!names.is_empty()).then(|| {
         Problem::warning(
@@ -170,8 +159,8 @@ fn outdated_hosts_step(context: &ExplainContext) -> Option<DiagnosticStep> {
                 format_list_up_to(names, LIST_ITEMS_MAX)
             ),
         )
-        .with_cause("agents before 0.4.0 send their clients to any healthy instance")
-        .with_remedy("upgrade sidecar on those hosts")
+        .with_cause("Go Sidecar sends its clients to any healthy instance")
+        .with_remedy("replace it with this agent on those hosts")
         .into()
     })
 }

@@ -169,12 +169,12 @@ fn hash_of_a_session_cookie_has_a_warning() {
 #[test]
 fn live_hosts_that_ignore_the_balancing_are_named() {
     let mut world = world();
-    for (host, version) in world.hosts.iter_mut().zip(["0.4.0", "0.1.0", "0.1.0"]) {
-        host.agent_version = version.into();
+    for host in &mut world.hosts[1..] {
+        host.kind = crate::schema::HostKind::GoSidecar;
     }
     assert!(!explained("web", &world).contains("no effect"));
     world.routes.routes[0].balancing = read(json!({ "closes": true }));
-    assert!(explained("web", &world).contains("have no effect on db-01: agents before 0.4.0"));
+    assert!(explained("web", &world).contains("have no effect on db-01: Go Sidecar"));
 }
 
 #[test]

@@ -71,7 +71,7 @@ pub(super) fn home_change_events(
 /// Lists the homes.
 pub(super) fn current_homes(api: &Api) -> Homes {
     let view = api.views_rx.borrow().clone();
-    let (replicator, table) = (homes_replicator(api), latest_homes_table(api));
+    let table = latest_homes_table(api);
     let owned = |hosts: Vec<&str>| hosts.into_iter().map(str::to_owned).collect();
     let homes = table.iter().filter_map(|(service, home)| {
         let (host, decision) = (home.host()?, home.decision());
@@ -88,9 +88,7 @@ pub(super) fn current_homes(api: &Api) -> Homes {
     });
     Homes {
         homes: homes.collect(),
-        older_agents: replicator
-            .map(HomesReplicator::agents_without_home_support)
-            .unwrap_or_default(),
+        older_agents: Vec::new(),
         silent: Vec::new(),
     }
 }
@@ -263,6 +261,6 @@ async fn apply_home_change(
         host: host.map(str::to_owned),
         previous,
         unconfirmed,
-        older_agents: replicator.agents_without_home_support(),
+        older_agents: Vec::new(),
     })))
 }

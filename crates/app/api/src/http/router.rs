@@ -4,7 +4,6 @@
 //! unknown path `/api/NAME` is treated like a known path that was requested with the wrong method.
 
 use axum::http::Method;
-use data_encoding::HEXLOWER_PERMISSIVE;
 use keys::rotation::KeyChange;
 
 use super::{
@@ -244,21 +243,15 @@ fn resolve_service_json_path(file: &str) -> Option<ApiEndpoint> {
 
 /// Decodes percent-encoding; `None` if it is invalid or the result is not UTF-8.
 fn percent_decode(segment: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(segment.len());
-    let mut rest = segment.as_bytes();
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let [high, low, tail @ ..] = rest else {
-            return None;
-        };
-        bytes.extend(HEXLOWER_PERMISSIVE.decode(&[*high, *low]).ok()?);
-        rest = tail;
-    }
-    String::from_utf8(bytes).ok()
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let text = percent_encoding::percent_decode_str(segment)
+        .decode_utf8()
+        .ok()?;
+    segment
+        .split('%')
+        .skip(1)
+        .all(is_escape)
+        .then(|| text.into_owned())
 }
 
 /// Returns the path with its empty, `.` and `..` segments resolved; `None` if the path is already

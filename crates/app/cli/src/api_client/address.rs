@@ -11,7 +11,7 @@ use std::{
 use clap::Args;
 use hyper::header::HeaderValue;
 use net::{
-    connector::Address,
+    connector::{Address, split_authority},
     http_client::{validate_url, without_credentials},
 };
 use problem::Error;
@@ -223,16 +223,9 @@ fn parse_address(name: &str, text: &str) -> Result<(bool, Address), Error> {
     if rest.contains(['/', '?', '#', '@']) {
         return Err(fail("only a host and a port can be given"));
     }
-    let address = match Address::parse(rest) {
-        Ok(address) => address,
-        Err(_) if rest.parse::<IpAddr>().is_ok() || !rest.contains(':') && !rest.is_empty() => {
-            Address {
-                host: rest.to_owned(),
-                port: DEFAULT_API_PORT,
-            }
-        }
-        Err(reason) => return Err(fail(&reason)),
-    };
+    let (host, port) = split_authority(rest).map_err(|reason| fail(&reason))?;
+    let port = port.unwrap_or(DEFAULT_API_PORT);
+    let address = Address { host, port };
     validate_url(&format!("http://{}", address.authority()))
         .map_err(|_| fail("its host is not a name or an address"))?;
     Ok((is_tls, address))

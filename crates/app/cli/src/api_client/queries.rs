@@ -15,8 +15,8 @@ use api::schema::{
     ProjectInventory, Routes, Services, Settings, TrafficSummary,
 };
 use net::percent_encoded;
-use problem::{CommandExitCode, Error};
-use serde::{Deserialize, de::DeserializeOwned};
+use problem::Error;
+use serde::Deserialize;
 use sys::text::values::format_duration;
 
 use super::agent::{AgentClient, RawJsonResponse, with_query};
@@ -77,12 +77,11 @@ impl AgentClient {
         self.get("/api/v2/engine").await?.deserialize()
     }
 
-    /// Fetches the problems of the other members; `None` if the agent is of an earlier version.
-    pub(crate) async fn fetch_cluster_problems(&self) -> Result<Option<ClusterProblems>, Error> {
-        deserialize_if_supported(
-            self.get_with_extra_time("/api/v2/problems", TRAFFIC_EXTRA_TIMEOUT)
-                .await,
-        )
+    /// Fetches the problems of the other members.
+    pub(crate) async fn fetch_cluster_problems(&self) -> Result<ClusterProblems, Error> {
+        self.get_with_extra_time("/api/v2/problems", TRAFFIC_EXTRA_TIMEOUT)
+            .await?
+            .deserialize()
     }
 
     pub(crate) async fn fetch_builtin_proxy_stats(&self) -> Result<BuiltinProxyStats, Error> {
@@ -254,27 +253,24 @@ impl AgentClient {
         self.get(&path).await?.deserialize()
     }
 
-    /// Fetches the homes (the hosts that hold the data of stateful services); `None` if the agent
-    /// is too old. With `probes`, the agent also checks whether each of these hosts responds.
-    pub(crate) async fn fetch_homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
+    /// Fetches the homes (the hosts that hold the data of stateful services). With `probes`,
+    /// the agent also checks whether each of these hosts responds.
+    pub(crate) async fn fetch_homes(&self, probes: bool) -> Result<Homes, Error> {
         let path = format!("/api/v2/homes?probe={probes}");
-        deserialize_if_supported(
-            self.get_with_extra_time(&path, HOME_LOOKUP_EXTRA_TIMEOUT)
-                .await,
-        )
+        self.get_with_extra_time(&path, HOME_LOOKUP_EXTRA_TIMEOUT)
+            .await?
+            .deserialize()
     }
 
-    /// Fetches from each host the list of a project's containers and data. Returns `None` if the
-    /// agent is too old to support the request.
+    /// Fetches from each host the list of a project's containers and data.
     pub(crate) async fn fetch_project_inventories(
         &self,
         project: &str,
-    ) -> Result<Option<ProjectInventory>, Error> {
+    ) -> Result<ProjectInventory, Error> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
-        deserialize_if_supported(
-            self.get_with_extra_time(&path, HOME_LOOKUP_EXTRA_TIMEOUT)
-                .await,
-        )
+        self.get_with_extra_time(&path, HOME_LOOKUP_EXTRA_TIMEOUT)
+            .await?
+            .deserialize()
     }
 }
 
@@ -282,16 +278,6 @@ impl AgentClient {
 /// Sidecar.
 pub fn legacy_catalog_watch_url(address: SocketAddr) -> String {
     format!("http://{address}/api/watch?by_service=false")
-}
-
-/// Deserialises a response. Returns `None` if the agent is too old to have the requested endpoint.
-fn deserialize_if_supported<T: DeserializeOwned>(
-    response: Result<RawJsonResponse<T>, Error>,
-) -> Result<Option<T>, Error> {
-    match response {
-        Err(failure) if failure.exit == CommandExitCode::No => Ok(None),
-        document => document?.deserialize().map(Some),
-    }
 }
 
 /// Percent-encodes a path segment, including dots, because `.` and `..` would be resolved.

@@ -37,21 +37,6 @@ impl AgentClient {
             .map(drop)
     }
 
-    /// Records a finished deploy and its commit: the only deploy report that a 0.6.0 agent accepts.
-    pub(crate) async fn record_deploy_v0_6(
-        &self,
-        project: &str,
-        commit: Option<&str>,
-    ) -> Result<(), Error> {
-        let path = format!("/api/v2/deploys/{}", percent_encoded(project));
-        self.post_without_body::<RecordDeployResult>(
-            &with_query(&path, &[("commit", commit)]),
-            STATUS_EXTRA_TIMEOUT,
-        )
-        .await
-        .map(drop)
-    }
-
     pub(crate) async fn fetch_deploy_status(
         &self,
         project: &str,

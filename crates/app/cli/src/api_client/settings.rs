@@ -25,7 +25,7 @@ use crate::terminal::text::escape_for_terminal;
 pub(crate) struct AgentSettings(pub(crate) schema::Settings);
 
 impl AgentSettings {
-    /// Fetches the settings; `None` for an older agent, which does not publish them.
+    /// Fetches the settings; `None` if the agent does not give them to this client.
     pub(crate) async fn fetch(agent: &AgentClient) -> Option<Self> {
         agent.fetch_settings().await.ok().map(Self)
     }

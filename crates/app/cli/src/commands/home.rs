@@ -3,7 +3,6 @@
 use api::schema::{Home, HomeChangeResponse, Homes, Instance, encode};
 use catalog::HomeReason;
 use clap::Args;
-use cluster_state::data_homes::homes_unsupported_problem;
 use problem::{CommandExitCode, Error, shell_quote};
 
 use crate::{
@@ -39,12 +38,7 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
-    let Some(mut known) = agent.fetch_homes(false).await? else {
-        return Err(Error::msg(
-            "the agent is older than 0.5.0 and does not track which host \
-             has a service's data; upgrade it",
-        ));
-    };
+    let mut known = agent.fetch_homes(false).await?;
     let all = agent.fetch_instances().await?;
     let document = match (&options.service, &options.host) {
         (Some(service), Some(host)) => {
@@ -140,9 +134,7 @@ async fn print_homes(
         ]);
     }
     output.write_table(&table)?;
-    if !known.older_agents.is_empty() {
-        print_to_stderr(&homes_unsupported_problem(&known.older_agents).to_string());
-    }
+
     Ok(CommandExitCode::Ok)
 }
 
@@ -157,7 +149,7 @@ async fn runs_with_plain_compose(agent: &AgentClient, home: &Home) -> bool {
     let Some((project, name)) = home.service.rsplit_once('/') else {
         return false;
     };
-    let Ok(Some(inventories)) = agent.fetch_project_inventories(project).await else {
+    let Ok(inventories) = agent.fetch_project_inventories(project).await else {
         return false;
     };
     inventories.for_host(&home.host).is_some_and(|inventory| {
@@ -228,9 +220,6 @@ pub(super) fn home_change_lines(
             abbreviated_list(&change.unconfirmed)
         ));
     }
-    if !change.older_agents.is_empty() {
-        let older = homes_unsupported_problem(&change.older_agents);
-        lines.push(format!("Warning: {older}."));
-    }
+
     lines.iter().map(|line| printable_message(line)).collect()
 }

@@ -11,7 +11,6 @@ use api::schema::{
     ProjectInventory, StandInMountDirectory,
 };
 use catalog::{HomeReason, Status};
-use cluster_state::data_homes::homes_unsupported_problem;
 use compose::{
     console::Console, deploy::effects::is_agent_unavailable, plan::ClusterFacts,
     preparation::ClusterClient,
@@ -22,6 +21,7 @@ use docker::DaemonVariant;
 use history::EventKind;
 use multi_host::{messages::HostDescription, session::machine::MemberAgent};
 use problem::{Error, Problem};
+use sys::version::{PREVIOUS_RELEASE, is_outdated};
 
 use crate::{
     api_client::{
@@ -70,6 +70,12 @@ impl ClusterClient for ConnectionFlags {
     ) -> Result<(ClusterFacts, StandInMountDirectory), Error> {
         let agent = AgentClient::from_connection(self)?;
         let overview = agent.fetch_overview().await?;
+        if is_outdated(&overview.agent_version) {
+            let what = format!("the running agent is older than {PREVIOUS_RELEASE}");
+            let remedy =
+                format!("restart it with version {PREVIOUS_RELEASE}, and then with this one");
+            return Err(Problem::failed("agent", what).with_remedy(remedy).into());
+        }
         let Some(directory) = overview.proxy.stand_ins else {
             let problem = match overview.guest {
                 Some(_) => Problem::failed(
@@ -85,10 +91,8 @@ impl ClusterClient for ConnectionFlags {
                     "agent",
                     "the sidecar agent cannot route the traffic of Compose projects",
                 )
-                .with_cause("it has no state directory, or is older than this command")
-                .with_remedy(
-                    "restart the agent with this version and a writable SIDECAR_STATE_DIR",
-                ),
+                .with_cause("it has no state directory")
+                .with_remedy("restart the agent with a writable SIDECAR_STATE_DIR"),
             };
             return Err(problem.into());
         };
@@ -100,12 +104,8 @@ impl ClusterClient for ConnectionFlags {
             local.sources.contains_key(SourceName::Docker.as_str())
         };
         let homes = agent.fetch_homes(probes_homes).await?;
-        let older = match &homes {
-            Some(homes) => &homes.older_agents[..],
-            None => std::slice::from_ref(&overview.hostname),
-        };
+
         let cluster = ClusterFacts {
-            older_agents: (!older.is_empty()).then(|| homes_unsupported_problem(older)),
             has_locks,
             daemon: DaemonVariant::default(),
             hostname: overview.hostname,
@@ -119,10 +119,9 @@ impl ClusterClient for ConnectionFlags {
     }
 
     async fn fetch_inventories(&self, project: &str) -> Result<ProjectInventory, Error> {
-        let inventories = AgentClient::from_connection(self)?
+        AgentClient::from_connection(self)?
             .fetch_project_inventories(project)
-            .await?;
-        Ok(inventories.unwrap_or_default())
+            .await
     }
 
     async fn set_data_home(
@@ -190,10 +189,7 @@ impl MemberAgent for ConnectionFlags {
     }
 
     async fn homes(&self) -> Result<Homes, Error> {
-        Ok(AgentClient::from_connection(self)?
-            .fetch_homes(false)
-            .await?
-            .unwrap_or_default())
+        AgentClient::from_connection(self)?.fetch_homes(false).await
     }
 
     async fn forget_home(&self, service: &str) -> Result<(), Error> {
@@ -254,7 +250,6 @@ impl MemberAgent for ConnectionFlags {
                 is_agent_unavailable,
             )
             .await;
-        // An older agent lacks this endpoint.
         if let Some(error) = noted.as_ref().err().filter(|error| !error.is_not_found()) {
             print_to_stderr(&format!(
                 "the agent cannot record this deploy, so a service that fails later may go \
@@ -268,15 +263,6 @@ impl MemberAgent for ConnectionFlags {
         let _ = async {
             AgentClient::from_connection(self)?
                 .record_deploy_event(project, &event)
-                .await
-        }
-        .await;
-    }
-
-    async fn report_commit(&self, project: &str, commit: Option<&str>) {
-        let _ = async {
-            AgentClient::from_connection(self)?
-                .record_deploy_v0_6(project, commit)
                 .await
         }
         .await;

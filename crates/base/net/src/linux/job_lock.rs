@@ -37,12 +37,10 @@ pub struct JobLockRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContainerRequest {
     Lock(JobLockRequest),
-    /// A stand-in asks whether it may exit. Agents of version 0.5.0 do not know this query, and
-    /// close the connection instead of replying.
+    /// A stand-in asks whether it may exit.
     MayExit {
         service: String,
-        /// Time since the stand-in received its stop signal. Only agents of version 0.6.0 read this
-        /// field.
+        /// Time since the stand-in received its stop signal. The agent does not use it.
         waited: Duration,
     },
 }

@@ -11,17 +11,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use tempfile::{NamedTempFile, TempPath};
+
 /// Default file mode: read and write for all, restricted only by the umask.
 pub const DEFAULT_FILE_MODE: u32 = 0o666;
 
 /// A temporary file with the new content. It is deleted on drop, unless it was renamed to its
 /// target.
 #[derive(Debug)]
-pub struct DraftFile {
-    path: PathBuf,
-    file: File,
-    is_in_place: bool,
-}
+pub struct DraftFile(NamedTempFile);
 
 impl DraftFile {
     /// Creates an empty temporary file at `path`, whose permissions are `mode` restricted by the
@@ -38,26 +36,25 @@ impl DraftFile {
             .create_new(true)
             .mode(mode)
             .open(&path)?;
-        Ok(Self {
-            path,
+        Ok(Self(NamedTempFile::from_parts(
             file,
-            is_in_place: false,
-        })
+            TempPath::try_from_path(path)?,
+        )))
     }
 
     /// Returns the temporary path, so that an external command can validate the content.
     pub fn path(&self) -> &Path {
-        &self.path
+        self.0.path()
     }
 
     /// Sets the mode, whatever the umask is.
     pub fn set_permissions(&self, permissions: Permissions) -> io::Result<()> {
-        self.file.set_permissions(permissions)
+        self.0.as_file().set_permissions(permissions)
     }
 
     /// Copies the owner and group from another file's metadata. Only root can change the owner.
     pub fn copy_owner(&self, source: &Metadata) -> io::Result<()> {
-        fchown(&self.file, Some(source.uid()), Some(source.gid()))
+        fchown(self.0.as_file(), Some(source.uid()), Some(source.gid()))
     }
 
     /// Writes the content, and waits until it is on disk.
@@ -68,29 +65,18 @@ impl DraftFile {
 
     /// Copies all of `source` into the file, without syncing it to disk.
     pub fn copy_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
-        io::copy(source, &mut self.file).map(drop)
+        io::copy(source, &mut self.0).map(drop)
     }
 
     /// Waits until the content is on disk.
     pub fn sync(&self) -> io::Result<()> {
-        self.file.sync_all()
+        self.0.as_file().sync_all()
     }
 
     /// Renames the draft to `target`. Until [`sync_parent_directory`] has returned, a crash can
     /// bring back the old file.
-    pub fn rename_to(mut self, target: &Path) -> io::Result<()> {
-        fs::rename(&self.path, target)?;
-        self.is_in_place = true;
-        Ok(())
-    }
-}
-
-impl Drop for DraftFile {
-    fn drop(&mut self) {
-        if !self.is_in_place {
-            // If the removal fails, the next draft replaces the file.
-            let _ = fs::remove_file(&self.path);
-        }
+    pub fn rename_to(self, target: &Path) -> io::Result<()> {
+        self.0.persist(target).map(drop).map_err(io::Error::from)
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
     path::Path,
 };
 
+use encoding_rs::UTF_8;
 use zeroize::Zeroizing;
 
 /// Reads a whole file. The text may be a secret, so it is wiped from memory after use.
@@ -25,7 +26,7 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
 /// # Errors
 /// As [`read`], except that invalid UTF-8 is tolerated.
 pub fn read_pem(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
-    read_with_decoder(decode_pem_text, path, bytes_max)
+    read_with_decoder(|bytes| Ok(UTF_8.decode(bytes).0), path, bytes_max)
 }
 
 fn read_with_decoder(
@@ -53,18 +54,11 @@ pub async fn read_async(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<Str
     crate::task::run_blocking_work(move || read(&path, bytes_max)).await
 }
 
-/// Why a file cannot be decoded as text.
+/// A file has another encoding, or is binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TextDecodeError {
-    /// UTF-16 without a byte-order mark, or with an incomplete character.
-    #[error("it is saved as UTF-16 without a byte-order mark; save it as UTF-8")]
-    Utf16,
-    /// Another encoding, or a binary file.
-    #[error("line {line} is not UTF-8 text; save the file as UTF-8")]
-    Invalid {
-        /// The first line with invalid bytes, counted from 1.
-        line: usize,
-    },
+#[error("line {line} is not UTF-8 text; save the file as UTF-8")]
+pub struct TextDecodeError {
+    line: usize,
 }
 
 /// Removes the quoted value, which may be a secret, from a serde error message. Keeps the "expected
@@ -82,34 +76,13 @@ pub fn redact_serde_error(message: &str) -> String {
 /// # Errors
 /// If the content is neither UTF-8 nor UTF-16 with a byte-order mark.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
-    let read: fn([u8; 2]) -> u16 = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        // UTF-8 text has no NUL bytes, whereas UTF-16 has one in every ASCII character.
-        [0, _, ..] | [_, 0, ..] => return Err(TextDecodeError::Utf16),
-        _ => {
-            let text = str::from_utf8(bytes);
-            let text = text.map_err(|error| {
-                let valid = &bytes[..error.valid_up_to()];
-                let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
-                TextDecodeError::Invalid { line }
-            })?;
-            return Ok(text.strip_prefix('\u{feff}').unwrap_or(text).into());
-        }
-    };
-    let (pairs, rest) = bytes[2..].as_chunks();
-    let text: Result<String, _> =
-        char::decode_utf16(pairs.iter().map(|pair| read(*pair))).collect();
-    match text {
-        Ok(text) if rest.is_empty() => Ok(text.into()),
-        _ => Err(TextDecodeError::Utf16),
-    }
-}
-
-fn decode_pem_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
-    match decode(bytes) {
-        Err(TextDecodeError::Invalid { .. }) => Ok(String::from_utf8_lossy(bytes)),
-        text => text,
+    let (text, _, has_errors) = UTF_8.decode(bytes);
+    // No text has a NUL.
+    match text.find(|char| char == '\0' || (has_errors && char == char::REPLACEMENT_CHARACTER)) {
+        Some(at) => Err(TextDecodeError {
+            line: text[..at].matches('\n').count() + 1,
+        }),
+        None => Ok(text),
     }
 }
 
@@ -144,9 +117,6 @@ mod tests {
         assert!(read(file.path(), 100).is_err());
         let text = read_pem(file.path(), 100).unwrap();
         assert_eq!(text.lines().last(), Some(pem));
-        std::fs::write(&file, "-\0-\0").unwrap();
-        let error = read_pem(file.path(), 100).unwrap_err();
-        assert!(error.to_string().contains("UTF-16"), "{error}");
     }
 
     #[test]
@@ -172,13 +142,13 @@ mod tests {
 
     #[test]
     fn other_encodings_are_named() {
-        for (saved, error) in [
-            (&b"[\0{\0"[..], TextDecodeError::Utf16),
-            (b"\0[\0{", TextDecodeError::Utf16),
-            (b"\xff\xfe[\0{", TextDecodeError::Utf16),
-            (b"a\ngr\xfcn", TextDecodeError::Invalid { line: 2 }),
+        for (saved, line) in [
+            (&b"[\0{\0"[..], 1),
+            (b"\0[\0{", 1),
+            (b"\xff\xfe[\0{", 1),
+            (b"a\ngr\xfcn", 2),
         ] {
-            assert_eq!(decode(saved), Err(error), "{saved:?}");
+            assert_eq!(decode(saved), Err(TextDecodeError { line }), "{saved:?}");
         }
     }
 }

@@ -5,9 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum number of message keys that the limiter remembers. Beyond this number the oldest key is
-/// evicted. A flood of distinct keys therefore uses bounded memory, and at worst causes some
-/// repeated lines.
+/// Maximum number of different messages in one period. So a flood of distinct keys costs bounded
+/// memory, and a bounded number of lines.
 const TRACKED_MESSAGE_KEYS_MAX: usize = 1024;
 
 /// Rate limiter that lets each kind of log message, identified by a key, through once per period.
@@ -28,20 +27,15 @@ impl LogLimiter {
 
     /// Returns whether a message with this `key` may be logged now, and if so records it as logged.
     pub fn try_admit_message(&mut self, key: &str, now: Instant) -> bool {
-        if self
-            .last
-            .get(key)
-            .is_some_and(|last| now.saturating_duration_since(*last) < self.every)
-        {
+        let is_recent = |last: &Instant| now.saturating_duration_since(*last) < self.every;
+        if self.last.get(key).is_some_and(is_recent) {
             return false;
         }
         if self.last.len() >= TRACKED_MESSAGE_KEYS_MAX {
-            let oldest = self
-                .last
-                .iter()
-                .min_by_key(|(_, at)| **at)
-                .map(|(key, _)| key.clone());
-            oldest.map(|oldest| self.last.remove(&oldest));
+            self.last.retain(|_, last| is_recent(last));
+        }
+        if self.last.len() >= TRACKED_MESSAGE_KEYS_MAX {
+            return false;
         }
         self.last.insert(key.to_owned(), now);
         true

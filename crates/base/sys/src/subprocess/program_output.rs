@@ -56,19 +56,28 @@ pub fn run_blocking_with_input(
     command: &mut std::process::Command,
     input: &str,
 ) -> io::Result<Output> {
-    let program = command.get_program().display().to_string();
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = command
+    let outcome = command
         .stderr(Stdio::piped())
         .spawn()
-        .map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
-    if let Some(mut stdin) = child.stdin.take() {
-        // Ignore write errors: if the child stopped reading, its own output explains why.
-        let _ = stdin.write_all(input.as_bytes());
-    }
-    let output = child.wait_with_output()?;
-    summarize_failure_stderr(&program, &output)
-        .map_or(Ok(output), |text| Err(io::Error::other(text)))
+        .and_then(|mut child| {
+            if let Some(mut stdin) = child.stdin.take() {
+                // Ignore write errors: if the child stopped reading, its own output explains why.
+                let _ = stdin.write_all(input.as_bytes());
+            }
+            child.wait_with_output()
+        });
+    check_exit_status(command, outcome).map_err(io::Error::other)
+}
+
+/// Turns a command that could not run, or has failed, into the reason for that.
+pub fn check_exit_status(
+    command: &std::process::Command,
+    outcome: io::Result<Output>,
+) -> Result<Output, String> {
+    let program = command.get_program().display().to_string();
+    let output = outcome.map_err(|error| format!("cannot run {program}: {error}"))?;
+    summarize_failure_stderr(&program, &output).map_or(Ok(output), Err)
 }
 
 /// Summarises the stderr of a failed `docker` or Compose call in one line; `None` on success.

@@ -44,17 +44,11 @@ pub fn find_shell_syntax(line: &str) -> Option<String> {
 
 /// Joins arguments into a shell command line, quoting them where necessary.
 pub fn join(words: &[String]) -> String {
-    let words: Vec<String> = words.iter().map(|word| quote(word)).collect();
+    let words: Vec<String> = words
+        .iter()
+        .map(|word| problem::shell_quote(word))
+        .collect();
     words.join(" ")
-}
-
-/// Quotes `word` for a shell: wraps it in single quotes, unless it has only safe characters.
-pub fn quote(word: &str) -> String {
-    let is_plain = |char: char| char.is_alphanumeric() || "-_./:@%+,=".contains(char);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[derive(Debug, Default)]

@@ -2,6 +2,7 @@
 
 pub mod invisible;
 pub mod suggest;
+pub mod units;
 pub mod values;
 
 use std::{fmt::Display, time::Duration};

@@ -224,33 +224,9 @@ pub(super) fn load_assignment(
     .encode_to_vec()
 }
 
-/// The encoding of a listener, which differs between sidecar releases. Envoy closes a
-/// listener's connections when the listener's configuration changes. To avoid that after an
-/// upgrade, the agent can still produce each earlier encoding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ListenerEncodingVersion {
-    /// The encoding of sidecar 0.3.0. Like `V0_4`, but its routes do not disable the connection
-    /// manager's idle timeout for requests.
-    V0_3,
-    /// The encoding of sidecar 0.4.0 to 0.6.0. Like `V0_7`, but it lacks HTTP/1.0 support, so Envoy
-    /// rejects such requests with status 426.
-    V0_4,
-    /// The encoding of sidecar 0.7.0 and 0.8.0. It does not retry failed connects.
-    V0_7,
-    Current,
-}
-
-impl ListenerEncodingVersion {
-    /// The encodings of earlier releases, newest first.
-    pub(super) const LEGACY: [Self; 3] = [Self::V0_7, Self::V0_4, Self::V0_3];
-
-    fn retries_connects(self) -> bool {
-        self > Self::V0_7
-    }
-}
-
+/// Encodes a listener. Envoy closes a listener's connections when its configuration changes, so
+/// any change of these bytes closes them during an upgrade.
 pub(super) fn listener(
-    encoding: ListenerEncodingVersion,
     name: &str,
     service: &str,
     at: SocketAddr,
@@ -264,16 +240,14 @@ pub(super) fn listener(
                 pack_as_any::<tcp_proxy::v3::TcpProxy>(TcpProxy {
                     stat_prefix: "ingress_tcp".to_owned(),
                     cluster: name.to_owned(),
-                    max_connect_attempts: uint32_value(
-                        encoding.retries_connects().then_some(CONNECT_ATTEMPTS_MAX),
-                    ),
+                    max_connect_attempts: uint32_value(Some(CONNECT_ATTEMPTS_MAX)),
                     idle_timeout: service_settings.idle_timeout.map(to_proto_duration),
                 }),
             ),
             ProxyMode::Http | ProxyMode::Ws => (
                 "envoy.filters.network.http_connection_manager",
                 pack_as_any::<http_connection_manager::v3::HttpConnectionManager>(
-                    connection_manager(encoding, name, service, at, mode, service_settings),
+                    connection_manager(name, service, at, mode, service_settings),
                 ),
             ),
         };
@@ -291,7 +265,6 @@ pub(super) fn listener(
 }
 
 fn connection_manager(
-    encoding: ListenerEncodingVersion,
     name: &str,
     service: &str,
     at: SocketAddr,
@@ -308,11 +281,12 @@ fn connection_manager(
             timeout: Some(to_proto_duration(
                 service_settings.request_timeout.unwrap_or_default(),
             )),
-            retry_policy: encoding.retries_connects().then(connect_retry_policy),
+            retry_policy: Some(connect_retry_policy()),
             // A value of 0 disables the route's idle timeout. The connection manager's own timeout
             // still limits the wait for request headers.
-            idle_timeout: (encoding >= ListenerEncodingVersion::V0_4)
-                .then(|| to_proto_duration(service_settings.idle_timeout.unwrap_or_default())),
+            idle_timeout: Some(to_proto_duration(
+                service_settings.idle_timeout.unwrap_or_default(),
+            )),
         }),
     };
     let grpc_route = route(&grpc_cluster_name(name), grpc_header_matchers());
@@ -338,12 +312,10 @@ fn connection_manager(
         }],
         route_config: Some(routes),
         // Accept HTTP/1.0, which nginx's `proxy_pass` sends by default.
-        http_protocol_options: (encoding >= ListenerEncodingVersion::V0_7).then(|| {
-            Http1ProtocolOptions {
-                accept_http_10: true,
-                // `Host` is optional in HTTP/1.0, but Envoy needs one.
-                default_host_for_http_10: at.to_string(),
-            }
+        http_protocol_options: Some(Http1ProtocolOptions {
+            accept_http_10: true,
+            // `Host` is optional in HTTP/1.0, but Envoy needs one.
+            default_host_for_http_10: at.to_string(),
         }),
         upgrade_configs: upgrade.into_iter().collect(),
         stream_idle_timeout: service_settings.idle_timeout.map(to_proto_duration),

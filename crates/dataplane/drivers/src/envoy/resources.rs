@@ -25,19 +25,18 @@ use std::{
 };
 
 use catalog::{ProxyMode, Snapshot};
-
 use prost::Name as _;
+use proxy::is_own_listener;
+use routes::{Endpoint, PortProxyPlacement, Route, Routes};
 use rpds::RedBlackTreeMapSync;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     draining::DrainingEndpoints,
-    encode::{self, EndpointLbSettings, ListenerEncodingVersion},
+    encode::{self, EndpointLbSettings},
     names::{ClusterKey, grpc_cluster_name},
     service_settings::SettingsByService,
 };
-use proxy::is_own_listener;
-use routes::{Endpoint, PortProxyPlacement, Route, Routes};
 
 /// Number of resource updates whose change lists are kept. An xDS stream that is further behind has
 /// to compare all resources.
@@ -100,9 +99,6 @@ pub struct Resource {
     pub version: String,
     /// The serialised protobuf message, without its type URL.
     pub encoded: Vec<u8>,
-    /// The encodings that earlier sidecar releases produced for this resource, where they differ
-    /// from the current encoding. An Envoy that already has one of these encodings keeps it.
-    legacy: Vec<(ListenerEncodingVersion, Arc<Self>)>,
 }
 
 impl Resource {
@@ -111,32 +107,7 @@ impl Resource {
             name: name.clone(),
             version: format!("{:016x}", xxh3_64(&encoded)),
             encoded,
-            legacy: Vec::new(),
         }
-    }
-
-    /// Stores how an earlier sidecar release encoded this resource, if that differs from the
-    /// current encoding.
-    pub(super) fn with_legacy_encoding(
-        mut self,
-        encoding: ListenerEncodingVersion,
-        encoded: Vec<u8>,
-    ) -> Self {
-        if encoded != self.encoded {
-            self.legacy
-                .push((encoding, Arc::new(Self::new(&self.name, encoded))));
-        }
-        self
-    }
-
-    /// Returns the variant of this resource that uses `encoding`, or this resource itself if it has
-    /// no such variant.
-    pub(super) fn variant_for_encoding(
-        self: &Arc<Self>,
-        encoding: ListenerEncodingVersion,
-    ) -> &Arc<Self> {
-        let former = self.legacy.iter().find(|(other, _)| *other == encoding);
-        former.map_or(self, |(_, resource)| resource)
     }
 }
 
@@ -437,14 +408,10 @@ impl ResourceBuilder {
         let service_settings = self.service_settings.for_service(service);
         let listener = resource_set.listener.map(|mode| {
             let address = SocketAddr::new(self.bind, *port);
-            let encoded = |encoding| {
-                encode::listener(encoding, &name, service, address, mode, &service_settings)
-            };
-            let mut listener = Resource::new(&name, encoded(ListenerEncodingVersion::Current));
-            for encoding in ListenerEncodingVersion::LEGACY {
-                listener = listener.with_legacy_encoding(encoding, encoded(encoding));
-            }
-            listener
+            Resource::new(
+                &name,
+                encode::listener(&name, service, address, mode, &service_settings),
+            )
         });
         let resource = |kind, name: &Arc<str>, encoded: Option<Vec<u8>>| {
             let resource = encoded.map(|encoded| Resource::new(name, encoded));

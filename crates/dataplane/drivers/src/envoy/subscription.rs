@@ -10,11 +10,7 @@
 //! - After a NACK, the response's changes are resent in parts until each rejected resource is
 //!   identified. Rejected resources are omitted, or keep their previous version, until they change.
 //!   They do not block other resources.
-//! - A listener that Envoy got from an earlier sidecar release keeps that release's
-//!   [encoding](ListenerEncodingVersion), since a change would close its connections.
-//! - A state-of-the-world Envoy that has such listeners gets its new listeners in the old encoding
-//!   too, until it restarts. In that protocol one version string covers all listeners, so the next
-//!   agent could not tell which listener has which encoding.
+
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
@@ -30,13 +26,13 @@ use xxhash_rust::xxh3::Xxh3;
 
 use self::type_state::{PerTypeSubscriptionState, ResourceChange, ResourceHeldByClient};
 use super::{
-    encode::ListenerEncodingVersion,
     names::{grpc_cluster_name, listener_of_cluster, port_from_resource_name},
     resources::{Resource, ResourceType, Resources},
 };
 
-/// Length of a version hash, without its [`version_suffix`].
-const VERSION_HASH_DIGITS: usize = 16;
+/// The end of the version of a state-of-the-world listener response. Without it, version 0.9.0 would
+/// send such an Envoy other bytes after a downgrade, which closes its connections.
+const LISTENER_VERSION_SUFFIX: &str = "-3";
 /// Maximum length, in bytes, of the error message in a NACK from Envoy. Longer messages are
 /// truncated.
 const NACK_MESSAGE_BYTES_MAX: usize = 1024;
@@ -329,29 +325,14 @@ impl XdsClientSession {
         let removals = retry_batch.map(|_| &state.dirty);
         let candidates = retry_batch.unwrap_or(&state.dirty).iter();
         let candidates = candidates.chain(removals.into_iter().flatten());
-        let encoding = if !state.has_sent_response
-            && state.first_version == legacy_v0_3_version(kind, resources)
-        {
-            ListenerEncodingVersion::V0_3
-        } else {
-            new_listener_encoding(state)
-        };
+
         for name in candidates {
             let client = state.client.get(name);
-            let is_held = |former: &&Arc<Resource>| {
-                client.and_then(ResourceHeldByClient::version) == Some(&former.version)
-            };
+
             let target = resources
                 .get(kind, name)
                 .filter(|_| state.is_subscribed_to(name));
-            let target = target.map(|current| {
-                let former = ListenerEncodingVersion::LEGACY
-                    .map(|encoding| current.variant_for_encoding(encoding));
-                former
-                    .into_iter()
-                    .find(is_held)
-                    .unwrap_or_else(|| current.variant_for_encoding(encoding))
-            });
+
             match target {
                 Some(resource) => {
                     let is_current =
@@ -498,7 +479,7 @@ impl XdsClientSession {
                 }
                 let mut version = hash_resource_versions(all.values());
                 if kind == ResourceType::Listener {
-                    version.push_str(version_suffix(new_listener_encoding(state)));
+                    version.push_str(LISTENER_VERSION_SUFFIX);
                 }
                 // Envoy keeps endpoints that a response omits, but removes omitted clusters and
                 // listeners.
@@ -528,37 +509,6 @@ fn hash_resource_versions<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>
         hash.update(resource.version.as_bytes());
     }
     format!("{:016x}", hash.digest())
-}
-
-/// Returns the state-of-the-world version string that sidecar 0.3.0 would have sent for all
-/// resources of this type.
-fn legacy_v0_3_version(kind: ResourceType, resources: &Resources) -> String {
-    let all = resources.all(kind);
-    hash_resource_versions(
-        all.map(|current| current.variant_for_encoding(ListenerEncodingVersion::V0_3)),
-    )
-}
-
-/// Returns the suffix of the version of a state-of-the-world listener response. It tells a later
-/// agent in which encoding this Envoy has its listeners.
-fn version_suffix(encoding: ListenerEncodingVersion) -> &'static str {
-    match encoding {
-        ListenerEncodingVersion::V0_3 | ListenerEncodingVersion::V0_4 => "",
-        ListenerEncodingVersion::V0_7 => "-2",
-        ListenerEncodingVersion::Current => "-3",
-    }
-}
-
-/// Returns the encoding for listeners that the client is not known to have already.
-///
-/// A state-of-the-world client that first reported a version of an earlier release gets that
-/// release's encoding. All other clients get the current encoding.
-fn new_listener_encoding(state: &PerTypeSubscriptionState) -> ListenerEncodingVersion {
-    let suffix = state.first_version.get(VERSION_HASH_DIGITS..);
-    ListenerEncodingVersion::LEGACY
-        .into_iter()
-        .find(|encoding| suffix == Some(version_suffix(*encoding)))
-        .unwrap_or(ListenerEncodingVersion::Current)
 }
 
 /// Truncates an Envoy's error message.

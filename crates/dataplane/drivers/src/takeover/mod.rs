@@ -18,8 +18,6 @@
 //! 5. The built-in proxy closes each port kept in step 1 once HAProxy or Envoy serves it. Existing
 //!    connections stay open. If the built-in proxy is the only data plane, leftover BPF programs
 //!    are detached now.
-//! 6. The nf_tables rules of early versions are removed after their last connection
-//!    ([`legacy_rules`]).
 //!
 //! Later, a port may move from HAProxy or Envoy to the built-in proxy. The built-in proxy opens it
 //! first ([`fallback`]).
@@ -30,13 +28,12 @@
 
 mod fallback;
 mod leftover_haproxy;
-#[cfg(target_os = "linux")]
-mod legacy_rules;
 
 use std::{net::IpAddr, time::Duration};
 
 use catalog::Protocol;
 use problem::{Problem, ProblemReporter};
+use proxy::plane::{DataPlaneRunner, PlaneReport, PreviousProxy};
 use routes::wait_for_routing;
 use tokio::{
     sync::watch,
@@ -45,13 +42,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 pub use self::fallback::{FallbackPlane, hold_routes_for_builtin};
-#[cfg(target_os = "linux")]
-pub use self::legacy_rules::LegacyNatTable;
 use crate::{
     haproxy::HaproxyConfig,
     kinds::{BuiltinProxyPortScope, DataPlaneKind},
 };
-use proxy::plane::{DataPlaneRunner, PlaneReport, PreviousProxy};
 
 /// How long to wait for the data plane to serve the first routes. Afterwards the agent counts as
 /// ready anyway; the data plane has logged its error by then.

@@ -21,20 +21,15 @@ use std::{
         fd::{AsFd as _, BorrowedFd, OwnedFd},
         unix::net::UnixStream,
     },
-    time::Duration,
 };
 
+use net::linux::unix_socket::{DESCRIPTORS_PER_MESSAGE_MAX, receive_descriptors, send_descriptors};
+use proxy::builtin::ListeningSockets;
+use routes::{Endpoint, Route, Routes};
 use serde::Deserialize;
 
 use super::messages::{FromWorker, HandoverState, ToWorker};
 use crate::frames::{decode_frame_length, encode_frame};
-use net::linux::unix_socket::{DESCRIPTORS_PER_MESSAGE_MAX, receive_descriptors, send_descriptors};
-use proxy::builtin::ListeningSockets;
-use routes::{Endpoint, Route, Routes};
-
-/// Time allowed for a worker of an earlier release to open its sockets. Such a worker closes the
-/// stream instead of reporting when it is ready.
-const LEGACY_STARTUP_WAIT: Duration = Duration::from_secs(3);
 
 /// State that a new worker takes over.
 #[derive(Debug)]
@@ -127,12 +122,9 @@ pub(super) fn report_serving_all_ports(mut stream: &UnixStream) {
     let _ = stream.write_all(&[0]);
 }
 
-/// Blocks until the new worker reports that it serves all ports. A worker of an earlier release
-/// closes the stream instead; this function then waits for [`LEGACY_STARTUP_WAIT`].
+/// Blocks until the new worker reports that it serves all ports, or exits.
 pub(super) fn wait_for_successor(mut stream: &UnixStream) {
-    if stream.read_exact(&mut [0]).is_err() {
-        std::thread::sleep(LEGACY_STARTUP_WAIT);
-    }
+    let _ = stream.read_exact(&mut [0]);
 }
 
 /// Returns whether a request routed by `inherited` could reach an instance that is no longer in

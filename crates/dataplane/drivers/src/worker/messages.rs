@@ -16,8 +16,6 @@ use std::{
 };
 
 use catalog::PortConfirmations;
-use serde::{Deserialize, Serialize};
-
 use proxy::{
     builtin::{BuiltinProxyStatus, PortStatus},
     calls::CallCountsSample,
@@ -26,6 +24,7 @@ use routes::{
     PortKey, PortMap, PortProxyPlacement, ProjectRoutesByService, Route, Routes, ScrapeTargets,
     TunnelProxyConfig,
 };
+use serde::{Deserialize, Serialize};
 
 /// Messages from the agent.
 #[derive(Debug, Serialize, Deserialize)]
@@ -100,8 +99,7 @@ pub(super) struct HandoverState {
     pub(super) redirected_udp_ports: Vec<u16>,
     pub(super) vacant: PortsWithoutRoute,
     /// The TCP and UDP routes with an instance that only the built-in proxy can reach, including
-    /// the information needed for tunnels. For the sake of older workers, `routes` and `udp_routes`
-    /// hold copies of these routes without that information.
+    /// the information needed for tunnels.
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
     pub(super) tunnels: Arc<TunnelProxyConfig>,
     pub(super) named: Arc<ProjectRoutesByService>,
@@ -120,10 +118,10 @@ impl HandoverState {
             });
             wanted.map(|(port, route)| (*port, route.clone())).collect()
         };
-        let direct = routes.without_tunnels();
+
         Self {
-            routes: select(&direct.by_port, |_| true),
-            udp_routes: select(&direct.udp, |_| true),
+            routes: select(&routes.by_port, |route| !route.is_private),
+            udp_routes: select(&routes.udp, |route| !route.is_private),
             private: [&routes.by_port, &routes.udp]
                 .map(|routes| select(routes, |route| route.is_private)),
             host: routes.host,
@@ -367,11 +365,11 @@ mod tests {
     use std::net::SocketAddr;
 
     use proptest::prelude::*;
+    use routes::Endpoint;
     use serde::de::DeserializeOwned;
 
     use super::*;
     use crate::frames::{decode_frame_length, encode_frame};
-    use routes::Endpoint;
 
     fn routes() -> impl Strategy<Value = Routes> {
         let endpoint = (0..3_u8, 1..4_u16).prop_map(|(host, port)| Endpoint {

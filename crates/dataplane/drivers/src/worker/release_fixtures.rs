@@ -76,7 +76,7 @@ fn messages_keep_every_field_that_released_versions_require() {
         options: proxy::builtin::BuiltinProxyOptions::default(),
     };
     let versions = recorded_releases();
-    assert!(versions.len() >= 2);
+    assert!(!versions.is_empty());
     for version in versions {
         for recorded in &version.from_proxy {
             let ours = match serde_json::from_value(recorded.clone()).unwrap() {

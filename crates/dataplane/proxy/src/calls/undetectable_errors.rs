@@ -7,10 +7,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UndetectableErrorKinds(u32);
 
-/// Description of each bit, by bit index. Each completes the sentence "Errors of this service do
+/// Description of each bit, from bit 1 on. Each completes the sentence "Errors of this service do
 /// not include …".
-const ERROR_KIND_DESCRIPTIONS: [&str; 10] = [
-    "clients that give up, cut-off bodies, gRPC statuses and refused connections on hosts with an older agent",
+const ERROR_KIND_DESCRIPTIONS: [&str; 9] = [
     "any failure of the connections that the kernel makes directly",
     "connections refused at its closed port, which the agent cannot observe",
     "failed requests inside connections and UDP sessions, which the built-in proxy does not read",
@@ -25,9 +24,7 @@ const ERROR_KIND_DESCRIPTIONS: [&str; 10] = [
 impl UndetectableErrorKinds {
     /// The empty set: all errors are detected.
     pub const NONE: Self = Self(0);
-    /// The kinds of errors that older agents do not count. This value is assumed for any agent that
-    /// does not report its undetectable errors.
-    pub const UNCOUNTED_BY_OLDER_AGENT: Self = Self(1 << 0);
+
     /// The kernel data plane detects no errors at all.
     pub const ANY_ERROR_IN_KERNEL_PLANE: Self = Self(1 << 1);
     pub const REFUSED_CONNECTIONS: Self = Self(1 << 2);
@@ -46,10 +43,10 @@ impl UndetectableErrorKinds {
 
     /// Returns a description of each kind of error in the set.
     pub fn descriptions(self) -> Vec<String> {
-        let known = (0..).zip(ERROR_KIND_DESCRIPTIONS);
+        let known = (1..).zip(ERROR_KIND_DESCRIPTIONS);
         let known = known.filter(|(bit, _)| self.0 & (1_u32 << bit) != 0);
         let mut phrases = Vec::from_iter(known.map(|(_, phrase)| phrase.to_owned()));
-        if self.0 >> ERROR_KIND_DESCRIPTIONS.len() != 0 {
+        if self.0 >> (ERROR_KIND_DESCRIPTIONS.len() + 1) != 0 {
             phrases.push("further kinds, which only a newer agent can name".to_owned());
         }
         phrases

@@ -6,8 +6,8 @@
 
 use std::{collections::BTreeMap, fmt, os::unix::fs::MetadataExt as _, path::Path};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of cache entries. When it is reached, the cache keeps only the latest entry of

@@ -1,14 +1,11 @@
 //! Runs child processes, and turns their failures into error messages.
 
 use std::{
-    io,
     process::{Output, Stdio},
     time::Duration,
 };
 
-use sys::subprocess::program_output::{
-    output_with_timeout, piped_command, summarize_failure_stderr,
-};
+use sys::subprocess::program_output::{check_exit_status, output_with_timeout, piped_command};
 use tokio::process::Command;
 
 use crate::files::ForwardedVariables;
@@ -68,25 +65,15 @@ pub(crate) async fn run_without_timeout(line: &CommandLine) -> Result<(), String
     // Use a separate process group, so that Ctrl-C in a terminal does not reach the command.
     command.process_group(0);
     let outcome = command.stdin(Stdio::null()).output().await;
-    check_exit_status(&command, outcome).map(drop)
+    check_exit_status(command.as_std(), outcome).map(drop)
 }
 
 pub(super) async fn run_with_timeout(mut command: Command, input: &[u8]) -> Result<Output, String> {
     match output_with_timeout(&mut command, input, COMMAND_TIMEOUT).await {
-        Ok(outcome) => check_exit_status(&command, outcome),
+        Ok(outcome) => check_exit_status(command.as_std(), outcome),
         Err(_) => Err(format!(
             "{} timed out after {COMMAND_TIMEOUT:?}",
-            program_name(&command)
+            command.as_std().get_program().display()
         )),
     }
-}
-
-fn check_exit_status(command: &Command, outcome: io::Result<Output>) -> Result<Output, String> {
-    let program = program_name(command);
-    let output = outcome.map_err(|error| format!("cannot run {program}: {error}"))?;
-    summarize_failure_stderr(&program, &output).map_or(Ok(output), Err)
-}
-
-fn program_name(command: &Command) -> String {
-    command.as_std().get_program().display().to_string()
 }

@@ -27,7 +27,6 @@ pub const STAND_IN_IMAGE: &str = "sidecar-stand-in-never-pull:made-by-sidecar-co
 pub(crate) const FORWARDER_IMAGE: &str = "sidecar-forwarder:1";
 /// Path of the sidecar binary in the stand-in and forwarder images.
 pub(crate) const BINARY_PATH_IN_IMAGE: &str = "/sidecar";
-const TAR_BLOCK_BYTES: usize = 512;
 
 /// Creates the stand-in image, unless it exists.
 pub async fn ensure_stand_in_image(docker: &DockerClient) -> Result<(), Error> {
@@ -73,15 +72,15 @@ async fn rename_draft_image(
 }
 
 fn build_image_archive(draft: &str) -> io::Result<Vec<u8>> {
-    let mut archive = Vec::new();
+    let mut archive = tar::Builder::new(Vec::new());
     // Make the archive unique. Otherwise Docker would reuse the files of an earlier identical
     // image, which a power failure may have truncated.
-    append_tar_entry(&mut archive, "draft", draft.as_bytes());
+    append_tar_entry(&mut archive, "draft", draft.as_bytes())?;
     append_tar_entry(
         &mut archive,
         &BINARY_PATH_IN_IMAGE[1..],
         &fs::read("/proc/self/exe")?,
-    );
+    )?;
     // Include the shared libraries: a binary from `cargo install` is dynamically linked.
     let mappings = fs::read_to_string("/proc/self/maps")?;
     let paths = mappings
@@ -95,28 +94,22 @@ fn build_image_archive(draft: &str) -> io::Result<Vec<u8>> {
             continue;
         };
         let library = fs::read(path)?;
-        append_tar_entry(&mut archive, &format!("lib/{name}"), &library);
+        append_tar_entry(&mut archive, &format!("lib/{name}"), &library)?;
         if name.starts_with("ld-") {
-            append_tar_entry(&mut archive, &format!("lib64/{name}"), &library);
+            append_tar_entry(&mut archive, &format!("lib64/{name}"), &library)?;
         }
     }
-    archive.extend([0; 2 * TAR_BLOCK_BYTES]);
-    Ok(archive)
+    archive.into_inner()
 }
 
-/// Appends a root-owned executable file, in the original (V7) tar format.
-fn append_tar_entry(archive: &mut Vec<u8>, path: &str, content: &[u8]) {
-    // Header fields: name, mode, uid, gid, size and mtime. The checksum follows, computed with its
-    // own field as spaces.
-    let fields = format!(
-        "{path:\0<100.100}{:07o}\0{zero:07}\0{zero:07}\0{:011o}\0{zero:011}\0",
-        0o755,
-        content.len(),
-        zero = 0
-    );
-    let sum: u32 = fields.bytes().chain([b' '; 8]).map(u32::from).sum();
-    for part in [format!("{fields}{sum:06o}\0 ").as_bytes(), content] {
-        archive.extend_from_slice(part);
-        archive.resize(archive.len().next_multiple_of(TAR_BLOCK_BYTES), 0);
-    }
+/// Appends a root-owned executable file.
+fn append_tar_entry(
+    archive: &mut tar::Builder<Vec<u8>>,
+    path: &str,
+    content: &[u8],
+) -> io::Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_mode(0o755);
+    header.set_size(content.len() as u64);
+    archive.append_data(&mut header, path, content)
 }

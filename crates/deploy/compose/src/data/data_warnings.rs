@@ -142,8 +142,7 @@ fn data_not_found_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         }
         (_, []) => return None,
         (_, hosts) => format!(
-            "cannot check {} for earlier data: the host or its Docker daemon is down, or its \
-             agent is older than 0.6.0",
+            "cannot check {} for earlier data: the host or its Docker daemon is down",
             format_list(hosts)
         ),
     };

@@ -64,11 +64,7 @@ pub fn has_outdated_data_copy(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Whether another host runs an instance of the service that gets traffic or soon will.
 pub(crate) fn has_healthy_remote_instance(plan: &Plan<'_>, name: &str) -> bool {
-    let silent = plan
-        .cluster
-        .homes
-        .as_ref()
-        .map_or(&[][..], |homes| &homes.silent);
+    let silent = &plan.cluster.homes.silent;
     plan.remote_data_copies(name).into_iter().any(|copy| {
         !copy.is_tombstone() && !copy.is_unhealthy() && !silent.contains(&copy.hostname)
     })
@@ -101,8 +97,7 @@ pub fn services_gaining_home<'a>(plan: &Plan<'a>) -> Vec<(&'a str, HomeReason)> 
 
 fn reason_to_become_home(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
     let service = &plan.project.services[name];
-    // `homes` is `None` with an older agent, which does not record homes.
-    plan.cluster.homes.as_ref()?;
+
     if !plan.is_announced_to_cluster(name) || service.stores_data_label_value() == Some(false) {
         return None;
     }

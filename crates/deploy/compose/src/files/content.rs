@@ -10,8 +10,8 @@ use std::{
     path::Path,
 };
 
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use data_encoding::HEXLOWER;
-use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use serde::{Deserialize, Serialize};
 
 use super::tree::prefix_error_with_path;

@@ -162,7 +162,7 @@ impl<'a> Plan<'a> {
     }
 
     fn home_record(&self, name: &str) -> Option<&'a Home> {
-        let homes = self.cluster.homes.as_ref()?;
+        let homes = &self.cluster.homes;
         homes.for_service(&self.project.cluster_wide_name(name))
     }
 }

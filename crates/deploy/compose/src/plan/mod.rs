@@ -28,7 +28,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use api_types::{AgentStatus, Homes, Instance, Mode, ProjectInventory};
 use discovery::docker::inventory::HostInventory;
 use docker::DaemonVariant;
-use problem::Problem;
 
 use self::links::links_to_remote_stand_in;
 pub use self::placement::{PersistedStandInSettings, Placement};
@@ -54,11 +53,9 @@ pub struct ClusterFacts {
     pub daemon: DaemonVariant,
     pub status: AgentStatus,
     pub instances: Vec<Instance>,
-    /// The recorded homes (which host holds each stateful service's data), or `None` if the agent
-    /// is too old to record them.
-    pub homes: Option<Homes>,
-    /// The warning about agents that are too old to record homes.
-    pub older_agents: Option<Problem>,
+    /// The recorded homes (which host holds each stateful service's data).
+    pub homes: Homes,
+
     /// Each host's list of this project's services and data. Fetched only if a service moves to
     /// this host, may have exited on another, or has been given another home.
     pub inventories: ProjectInventory,

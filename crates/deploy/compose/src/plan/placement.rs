@@ -95,8 +95,8 @@ pub struct Placement {
     /// Failed checks that the user has overridden.
     #[serde(skip_serializing_if = "BTreeSet::is_empty", rename = "overruled")]
     pub(crate) overridden: BTreeSet<PreflightCheckId>,
-    /// The failed checks that the user has overridden, in the only form that version 0.4.0 reads
-    /// and writes: each check is identified by a sentence that describes it.
+    /// The failed checks that the user has overridden, as version 0.4.0 has stored them: each
+    /// check is identified by a sentence that describes it.
     #[serde(rename = "insisted")]
     pub(crate) overridden_sentences: BTreeSet<String>,
 }
@@ -203,7 +203,6 @@ impl Placement {
 
     /// Records that the user has overridden a check.
     pub fn record_check_overridden(&mut self, check: PreflightCheckId) {
-        self.overridden_sentences.extend(check.legacy_sentence());
         self.overridden.insert(check);
     }
 

@@ -12,7 +12,7 @@ use crate::options::DeployOptions;
 const LEGACY_NAMES_MAX: usize = 8;
 
 /// A failed preflight check: a reason to refuse a plan, or to warn about it. It is serialised as a
-/// [`Problem`] with one additional key for `id`, which version 0.6.0 ignores.
+/// [`Problem`] with one additional key for `id`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FailedCheck {
     #[serde(default)]

@@ -44,10 +44,10 @@ pub(super) fn with_home(
     change(&mut home);
     let instances = Vec::from_iter(status.map(|status| database(status, &[])));
     ClusterFacts {
-        homes: Some(Homes {
+        homes: Homes {
             homes: vec![home],
             ..Homes::default()
-        }),
+        },
         ..cluster(&instances)
     }
 }
@@ -170,7 +170,7 @@ fn volume_of_a_former_home_is_no_evidence_of_a_copy() {
 #[test]
 fn force_restores_a_home_that_is_silent_and_not_dead_yet() {
     let mut cluster = with_home("there", Some("Alive"), |_| {});
-    cluster.homes.as_mut().unwrap().silent.push("there".into());
+    cluster.homes.silent.push("there".into());
     let expected = (
         vec![PreflightCheckCode::SecondCopy],
         Some(HomeReason::Restore),

@@ -2,10 +2,10 @@
 //! runs the command.
 //!
 //! Laptops and hosts upgrade at different times. So every field has a default that must match the
-//! behaviour of earlier versions, and a new request goes only to hosts whose [`ProtocolRevision`]
+//! behaviour of the previous release, and a new request goes only to hosts whose [`ProtocolRevision`]
 //! supports it. An enum in a response cannot get a new variant.
 
-pub mod compat;
+mod stage_request;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ use docker::is_anonymous_volume;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
-use self::compat::StageRequest;
+pub use self::stage_request::StageRequest;
 
 /// The revision of the session protocol that a host supports. It is incremented whenever a release
 /// adds to the protocol.
@@ -30,13 +30,9 @@ use self::compat::StageRequest;
 pub struct ProtocolRevision(u32);
 
 impl ProtocolRevision {
-    /// The revision of version 0.7.0. It adds the requests declared after [`Request::Logs`], and
-    /// allows [`Request::Check`] to be repeated.
-    pub const V0_7: Self = Self(1);
-    /// The revision of version 0.8.0. It adds the requests declared after [`Request::LastLines`],
-    /// and hosts take `--move-data` into account when they suggest fixes.
-    pub const V0_8: Self = Self(2);
-    pub const CURRENT: Self = Self::V0_8;
+    /// The revision of [`sys::version::PREVIOUS_RELEASE`]. A host with a lower one is refused.
+    pub const PREVIOUS: Self = Self(2);
+    pub const CURRENT: Self = Self(2);
 }
 
 /// The options of a session, passed as its command-line argument so that the host can decide on
@@ -59,6 +55,9 @@ pub struct SessionOptions {
     pub marks_output: bool,
     /// Whether the user has a terminal, so that the host reports each step as it begins.
     pub has_terminal: bool,
+    /// The laptop's version, by which a later host can refuse it. Version 0.9.0 sends none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub version: String,
     /// The login user's home directory. The host sets it before switching to `sudo`.
     pub home: String,
 }
@@ -117,8 +116,7 @@ pub enum Request {
     /// Lists what `sidecar down` would remove. Returns a [`TeardownPlan`].
     PlanTeardown {
         removes_volumes: bool,
-        /// The volumes that the checkout's Compose files declare. Version 0.7.0 neither sends nor
-        /// reads them.
+        /// The volumes that the checkout's Compose files declare.
         #[serde(default)]
         declarations: Option<VolumeDeclarations>,
     },
@@ -225,7 +223,7 @@ pub struct Container {
 pub struct HostReport {
     pub services: Vec<Service>,
     /// The mounts inside the project directory. The host uses them to decide which files an upload
-    /// may change. Laptops with version 0.6.0 read them too.
+    /// may change.
     pub mounts: Vec<MountInProjectDirectory>,
     pub inputs: Vec<MountFilesReport>,
     /// The paths of previously uploaded files that this deploy deletes from the host.
@@ -496,7 +494,7 @@ pub struct TeardownPlan {
     pub stand_ins: usize,
     pub networks: Vec<String>,
     pub volumes: Vec<String>,
-    /// The volume mounts of the project's services. Version 0.7.0 does not report them.
+    /// The volume mounts of the project's services.
     pub mounts: Vec<DataMount>,
     /// The cluster-wide names of the services for which the cluster will forget the data home (the
     /// host that holds their data).

@@ -5,12 +5,13 @@ use compose::{
     rules::{FixAdviceWording, ServiceDataPresence, ServiceDeployAction},
 };
 use deploy_state::ServiceStatus;
-use problem::Problem;
+use problem::{Error, Problem};
+use sys::version::PREVIOUS_RELEASE;
 
 use crate::messages::{
     Container, DataMount, HostDescription, HostReport, ImageVariableHistory, MountAccess,
-    MountFilesReport, ProtocolRevision, RemainingHostDeployWork, Service, TeardownPlan,
-    compat::StageRequest,
+    MountFilesReport, ProtocolRevision, RemainingHostDeployWork, Service, StageRequest,
+    TeardownPlan,
 };
 
 /// The command-line arguments of `sidecar up`.
@@ -79,16 +80,15 @@ impl Host {
         })
     }
 
-    /// Returns an error if the host still runs version 0.6.0. `feature` is the command or option
-    /// that needs a later version.
-    pub fn error_if_below_v0_7(&self, feature: &str) -> Option<Problem> {
-        (self.description.revision < ProtocolRevision::V0_7).then(|| {
-            Problem::failed(
-                &self.destination,
-                format!("{feature} needs sidecar 0.7.0 or later, but the host runs 0.6.0"),
-            )
-            .with_remedy("upgrade sidecar on the host")
-        })
+    pub(crate) fn require_supported_version(&self) -> Result<(), Error> {
+        if self.description.revision >= ProtocolRevision::PREVIOUS {
+            return Ok(());
+        }
+        let what = format!("sidecar on the host is older than {PREVIOUS_RELEASE}");
+        let remedy = format!("upgrade it to {PREVIOUS_RELEASE}, and then to this version");
+        Err(Problem::failed(&self.destination, what)
+            .with_remedy(remedy)
+            .into())
     }
 
     pub fn containers<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Container> {

@@ -116,16 +116,10 @@ pub fn check_and_fill_in_moves(
     };
     for planned in moves {
         let (old, new) = (&hosts[planned.from], &hosts[planned.to]);
-        let outdated =
-            [old, new].map(|host| host.error_if_below_v0_7("the rollback of a failed move"));
-        planned.is_reversible = outdated == [None, None]
-            && planned
-                .services
-                .iter()
-                .any(|name| old.is_running(project, name));
-        preflight
-            .problems
-            .extend(outdated.into_iter().flatten().map(Problem::into_warning));
+        planned.is_reversible = planned
+            .services
+            .iter()
+            .any(|name| old.is_running(project, name));
 
         for name in planned
             .services

@@ -8,7 +8,7 @@ use sys::text::{format_list, suggest::similar_names};
 
 use super::facts::{Host, UpOptions, all_services};
 use crate::{
-    messages::{HostOnlyFile, ProtocolRevision},
+    messages::HostOnlyFile,
     project::{SidecarYamlSettings, settings::unknown_name_message},
 };
 
@@ -35,7 +35,7 @@ pub fn assign_placements(hosts: &mut [Host], settings: &SidecarYamlSettings, opt
 
 /// Removes from each placement the stopped services that only an unfinished move has left there:
 /// their data is on another host, and `sidecar.yaml` does not list them here. Returns whether there
-/// was one, in which case the hosts have to repeat their checks. Version 0.6.0 cannot do that.
+/// was one, in which case the hosts have to repeat their checks.
 pub fn drop_moved_services(hosts: &mut [Host], project: &str) -> bool {
     let mut has_dropped = false;
     for host in hosts {
@@ -44,7 +44,6 @@ pub fn drop_moved_services(hosts: &mut [Host], project: &str) -> bool {
             home.is_some_and(|home| *home != host.description.name)
                 && !host.listed.contains(name)
                 && !host.is_running(project, name)
-                && host.description.revision >= ProtocolRevision::V0_7
         };
         let (moved, staying): (Vec<_>, _) = host.placement.iter().cloned().partition(has_moved);
         host.placement = staying;

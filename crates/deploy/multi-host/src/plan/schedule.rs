@@ -29,7 +29,7 @@ use super::{
     inputs::ReadOnlyMountCopy,
     moves::DataMove,
 };
-use crate::messages::{ProtocolRevision, Service};
+use crate::messages::Service;
 
 #[derive(Debug, Clone)]
 pub enum RunStep {
@@ -278,7 +278,7 @@ impl<'a> Scheduler<'a> {
             .steps
             .iter()
             .any(|step| step.stage_for(planned.to).is_some());
-        if host.description.revision >= ProtocolRevision::V0_8 && !has_old_copy && !is_prepared {
+        if !has_old_copy && !is_prepared {
             let stage = self.build_stage(planned.to, DeployStageKind::Start, Vec::new());
             self.steps.push(RunStep::Stages(vec![(planned.to, stage)]));
         }

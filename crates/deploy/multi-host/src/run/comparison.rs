@@ -15,7 +15,7 @@ use sys::text::format_list;
 
 use super::hosts::Hosts;
 use crate::{
-    messages::{MountAccess, MountFilesReport, NonCheckoutFiles, ProtocolRevision, Request},
+    messages::{MountAccess, MountFilesReport, NonCheckoutFiles, Request},
     plan::{Host, UpOptions, inputs::other_host_with_files},
     project::{Checkout, unsent::LocalMountSource},
     transport::Session,
@@ -302,7 +302,7 @@ fn differing_files(
     remote: &Path,
     files: Vec<String>,
 ) -> Vec<String> {
-    if files.is_empty() || session.revision < ProtocolRevision::V0_7 {
+    if files.is_empty() {
         return Vec::new();
     }
     let request = Request::Identify(files.iter().map(|file| join_path(remote, file)).collect());

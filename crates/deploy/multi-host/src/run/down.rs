@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
-use compose::rules::teardown::{VolumeFacts, VolumeKeepReason};
-use docker::is_anonymous_volume;
 use problem::{Error, Problem};
 use sys::text::pluralize;
 
@@ -35,11 +33,7 @@ pub fn plan_teardown(
         .problems
         .extend(name::shell_project_name_error(checkout));
     let project = &checkout.references.name;
-    let outdated = hosts
-        .facts
-        .iter()
-        .filter_map(|host| host.error_if_below_v0_7("`sidecar down`"));
-    hosts.problems.extend(outdated);
+
     hosts.flush_problems(NOTHING_CHANGED_MESSAGE)?;
     hosts.acquire_project_locks()?;
     hosts.call_all(
@@ -62,9 +56,6 @@ pub fn plan_teardown(
         hosts
             .problems
             .extend(host.tag_problems_with_host(&host.teardown.warnings));
-        hosts
-            .problems
-            .extend(external_volume_errors(host, checkout));
     }
     hosts.problems.extend(unreached.into_iter().map(|member| {
         Problem::warning(
@@ -75,36 +66,6 @@ pub fn plan_teardown(
     }));
     hosts.flush_problems(NOTHING_CHANGED_MESSAGE)?;
     Ok(build_teardown_steps(&hosts.facts))
-}
-
-/// Returns an error for each volume that the host plans to delete although the checkout's Compose
-/// file may declare it external. A host with version 0.7.0 can plan such a deletion, because it
-/// ignores the checkout's declarations.
-fn external_volume_errors(host: &Host, checkout: &Checkout) -> Vec<Problem> {
-    let references = &checkout.references;
-    let rejection = |name: &String| {
-        let volume = VolumeFacts {
-            name,
-            is_own_anonymous: is_anonymous_volume(name),
-            ..VolumeFacts::default()
-        };
-        let verb = match references
-            .volumes
-            .reason_to_keep(&references.name, volume)?
-        {
-            VolumeKeepReason::External => "calls",
-            _ => "may call",
-        };
-        let what = format!(
-            "the host would delete the volume {name}, which your Compose file {verb} external"
-        );
-        Some(
-            Problem::failed(&host.destination, what)
-                .with_cause("it runs sidecar 0.7.0")
-                .with_remedy("upgrade sidecar on the host, or leave out --volumes"),
-        )
-    };
-    host.teardown.volumes.iter().filter_map(rejection).collect()
 }
 
 pub fn run(hosts: &mut Hosts, steps: &[TeardownStep]) -> Result<(), Error> {

@@ -62,6 +62,7 @@ pub fn session_options(checkout: &Checkout) -> SessionOptions {
     SessionOptions {
         project: checkout.references.name.clone(),
         base: checkout.references.base.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         ..SessionOptions::default()
     }
 }
@@ -127,7 +128,9 @@ impl Hosts {
                 Err(error) => hosts.problems.push(*error.problem),
             }
         }
-        hosts.collect_responses(&|_| true, &mut |host, response| host.description = response);
+        hosts.collect_responses(&mut |host, response| host.description = response);
+        let supported = hosts.facts.iter().map(Host::require_supported_version);
+        hosts.drop_failed_hosts(supported.collect());
         let directory =
             |host: &Host| (host.destination.clone(), host.description.directory.clone());
         hosts.directories = hosts.facts.iter().map(directory).collect();
@@ -140,45 +143,22 @@ impl Hosts {
         request: &dyn Fn(&Host) -> Request,
         store_response: &mut dyn FnMut(&mut Host, T),
     ) {
-        self.call_selected(&|_| true, request, store_response);
-    }
-
-    /// Like [`Hosts::call_all`], for the hosts that are `selected`.
-    pub(super) fn call_selected<T: DeserializeOwned>(
-        &mut self,
-        selected: &dyn Fn(&Host) -> bool,
-        request: &dyn Fn(&Host) -> Request,
-        store_response: &mut dyn FnMut(&mut Host, T),
-    ) {
-        self.send_to_selected(selected, request);
-        self.collect_responses(selected, store_response);
-    }
-
-    pub(super) fn send_to_selected(
-        &self,
-        selected: &dyn Fn(&Host) -> bool,
-        request: &dyn Fn(&Host) -> Request,
-    ) {
         for (host, session) in self.facts.iter().zip(&self.sessions) {
-            if selected(host) {
-                session.send_request(&request(host));
-            }
+            session.send_request(&request(host));
         }
+        self.collect_responses(store_response);
     }
 
-    pub(super) fn collect_responses<T: DeserializeOwned>(
+    fn collect_responses<T: DeserializeOwned>(
         &mut self,
-        will_respond: &dyn Fn(&Host) -> bool,
         store_response: &mut dyn FnMut(&mut Host, T),
     ) {
         let all = self.facts.iter_mut().zip(&mut self.sessions);
         let outcomes = all
             .map(|(host, session)| {
-                if will_respond(host) {
-                    store_response(host, session.read_response()?);
-                    session.revision = host.description.revision;
-                }
-                Ok(())
+                session
+                    .read_response()
+                    .map(|response| store_response(host, response))
             })
             .collect();
         self.drop_failed_hosts(outcomes);

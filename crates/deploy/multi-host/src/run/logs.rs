@@ -2,7 +2,7 @@
 
 use super::hosts::Hosts;
 use crate::{
-    messages::{LogSelection, ProtocolRevision, Request},
+    messages::{LogSelection, Request},
     plan::Host,
 };
 
@@ -12,23 +12,18 @@ const IDLE_LOG_POLLS_MAX: usize = 4;
 
 pub fn print_logs(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
     hosts.call_all(
-        &|host| compose_logs_request(host, project, selection, false),
+        &|host| compose_logs_request(host, project, selection),
         &mut |_, ()| {},
     );
 }
 
 /// Follows the logs until no host runs one of the services or deploys the project. A service may
 /// move, so all hosts stay connected until then.
-pub fn follow_logs_on_all_hosts(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
-    let is_recent = |host: &Host| host.description.revision >= ProtocolRevision::V0_8;
-    hosts.send_to_selected(&|host| !is_recent(host), &|host| {
-        compose_logs_request(host, project, selection, true)
-    });
+pub fn follow_logs_on_all_hosts(hosts: &mut Hosts, selection: &LogSelection) {
     let mut idle = 0;
     while idle < IDLE_LOG_POLLS_MAX {
         idle += 1;
-        hosts.call_selected(
-            &is_recent,
+        hosts.call_all(
             &|_| Request::FollowLogs(selection.clone()),
             &mut |_, is_active| {
                 if is_active {
@@ -37,19 +32,10 @@ pub fn follow_logs_on_all_hosts(hosts: &mut Hosts, project: &str, selection: &Lo
             },
         );
     }
-    hosts.collect_responses(&|host| !is_recent(host), &mut |_, ()| {});
 }
 
-fn compose_logs_request(
-    host: &Host,
-    project: &str,
-    selection: &LogSelection,
-    follows: bool,
-) -> Request {
-    let mut flags = vec![
-        format!("--follow={follows}"),
-        format!("--timestamps={}", selection.timestamps),
-    ];
+fn compose_logs_request(host: &Host, project: &str, selection: &LogSelection) -> Request {
+    let mut flags = vec![format!("--timestamps={}", selection.timestamps)];
     flags.extend(selection.tail_and_since_flags());
     let services = host
         .containers(project)

@@ -11,7 +11,7 @@ use super::{
     meter::ProgressMeter,
 };
 use crate::{
-    messages::{DiskUsage, MountDigest, ProtocolRevision, Request},
+    messages::{DiskUsage, MountDigest, Request},
     plan::{
         DataMove, UpOptions,
         inputs::ReadOnlyMountCopy,
@@ -30,9 +30,6 @@ impl HostStorageQueries for Vec<Session> {
     }
 
     fn digest(&mut self, MountOnHost { host, mount }: MountOnHost<'_>) -> Option<MountDigest> {
-        if self[host].revision < ProtocolRevision::V0_8 {
-            return None;
-        }
         self[host].call(&Request::Digest(mount.clone())).ok()
     }
 
@@ -42,9 +39,7 @@ impl HostStorageQueries for Vec<Session> {
         target: MountOnHost<'_>,
     ) -> Option<bool> {
         let [from, to] = self.get_disjoint_mut([source.host, target.host]).ok()?;
-        if from.revision.min(to.revision) < ProtocolRevision::V0_7 {
-            return None;
-        }
+
         let name = from
             .call(&Request::CreateProbe(source.mount.clone()))
             .ok()?;

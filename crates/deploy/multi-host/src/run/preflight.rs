@@ -14,7 +14,7 @@ use super::{
     hosts::{Hosts, NOTHING_CHANGED_MESSAGE},
 };
 use crate::{
-    messages::{ProtocolRevision, Request, compat},
+    messages::Request,
     name,
     plan::{
         DataMove, Host, JoinPlan, RunStep, UpOptions, data,
@@ -81,20 +81,13 @@ pub(super) fn run_preflight_checks(
         ));
     }
 
-    if !settings.environment.is_empty() {
-        let outdated = hosts
-            .facts
-            .iter()
-            .filter_map(|host| host.error_if_below_v0_7("`environment` in sidecar.yaml"));
-        hosts.problems.extend(outdated);
-    }
     let manifest = checkout.build_manifest()?;
     hosts.problems.extend(checkout.unsent_problems(&manifest)?);
     files::upload_project(hosts, checkout, &manifest);
     placement::assign_placements(&mut hosts.facts, settings, options);
-    request_reports(hosts, options, ProtocolRevision::default());
+    request_reports(hosts, options);
     if placement::drop_moved_services(&mut hosts.facts, project) {
-        request_reports(hosts, options, ProtocolRevision::V0_7);
+        request_reports(hosts, options);
     }
     let versions = compare_versions(hosts, checkout, &manifest, options);
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
@@ -112,14 +105,7 @@ pub(super) fn run_preflight_checks(
     if facts.len() + options.skip.len() >= settings.hosts.len() {
         problems.extend(unlisted.clone());
     }
-    if options.deploy.force && options.deploy.move_data && unlisted.is_some() {
-        // A host with version 0.6.0 cannot repeat its preflight checks after it joins the cluster.
-        // It only learns about other members' data by joining, so `--force` would override data
-        // checks that the user has never seen.
-        for host in join_plan.joiners.iter().filter_map(|host| facts.get(*host)) {
-            problems.extend(host.error_if_below_v0_7("joining with both --force and --move-data"));
-        }
-    }
+
     for host in facts {
         problems.extend(
             host.tag_problems_with_host(&files::unresolved_conflicts(host, checkout, options)),
@@ -164,8 +150,7 @@ fn compare_versions(
     options: &UpOptions,
 ) -> VersionComparison {
     let image_variables = &checkout.references.image_variables;
-    hosts.call_selected(
-        &|host| host.description.revision >= ProtocolRevision::V0_8,
+    hosts.call_all(
         &|_| Request::ImageHistory(image_variables.keys().cloned().collect()),
         &mut |host, history| host.image_history = history,
     );
@@ -186,7 +171,7 @@ pub(super) fn rerun_after_join(
     project: &str,
     options: &UpOptions,
 ) -> Result<PlannedDataTransfers, Error> {
-    request_reports(hosts, options, ProtocolRevision::V0_7);
+    request_reports(hosts, options);
     plan_transfers(
         hosts,
         project,
@@ -196,9 +181,8 @@ pub(super) fn rerun_after_join(
     )
 }
 
-/// Asks each host that supports at least this protocol `revision` to run the preflight checks for
-/// its part of the deploy.
-fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRevision) {
+/// Asks each host to run the preflight checks for its part of the deploy.
+fn request_reports(hosts: &mut Hosts, options: &UpOptions) {
     let request = |host: &Host| {
         Request::Check(options.stage_request(DeployStage {
             services: host.placement.clone(),
@@ -206,17 +190,10 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRev
             ..DeployStage::default()
         }))
     };
-    let is_recent = |host: &Host| host.description.revision >= revision;
-    hosts.call_selected(&is_recent, &request, &mut |host, report| {
+    hosts.call_all(&request, &mut |host, report| {
         host.report = report;
         for check in &mut host.report.failed_checks {
             check.problem.part.clone_from(&host.destination);
-        }
-        if host.description.revision < ProtocolRevision::V0_7 {
-            compat::convert_legacy_report(&mut host.report);
-        }
-        if host.description.revision < ProtocolRevision::V0_8 {
-            compat::reword_force_hints(&mut host.report, options.fix_advice_wording());
         }
     });
 }

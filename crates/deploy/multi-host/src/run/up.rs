@@ -18,7 +18,7 @@ use super::{
     verify,
 };
 use crate::{
-    messages::{ProtocolRevision, RemainingHostDeployWork, Request},
+    messages::{RemainingHostDeployWork, Request},
     plan::{
         JoinPlan, RunStep, UpOptions,
         already_failing::AlreadyFailingServices,
@@ -241,9 +241,7 @@ fn record_successful_deploy(hosts: &mut Hosts, versions: &VersionComparison, opt
         is_complete: options.services.is_empty() && options.skip.is_empty(),
         covers_all_hosts: options.skip.is_empty(),
     };
-    let recent = (0..hosts.facts.len())
-        .filter(|host| hosts.facts[*host].description.revision >= ProtocolRevision::V0_8);
-    let requests = Vec::from_iter(recent.map(|host| (host, request())));
+    let requests = Vec::from_iter((0..hosts.facts.len()).map(|host| (host, request())));
     if let Err(error) = request_in_parallel(hosts, &requests) {
         let warning = Problem::warning(
             "variables",

@@ -1,6 +1,4 @@
 //! Compares all hosts with their desired state: between steps, at the end, and after a failure.
-//!
-//! Hosts with version 0.6.0 are left out.
 
 use std::{thread, time::Instant};
 
@@ -13,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::hosts::{Hosts, prefix_error_with_host};
 use crate::{
-    messages::{ProtocolRevision, Request},
+    messages::Request,
     plan::{Host, UpOptions, readers::LeavingReader},
 };
 
@@ -30,7 +28,7 @@ pub(super) fn record_desired_state(
             .map(|host| host.description.name.clone())
             .collect(),
     };
-    call_supporting_hosts(hosts, &request, |_, ()| {})
+    call_keeping_hosts(hosts, &request, |_, ()| {})
 }
 
 /// Waits until the services in `scope` run as they should on all hosts.
@@ -128,26 +126,24 @@ fn refresh_service_statuses(hosts: &mut Hosts) -> Result<(), Error> {
         .facts
         .iter_mut()
         .for_each(|host| host.statuses.clear());
-    call_supporting_hosts(hosts, &Request::Compare, |host, statuses| {
+    call_keeping_hosts(hosts, &Request::Compare, |host, statuses| {
         host.statuses = statuses;
     })
 }
 
-/// Sends a request to all hosts that support it. Unlike [`Hosts::call_all`], this does not drop a
+/// Sends a request to all hosts. Unlike [`Hosts::call_all`], this does not drop a
 /// failing host from `hosts`, because the deploy's steps refer to hosts by index.
-fn call_supporting_hosts<T: DeserializeOwned>(
+fn call_keeping_hosts<T: DeserializeOwned>(
     hosts: &mut Hosts,
     request: &Request,
     store_response: impl Fn(&mut Host, T),
 ) -> Result<(), Error> {
-    let all = hosts.facts.iter_mut().zip(&mut hosts.sessions);
-    let recent =
-        Vec::from_iter(all.filter(|(_, session)| session.revision >= ProtocolRevision::V0_7));
-    recent
+    hosts
+        .sessions
         .iter()
-        .for_each(|(_, session)| session.send_request(request));
+        .for_each(|session| session.send_request(request));
     let mut outcome = Ok(());
-    for (host, session) in recent {
+    for (host, session) in hosts.facts.iter_mut().zip(&mut hosts.sessions) {
         let host_outcome = session
             .read_response()
             .map(|response| store_response(host, response));

@@ -34,7 +34,7 @@ use super::{
 use crate::{
     messages::{
         HostDescription, HostOnlyFile, HostReport, ImageVariableHistory, RemainingHostDeployWork,
-        Request, Service, SessionOptions, compat::StageRequest,
+        Request, Service, SessionOptions, StageRequest,
     },
     transport::{Frame, SessionInput},
 };
@@ -75,9 +75,7 @@ pub(super) struct HostDeployment {
     desired_state: Option<DesiredDeployState>,
     /// Whether the agent has recorded the desired state.
     pub(super) is_tracked: bool,
-    /// Whether the laptop has requested the image history. A laptop that does so also sends
-    /// `RecordSuccess` at the end of the deploy.
-    is_history_requested: bool,
+
     rollout_mark: Option<UnixDatagram>,
     secrets: Vec<String>,
     pub(super) hooks: BTreeMap<String, ServiceHooks>,
@@ -125,7 +123,7 @@ impl HostDeployment {
             is_settled: false,
             desired_state: None,
             is_tracked: false,
-            is_history_requested: false,
+
             rollout_mark: None,
             secrets: Vec::new(),
             hooks: BTreeMap::new(),
@@ -241,7 +239,6 @@ impl HostDeployment {
         context: &SessionContext<impl MemberAgent>,
         variables: &[String],
     ) -> ImageVariableHistory {
-        self.is_history_requested = true;
         history::load_image_history(context, &mut self.upload, variables).await
     }
 
@@ -267,20 +264,6 @@ impl HostDeployment {
                 )
                 .await;
         }
-    }
-
-    /// Begins the deploy for a laptop with version 0.6.0, which sends no `Begin` request.
-    async fn begin_legacy_deploy(
-        &mut self,
-        context: &SessionContext<impl MemberAgent>,
-        request: &StageRequest,
-    ) {
-        let revision = ProjectRevision {
-            commit: request.commit.clone(),
-            checksum: None,
-        };
-        self.record_desired_state(context, revision, Vec::new())
-            .await;
     }
 
     pub(super) async fn last_log_lines(
@@ -341,7 +324,6 @@ impl HostDeployment {
         mut request: StageRequest,
         input: &SessionInput,
     ) -> Result<(), Error> {
-        self.begin_legacy_deploy(context, &request).await;
         let directory = self.install_uploaded_files()?;
         if request.stage.kind == DeployStageKind::Remove && self.can_skip_final_stage(context).await
         {
@@ -375,7 +357,6 @@ impl HostDeployment {
         request: &StageRequest,
         input: &SessionInput,
     ) -> Result<(), Error> {
-        self.begin_legacy_deploy(context, request).await;
         // Run the last part of a deploy once more, so that the override file is regenerated from
         // the new files.
         if self.upload.has_unwritten_changes() || self.is_override_outdated {
@@ -385,17 +366,11 @@ impl HostDeployment {
         }
         self.install_uploaded_files()?
             .update_mounted_files(MountedFileUpdatePhase::Success, None)?;
-        if !self.is_history_requested {
-            history::record_legacy_deploy(&self.upload, &self.compose_cache)?;
-        }
+
         let (agent, project) = (&context.agent, &context.options.project);
         if self.is_tracked {
             agent
                 .report_deploy_event(project, DeployEvent::Finished)
-                .await;
-        } else {
-            agent
-                .report_commit(project, request.commit.as_deref())
                 .await;
         }
         Ok(())

@@ -3,6 +3,7 @@
 
 use std::{io, path::Path};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use compose::{
     files::{
         Upload,
@@ -13,7 +14,6 @@ use compose::{
     project::contents::resolve_symlinks,
 };
 use data_encoding::HEXLOWER;
-use ring::digest::{Context, SHA256};
 
 use crate::messages::MountDigest;
 

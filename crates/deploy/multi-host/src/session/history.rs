@@ -76,15 +76,3 @@ pub(super) fn record_successful_deploy(
     }
     directory.save()
 }
-
-/// Records a successful deploy for a laptop older than version 0.8.0, which does not say which
-/// variables select images.
-pub(super) fn record_legacy_deploy(upload: &Upload, compose_cache: &OutputCache) -> io::Result<()> {
-    let last = upload.directory.record.history.deploys.last();
-    let deploy = PastDeploy {
-        number: last.map_or(0, |last| last.number + 1),
-        commit: upload.commit.clone(),
-        ..PastDeploy::default()
-    };
-    record_successful_deploy(upload, compose_cache, deploy, true)
-}

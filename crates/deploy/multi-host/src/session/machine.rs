@@ -36,9 +36,7 @@ pub trait MemberAgent: ClusterClient {
     /// Reports a deploy event after the deploy has begun. Errors are ignored, since the agent
     /// tolerates a lost event.
     async fn report_deploy_event(&self, project: &str, event: DeployEvent);
-    /// Reports the commit of a finished deploy. An agent with version 0.6.0 records nothing else
-    /// about a deploy.
-    async fn report_commit(&self, project: &str, commit: Option<&str>);
+
     /// Compares this host's services with their desired state.
     async fn compare_with_desired_state(&self, project: &str) -> Result<Vec<ServiceStatus>, Error>;
 }

@@ -13,6 +13,7 @@ use std::{
     time::UNIX_EPOCH,
 };
 
+use aws_lc_rs::digest::{Context, SHA256};
 use compose::files::{
     content::{self, add_to_hash, create_readable_dir},
     prefix_error_with_path,
@@ -20,7 +21,6 @@ use compose::files::{
 };
 use data_encoding::HEXLOWER;
 use problem::Error;
-use ring::digest::{Context, SHA256};
 
 use crate::{
     messages::DiskUsage,

@@ -9,7 +9,7 @@ use std::{
 use data_encoding::BASE64URL_NOPAD;
 use problem::Error;
 use serde::{Serialize, de::DeserializeOwned};
-use sys::json;
+use sys::{json, version::PREVIOUS_RELEASE};
 
 use crate::messages::SessionOptions;
 
@@ -130,7 +130,16 @@ impl SessionOptions {
         let bytes = BASE64URL_NOPAD
             .decode(encoded.as_bytes())
             .map_err(|_| protocol_error())?;
-        Frame::Message(String::from_utf8_lossy(&bytes).into_owned()).into_message()
+        let text = String::from_utf8_lossy(&bytes).into_owned();
+        // Every laptop that this version works with sends that key.
+        if json::decode::<serde_json::Value>(&text)
+            .is_ok_and(|all| all.get("has_terminal").is_none())
+        {
+            return Err(Error::msg(format!(
+                "sidecar on your machine is too old for this host; upgrade it to {PREVIOUS_RELEASE} or later"
+            )));
+        }
+        Frame::Message(text).into_message()
     }
 }
 

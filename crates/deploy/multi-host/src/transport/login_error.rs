@@ -5,6 +5,7 @@
 //! down, because that flag leaves the host on its old version.
 
 use problem::{Problem, shell_quote};
+use sys::version::PREVIOUS_RELEASE;
 
 const UNREACHABLE_MESSAGES: [&str; 4] = [
     "timed out",
@@ -26,7 +27,7 @@ pub(crate) fn explain_login_failure(destination: &str, code: Option<i32>, stderr
         Some(126 | 127) => failed(format!("sidecar is not installed on {destination}"))
             .with_remedy(format!("install the sidecar package on {destination}")),
         Some(_) => failed(format!("cannot run sidecar on {destination}")).with_remedy(format!(
-            "install the full build of sidecar 0.6.0 or later on {destination}"
+            "install the full build of sidecar {PREVIOUS_RELEASE} or later on {destination}"
         )),
     }
 }

@@ -7,7 +7,7 @@ use problem::{Error, Problem};
 use serde::de::DeserializeOwned;
 
 use super::frames::Frame;
-use crate::messages::{ProtocolRevision, Request};
+use crate::messages::Request;
 
 /// Sends frames to and receives frames from one host. Tests implement it with fake hosts.
 pub trait Connection: Debug + Send {
@@ -25,8 +25,7 @@ pub trait InputCloser: Debug + Send + Sync {
 pub struct Session {
     /// The host, as `sidecar.yaml` names it.
     pub destination: String,
-    /// The host's protocol revision, known after its first response.
-    pub(crate) revision: ProtocolRevision,
+
     /// Whether the login shell printed to stdout, for example a banner in `.bashrc`.
     pub(crate) has_banner: bool,
     pub(crate) connection: Box<dyn Connection>,

@@ -27,7 +27,7 @@ use super::{
     session::{Connection, InputCloser, Session},
     ssh_config::SshConfig,
 };
-use crate::messages::{ProtocolRevision, SessionOptions};
+use crate::messages::SessionOptions;
 
 const SHELL_PATH: &str = "/bin/sh";
 
@@ -260,7 +260,7 @@ impl SshConnection {
                 *lock(&self.login_lines) = None;
                 Ok(Session {
                     destination: self.destination.clone(),
-                    revision: ProtocolRevision::default(),
+
                     has_banner,
                     connection: Box::new(self),
                 })

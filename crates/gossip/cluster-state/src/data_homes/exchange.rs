@@ -73,7 +73,7 @@ impl HomesTableExchange {
     ) -> Self {
         Self {
             change: Some(change),
-            ..Self::with_members(context.peers_supporting_homes(), table, context)
+            ..Self::with_members(context.peer_agents(), table, context)
         }
     }
 
@@ -134,10 +134,7 @@ impl HomesTableExchange {
         context: &DataHomesClusterSnapshot,
     ) {
         self.has_failed_to_store = !is_stored;
-        self.stage = ExchangeStage::Fetching(
-            context.peers_supporting_homes(),
-            table.table_to_share(context),
-        );
+        self.stage = ExchangeStage::Fetching(context.peer_agents(), table.table_to_share(context));
     }
 
     fn record_decision_or_finish(

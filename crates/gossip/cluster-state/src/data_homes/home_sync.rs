@@ -23,7 +23,7 @@ use rand_pcg::Pcg64Mcg;
 use super::{
     exchange::HomesTableExchange,
     observation::DataHomesClusterSnapshot,
-    problems::{homes_table_full_problem, homes_unsupported_problem, unconfirmed_homes_problem},
+    problems::{homes_table_full_problem, unconfirmed_homes_problem},
     sync_schedule::SyncSchedule,
     table::{DataHomesTable, services_without_home},
 };
@@ -42,7 +42,6 @@ pub struct HomesTableSyncMachine {
     has_any_response: bool,
     /// Services that had no recorded home at the last change, each with the host it runs on.
     homeless: Vec<(String, String)>,
-    unrecorded_moves: Vec<(String, String)>,
 }
 
 impl HomesTableSyncMachine {
@@ -55,7 +54,6 @@ impl HomesTableSyncMachine {
             last_synced_table: Arc::default(),
             has_any_response: false,
             homeless: Vec::new(),
-            unrecorded_moves: Vec::new(),
         }
     }
 
@@ -76,7 +74,7 @@ impl HomesTableSyncMachine {
         }
         let partners = self
             .rounds
-            .choose_peers(context.peers_supporting_homes(), &mut self.rng);
+            .choose_peers(context.peer_agents(), &mut self.rng);
         self.round_peer_count = Some(partners.len());
         self.last_synced_table = table.homes().clone();
         Some(HomesTableExchange::with_members(partners, table, context))
@@ -127,18 +125,16 @@ impl HomesTableSyncMachine {
         // has homes, it contacts the others itself, unless they are detached.
         if !table.homes().is_empty() || !self.has_any_response || context.is_detached {
             self.rounds
-                .update_members(context.peers_supporting_homes(), &mut self.rng, now);
+                .update_members(context.peer_agents(), &mut self.rng, now);
         }
         let homeless = services_without_home(&context.view, table.homes());
-        let moves = table.find_moves_by_old_agents(context);
+
         if *table.homes() != self.last_synced_table
-            || moves != self.unrecorded_moves
             || homeless.iter().any(|one| !self.homeless.contains(one))
         {
             self.rounds.schedule_now(now);
         }
         self.homeless = homeless;
-        self.unrecorded_moves = moves;
     }
 
     /// Returns the current problems with data homes. `lost` (the members that died or left) is used
@@ -150,11 +146,7 @@ impl HomesTableSyncMachine {
         context: &DataHomesClusterSnapshot,
     ) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let has_data = homes.service_host_pairs().next().is_some() || !self.homeless.is_empty();
-        let older = has_data.then(|| context.agents_without_home_support());
-        if let Some(older) = older.filter(|older| !older.is_empty()) {
-            problems.push(homes_unsupported_problem(&older));
-        }
+
         let own = homes
             .service_host_pairs()
             .filter(|(_, host)| *host == context.hostname());
@@ -176,7 +168,7 @@ impl HomesTableSyncMachine {
         lost: &[LostMember],
         context: &DataHomesClusterSnapshot,
     ) -> bool {
-        if !context.peers_supporting_homes().is_empty() {
+        if !context.peer_agents().is_empty() {
             return !self.has_any_response;
         }
         let departed = &context.view.catalog.departed;

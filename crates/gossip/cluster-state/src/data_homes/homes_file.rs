@@ -1,9 +1,9 @@
 //! Persists the homes table (which host holds each service's data), so that it survives a restart
 //! of all agents and the loss of such a host.
 
-use std::{net::IpAddr, ops::Range};
+use std::net::IpAddr;
 
-use catalog::{Homes, Timestamp};
+use catalog::Homes;
 use serde::{Deserialize, Serialize};
 use sys::files::state_file::{RecoveryPolicy, StateDirectory, StateFile};
 
@@ -44,13 +44,6 @@ pub struct HomesTableScope {
     /// address.
     #[serde(skip)]
     pub former_address: Option<IpAddr>,
-    /// When the agent that wrote the file stopped; absent while that agent is running.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) stopped: Option<Timestamp>,
-    /// The period during which an older agent version, which ignores this file, used the state
-    /// directory.
-    #[serde(skip)]
-    pub(crate) downgrade: Option<Range<Timestamp>>,
 }
 
 /// Loads the table that the previous agent stored on the host with this name and address. Blocks.
@@ -78,16 +71,8 @@ pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHo
         .scope
         .address
         .filter(|former| is_home && *former != address);
-    let ends = stored.scope.stopped.zip(history_modified_at(directory));
-    stored.scope.downgrade = ends.map(|(stopped, last_event)| stopped..last_event);
-    stored
-}
 
-/// Returns when the history file was last written, which shows when an agent last ran here. Every
-/// agent version that supports Compose writes that file soon after an instance starts on any host.
-fn history_modified_at(directory: &StateDirectory) -> Option<Timestamp> {
-    let history = directory.path()?.join("history.jsonl").metadata().ok()?;
-    Some(history.modified().ok()?.into())
+    stored
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@
 //! performs their I/O.
 
 pub mod cloned_machine;
-mod downgrade;
+
 mod exchange;
 mod home_sync;
 pub mod homes_file;
@@ -26,7 +26,6 @@ pub use self::{
     exchange::{Action, HomesTableExchange},
     home_sync::HomesTableSyncMachine,
     observation::DataHomesClusterSnapshot,
-    problems::homes_unsupported_problem,
     replicator::HomesReplicator,
     table::{DataHomeChange, DataHomesTable, HomesQuery, HomesResponse},
 };
@@ -41,7 +40,12 @@ mod tests {
             assert_messages_round_trip, assert_state_round_trips, recorded_gossip_messages,
         };
         assert_state_round_trips(HOMES_FILE, |directory| {
-            HOMES_FILE.encode(&homes_file::load(directory, "alpha", [10, 0, 0, 1].into()))
+            let homes = homes_file::load(directory, "alpha", [10, 0, 0, 1].into());
+            let mut saved = serde_json::to_value(homes).unwrap();
+            // The time of the last stop is not kept: it only served downgrades to 0.4.0.
+            let recorded: serde_json::Value = directory.load_json(HOMES_FILE).unwrap();
+            saved["stopped"] = recorded["stopped"].clone();
+            HOMES_FILE.encode(&saved)
         });
         assert_messages_round_trip::<HomesQuery>(recorded_gossip_messages("homes-question"));
         assert_messages_round_trip::<HomesResponse>(recorded_gossip_messages("homes-answer"));

@@ -2,11 +2,11 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use catalog::{MemberImplementation, Moment};
+use catalog::Moment;
 use memberlist::Member;
 use routes::RoutingView;
 
-use crate::member_meta::{self, Feature, MemberMeta};
+use crate::member_meta;
 
 /// The host and cluster state passed with each input to the homes state machines.
 #[derive(Debug)]
@@ -32,27 +32,16 @@ impl DataHomesClusterSnapshot {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// Returns the other members whose agent version can sync the homes table.
-    pub(super) fn peers_supporting_homes(&self) -> Vec<Member> {
-        let is_partner =
-            |member: &&Member| member.name != self.hostname() && supports_homes(member);
+    /// Returns the other members that are agents, and so sync the homes table.
+    pub(super) fn peer_agents(&self) -> Vec<Member> {
+        let is_partner = |member: &&Member| {
+            member.name != self.hostname() && member_meta::is_agent(&member.meta)
+        };
         self.members.iter().filter(is_partner).cloned().collect()
-    }
-
-    pub(super) fn agents_without_home_support(&self) -> Vec<String> {
-        let older = self.members.iter().filter(|member| {
-            let meta = MemberMeta::parse(&member.meta);
-            meta.kind == MemberImplementation::Ours && !meta.supports(Feature::Homes)
-        });
-        older.map(|member| member.name.clone()).collect()
     }
 
     pub(super) fn cluster_id(&self) -> Option<String> {
         member_meta::cluster_id_of(self.hostname(), &self.members)
             .map(|cluster| cluster.to_string())
     }
-}
-
-pub(super) fn supports_homes(member: &Member) -> bool {
-    MemberMeta::parse(&member.meta).supports(Feature::Homes)
 }

@@ -5,17 +5,6 @@ use problem::Problem;
 use routes::DATA_AT_RISK_COMPONENT;
 use sys::text::format_list;
 
-/// Builds the warning about agents that are too old to support homes.
-pub fn homes_unsupported_problem(hosts: &[String]) -> Problem {
-    let what = format!("agents before 0.5.0 run on {}", format_list(hosts));
-    Problem::warning(DATA_AT_RISK_COMPONENT, what)
-        .with_cause(
-            "they do not support job locks or track which host has a service's \
-             data, so their clients may reach an outdated copy",
-        )
-        .with_remedy("upgrade them; until then, never let two copies of a database run")
-}
-
 pub(super) fn unconfirmed_homes_problem(services: &[&str]) -> Problem {
     let services = format_list(services);
     Problem::warning(DATA_AT_RISK_COMPONENT, format!("no other host confirms that this one is still the home of {services}"))

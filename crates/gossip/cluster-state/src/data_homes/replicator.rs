@@ -100,10 +100,7 @@ impl HomesReplicator {
     /// Syncs the homes table with the hosts that hold service data. Returns those hosts that are
     /// still members but do not respond, as in the seconds before a failure is detected.
     pub async fn sync_with_homes(&self) -> Vec<String> {
-        let (homes, mut members) = (
-            self.homes(),
-            self.current_context().peers_supporting_homes(),
-        );
+        let (homes, mut members) = (self.homes(), self.current_context().peer_agents());
         members.retain(|member| {
             homes
                 .service_host_pairs()
@@ -117,11 +114,6 @@ impl HomesReplicator {
             .unwrap_or_default()
     }
 
-    /// Names of the members whose agent version is too old to support homes.
-    pub fn agents_without_home_support(&self) -> Vec<String> {
-        self.current_context().agents_without_home_support()
-    }
-
     /// Keeps the table in sync with peers, and stores it after each change and at `shutdown`.
     pub async fn run_sync(self, seed: u64, shutdown: CancellationToken) {
         let compare = self.run_sync_rounds(seed);
@@ -133,7 +125,7 @@ impl HomesReplicator {
         };
         let both = async { tokio::join!(compare, store) };
         shutdown.run_until_cancelled(both).await;
-        lock(&self.table).scope.stopped = Some(now().wall);
+
         self.store_table().await;
     }
 
@@ -273,7 +265,7 @@ impl HomesReplicator {
 
     async fn problems(&self, home_sync: &HomesTableSyncMachine) -> Vec<Problem> {
         let (homes, context) = (self.homes(), self.current_context());
-        let needs_lost = !homes.is_empty() && context.peers_supporting_homes().is_empty();
+        let needs_lost = !homes.is_empty() && context.peer_agents().is_empty();
         let lost = if needs_lost {
             self.gossip.lost_members().await
         } else {

@@ -3,15 +3,14 @@
 
 use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
-use catalog::{HomeDecisionMetadata, HomeError, HomeReason, Homes, InstanceRecord};
+use catalog::{HomeDecisionMetadata, HomeError, HomeReason, Homes};
 use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::{
-    downgrade,
     homes_file::{HomesTableScope, StoredHomes},
-    observation::{DataHomesClusterSnapshot, supports_homes},
+    observation::DataHomesClusterSnapshot,
 };
 use crate::peer_query::{self, QueryTopic};
 
@@ -66,10 +65,7 @@ impl DataHomesTable {
     pub fn new(StoredHomes { homes, scope }: StoredHomes) -> Self {
         Self {
             homes: Arc::new(homes),
-            scope: HomesTableScope {
-                stopped: None,
-                ..scope
-            },
+            scope,
         }
     }
 
@@ -169,9 +165,7 @@ impl DataHomesTable {
     /// Records the data homes that can be determined without an operator.
     pub(super) fn record_inferred_homes(&mut self, context: &DataHomesClusterSnapshot) {
         self.apply_host_rename(context);
-        for (service, host) in self.find_moves_by_old_agents(context) {
-            self.record_home_unless_full(service, host, HomeReason::Move, context);
-        }
+
         self.record_missing_homes(context);
     }
 
@@ -218,50 +212,9 @@ impl DataHomesTable {
         }
     }
 
-    /// Returns the services whose data was moved by an agent too old to update the homes table,
-    /// each with its new host. See [`downgrade`].
-    pub(super) fn find_moves_by_old_agents(
-        &self,
-        context: &DataHomesClusterSnapshot,
-    ) -> Vec<(String, String)> {
-        if self.homes.is_empty() {
-            return Vec::new();
-        }
-        let (homes, view, older) = (
-            &self.homes,
-            &context.view,
-            context.agents_without_home_support(),
-        );
-        let downgrade = self.scope.downgrade.clone().filter(|time| !time.is_empty());
-        if older.is_empty() && downgrade.is_none() {
-            return Vec::new();
-        }
-        let all = || view.catalog.instances().map(AsRef::as_ref);
-        let copies =
-            all().filter(|record| !record.is_tombstone() && homes.is_away_from_home(record));
-        let moves = copies.filter_map(|copy: &InstanceRecord| {
-            let records: Vec<_> = all().filter(|record| record.name == copy.name).collect();
-            let successor = downgrade::find_replacement(homes.get(&copy.name)?, &records)?;
-            // Accept the move only if the new host ran an agent too old to record data moves. A
-            // current agent would have recorded a real move. So if the agent was current, the new
-            // instance must come from running `sidecar up` on the wrong host.
-            let had_older_agent = if *successor.hostname == *view.catalog.hostname {
-                let time = downgrade.as_ref()?;
-                (time.start.minus(downgrade::CREATED_TIME_RESOLUTION)..time.end)
-                    .contains(&successor.created)
-            } else {
-                older.contains(&successor.hostname)
-            };
-            had_older_agent.then(|| (copy.name.clone(), successor.hostname.clone()))
-        });
-        moves.collect()
-    }
-
     fn record_missing_homes(&mut self, context: &DataHomesClusterSnapshot) {
         for (service, host) in services_without_home(&context.view, &self.homes) {
-            // Skip hosts with an older agent: its `sidecar compose` would move the data without
-            // updating the homes table.
-            if !context.member(&host).is_some_and(supports_homes) {
+            if context.member(&host).is_none() {
                 continue;
             }
             let mut copies = context.view.catalog.instances();

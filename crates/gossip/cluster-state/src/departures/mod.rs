@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::departures_file::DEPARTED_HOSTS_FILE;
 use crate::{
-    member_meta::{self, Feature, MemberMeta},
+    member_meta::{self, MemberMeta},
     peer_query::{self, QueryTopic},
     writer::{WriterCommand, now},
 };
@@ -359,10 +359,7 @@ fn choose_sync_peer(
     started: Timestamp,
     rng: &mut Pcg64Mcg,
 ) -> Option<Member> {
-    agents.retain(|member| {
-        member.state == NodeState::Alive
-            && MemberMeta::parse(&member.meta).supports(Feature::Departures)
-    });
+    agents.retain(|member| member.state == NodeState::Alive && member_meta::is_agent(&member.meta));
     if let Some(dead) = new_death
         && rng.random::<f64>() * (agents.len() as f64) < QUERIES_PER_DEATH
     {
@@ -381,9 +378,10 @@ fn choose_sync_peer(
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::test_cluster::member;
-    use bytes::Bytes;
 
     fn agent(name: &str, started: u64) -> Member {
         let mut meta = MemberMeta::new("lab");

@@ -335,7 +335,7 @@ impl AttachmentMachine {
 
     /// Returns the peers for the next round. Equally suitable members are used round-robin.
     fn choose_peers(&self, is_routine: bool) -> Vec<ReachabilityTestPeer> {
-        let mut peers = Vec::from_iter(self.context.reach_test_peers(self.attachment == Detached));
+        let mut peers = Vec::from_iter(self.context.reach_test_peers());
         let first = self.round_number.checked_rem(peers.len());
         peers.rotate_left(first.unwrap_or_default());
         let is_needed = |peer: &ReachabilityTestPeer| {
@@ -525,8 +525,7 @@ impl AttachmentMachine {
             Detached => SeemsUnreachable,
             SeemsUnreachable if has_failure && may_be_detached && is_outage_long_enough => Detached,
             _ if has_failure => SeemsUnreachable,
-            // Peers were asked but none reported, so keep the state. Older agents do not test a
-            // host that they list as dead.
+            // Peers were asked but none reported, so keep the state.
             unchanged if has_asked => unchanged,
             _ => Member,
         }

@@ -4,7 +4,6 @@
 //! | member | request | delay of a change |
 //! |---|---|---|
 //! | with a [`super::change_feed`] | a long poll that returns the changes | one round trip |
-//! | older agent | a comparison of catalog hashes, and the whole state if they differ | [`LONG_POLL_TIMEOUT`] |
 //! | Go Sidecar, or a seed of unknown kind | the whole state | [`FULL_STATE_POLL_INTERVAL`] |
 //!
 //! Each reply makes the catalog current for a limited time. Times are measured since boot,
@@ -29,14 +28,16 @@ use tokio::{
 };
 use tracing::debug;
 
-use crate::detached::source_selection::{FetchProtocol, SourceCandidates, SourceSelector};
 use crate::{
     attachment_state::GossipAttachmentState,
-    detached::change_feed::LONG_POLL_TIMEOUT,
+    detached::{
+        change_feed::LONG_POLL_TIMEOUT,
+        source_selection::{FetchProtocol, SourceCandidates, SourceSelector},
+    },
     join::{GossipKeyFetcher, KeyRenewalOutcome},
     member_meta,
     peer_query::{malformed_response_error, timeout_error},
-    sync::message::{ChangeFeedPosition, MemberTableComparison, Message, MessageHeader},
+    sync::message::{ChangeFeedPosition, Message, MessageHeader},
     writer::{WriterCommand, now, suspend::time_since_boot},
 };
 
@@ -286,15 +287,7 @@ impl CatalogFollower {
             MessageHeader::from_snapshot(&catalog, now().wall),
             source.position,
         );
-        if source.protocol == FetchProtocol::Roots {
-            let (records, members) = (self.expected_root_hash(), Some(position.members));
-            let root = Message::Root { records, members }.encode(&head);
-            let (reply, _) = self.gossip.fetch_state(source.address, root).await?;
-            let members = MemberTableComparison::Same;
-            if Message::decode(&reply).is_ok_and(|(_, reply)| reply == Message::Same { members }) {
-                return Ok(reply);
-            }
-        }
+
         let mut request = Bytes::new();
         if source.protocol == FetchProtocol::Feed {
             let own = self.gossip.member(&head.from);
@@ -348,7 +341,7 @@ impl FollowedMember {
     /// Returns the time between two replies while nothing changes.
     fn idle_reply_interval(&self) -> Duration {
         match self.protocol {
-            FetchProtocol::Feed | FetchProtocol::Roots => LONG_POLL_TIMEOUT,
+            FetchProtocol::Feed => LONG_POLL_TIMEOUT,
             FetchProtocol::WholeState => FULL_STATE_POLL_INTERVAL,
         }
     }
@@ -398,7 +391,7 @@ impl FollowedMember {
                 Ok(is_whole)
             }
             // An agent that was suspended for too long sends an empty state.
-            (FetchProtocol::Roots | FetchProtocol::WholeState, _) if !state.is_empty() => {
+            (FetchProtocol::WholeState, _) if !state.is_empty() => {
                 self.position.keys = time_since_boot().as_secs() / KEY_FETCH_INTERVAL_SECONDS;
                 Ok(true)
             }

@@ -7,7 +7,7 @@ use catalog::{MemberImplementation, RecordExpiryPolicy, Snapshot};
 use memberlist::{LostMember, Member};
 
 use crate::{
-    member_meta::{Feature, MemberMeta},
+    member_meta,
     reachability::{ReachabilityReportSender, ReachabilityTestReport, has_instances},
 };
 
@@ -44,7 +44,7 @@ pub struct ReachabilityTestPeer {
 }
 
 /// Gossip counters since startup. They show whether this host is reachable when no peer can test
-/// it: Go Sidecars run no reachability tests, and older agents only test members.
+/// it, since Go Sidecars run no reachability tests.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GossipProbeCounts {
     /// Probes sent by this host that were acknowledged.
@@ -106,19 +106,14 @@ impl AttachmentContext {
     /// Returns the members that can test whether this host is reachable. The list starts with the
     /// member that follows this host in name order, so that test requests are spread evenly over
     /// the cluster.
-    pub(super) fn reach_test_peers(
-        &self,
-        is_detached: bool,
-    ) -> impl Iterator<Item = ReachabilityTestPeer> {
+    pub(super) fn reach_test_peers(&self) -> impl Iterator<Item = ReachabilityTestPeer> {
         let us = &*self.catalog.hostname;
         let first = self.members.partition_point(|member| *member.name < *us);
         let (before, after) = self.members.split_at(first);
-        let testers = after.iter().chain(before).filter(move |member| {
-            let meta = MemberMeta::parse(&member.meta);
-            member.name != us
-                && meta.supports(Feature::ReachTests)
-                && (!is_detached || meta.supports(Feature::DetachedHosts))
-        });
+        let testers = after
+            .iter()
+            .chain(before)
+            .filter(move |member| member.name != us && member_meta::is_agent(&member.meta));
         testers.map(|member| ReachabilityTestPeer {
             name: member.name.clone(),
             address: member.addr,
@@ -126,7 +121,7 @@ impl AttachmentContext {
     }
 
     pub(super) fn can_be_tested_while_detached(&self) -> bool {
-        self.reach_test_peers(true).next().is_some()
+        self.reach_test_peers().next().is_some()
     }
 }
 

@@ -51,9 +51,7 @@ impl PathSearchSchedule {
         });
         // While the catalog is stale, also ask the hosts that are still listed as members. They may
         // have left gossip since this host last got the member table.
-        let outdated = context
-            .reach_test_peers(true)
-            .filter(|_| !context.is_current);
+        let outdated = context.reach_test_peers().filter(|_| !context.is_current);
         let mut peers = Vec::from_iter(lost.chain(outdated));
         peers.retain(|peer| {
             peer.address != context.address && !context.lost_member_was_not_agent(&peer.name)

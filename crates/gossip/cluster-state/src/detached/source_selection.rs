@@ -3,20 +3,18 @@
 
 use std::net::SocketAddr;
 
+use catalog::MemberImplementation;
 use memberlist::Member;
 use rand::{Rng, seq::IndexedRandom as _};
 
-use crate::member_meta::{Feature, MemberMeta};
-use catalog::MemberImplementation;
+use crate::member_meta;
 
 /// How changes can be fetched from a member, best method first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FetchProtocol {
     /// An agent with a [`crate::detached::change_feed`].
     Feed,
-    /// An older agent without a change feed. It can only compare the root hashes of the two
-    /// catalogs, and send its whole state if they differ.
-    Roots,
+
     /// A Go Sidecar, or a seed of unknown kind.
     WholeState,
 }
@@ -38,10 +36,8 @@ impl SourceCandidates {
     pub fn new(us: &str, members: &[Member], preferred: &[SocketAddr]) -> Self {
         let others = members.iter().filter(|member| member.name != us);
         let all = Vec::from_iter(others.filter_map(|member| {
-            let meta = MemberMeta::parse(&member.meta);
-            let protocol = match meta.kind {
-                _ if meta.supports(Feature::DetachedHosts) => FetchProtocol::Feed,
-                MemberImplementation::Ours => FetchProtocol::Roots,
+            let protocol = match member_meta::software_kind(&member.meta) {
+                MemberImplementation::Ours => FetchProtocol::Feed,
                 MemberImplementation::Go => FetchProtocol::WholeState,
                 MemberImplementation::Foreign => return None,
             };
@@ -176,7 +172,7 @@ mod tests {
             &members(2).all
         ));
         assert!(has_better_source(
-            member(0, FetchProtocol::Roots),
+            member(0, FetchProtocol::WholeState),
             &members(2).all
         ));
         assert!(has_better_source(

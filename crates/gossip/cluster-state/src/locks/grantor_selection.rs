@@ -7,7 +7,7 @@
 //! the first few members in name order also grant every lock. Two hosts that disagree about where
 //! the data is then still ask a common grantor.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use routes::RoutingView;
 
@@ -18,9 +18,6 @@ const COMMON_GRANTORS: usize = 3;
 /// The hosts to ask for one lock, sorted by name. All hosts ask in this order, which prevents
 /// deadlocks between two hosts that want the same lock.
 pub(super) type LockGrantorRolesByHost = BTreeMap<String, ReasonToAskGrantor>;
-
-/// Whether each member supports locks, by name.
-pub(super) type LockSupportByMember = BTreeMap<String, bool>;
 
 /// Why a host is asked for a lock, and whether it must respond.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,29 +33,25 @@ pub(super) enum ReasonToAskGrantor {
 }
 
 /// Selects the grantors of a lock: the hosts that this host must ask for it. `homes` pairs each
-/// service that the job depends on with the host that has its data. Hosts whose agent is too old to
-/// support locks are skipped.
+/// service that the job depends on with the host that has its data.
 pub(super) fn choose_grantors<'a>(
     homes: impl IntoIterator<Item = (&'a str, &'a str)>,
-    members: &LockSupportByMember,
+    agents: &BTreeSet<&str>,
 ) -> LockGrantorRolesByHost {
     let mut grantors = LockGrantorRolesByHost::new();
     for (service, host) in homes {
-        if members.get(host) != Some(&false) {
-            grantors.insert(
-                host.to_owned(),
-                ReasonToAskGrantor::Home(service.to_owned()),
-            );
-        }
+        grantors.insert(
+            host.to_owned(),
+            ReasonToAskGrantor::Home(service.to_owned()),
+        );
     }
     let reason = match grantors.is_empty() {
         true => ReasonToAskGrantor::Required,
         false => ReasonToAskGrantor::Optional,
     };
-    let granting = members.iter().filter(|(_, grants)| **grants);
-    for (host, _) in granting.take(COMMON_GRANTORS) {
+    for &host in agents.iter().take(COMMON_GRANTORS) {
         grantors
-            .entry(host.clone())
+            .entry(host.to_owned())
             .or_insert_with(|| reason.clone());
     }
     grantors
@@ -78,11 +71,8 @@ pub(super) fn host_with_service_data<'a>(view: &'a RoutingView, service: &str) -
 mod tests {
     use super::*;
 
-    /// Members in capitals have old agents.
     fn choose(homes: &[(&str, &str)], members: &str) -> LockGrantorRolesByHost {
-        let members = members.split(' ');
-        let members = members.map(|name| (name.to_owned(), name == name.to_lowercase()));
-        choose_grantors(homes.iter().copied(), &members.collect())
+        choose_grantors(homes.iter().copied(), &members.split(' ').collect())
     }
 
     fn required(grantors: &LockGrantorRolesByHost) -> Vec<&str> {
@@ -100,14 +90,8 @@ mod tests {
 
     #[test]
     fn without_data_the_first_members_have_to_answer() {
-        assert_eq!(required(&choose(&[], "OLD a b c d")), ["a", "b", "c"]);
+        assert_eq!(required(&choose(&[], "a b c d")), ["a", "b", "c"]);
         assert_eq!(required(&choose(&[], "a")), ["a"]);
-    }
-
-    #[test]
-    fn old_agent_with_the_data_blocks_no_job() {
-        let grantors = choose(&[("db", "OLD")], "OLD a b");
-        assert_eq!(required(&grantors), ["a", "b"]);
     }
 
     #[test]

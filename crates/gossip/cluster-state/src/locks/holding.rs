@@ -428,16 +428,13 @@ impl JobLock {
     ) -> Option<LockOutcome> {
         Some(match (other_holder, ask_reason) {
             (Ok(None), _) | (Err(_), ReasonToAskGrantor::Optional) => return None,
-            (Ok(Some(other_holder)), _) => {
-                let (catalog, members) = (&context.view.catalog, context.lock_support_by_member());
-                LockOutcome::Held(waiting_for_lock_problem(
-                    &self.name,
-                    &other_holder,
-                    grantor,
-                    catalog,
-                    &members,
-                ))
-            }
+            (Ok(Some(other_holder)), _) => LockOutcome::Held(waiting_for_lock_problem(
+                &self.name,
+                &other_holder,
+                grantor,
+                &context.view.catalog,
+                context.agents().contains(&*other_holder),
+            )),
             (Err(reason), ReasonToAskGrantor::Required) => {
                 self.failed_outcome(format!("{grantor}, which grants the lock, {reason}"))
             }

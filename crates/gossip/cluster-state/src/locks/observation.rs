@@ -1,6 +1,6 @@
 //! A snapshot of the host and cluster state that the lock holder needs. Pure.
 
-use std::{net::SocketAddr, sync::Arc, time::Instant};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Instant};
 
 use discovery::docker::jobs::{ComposeJobState, LocalComposeJobs};
 use memberlist::Member;
@@ -9,12 +9,10 @@ use routes::RoutingView;
 
 use super::{
     grant_table::GrantorRequest,
-    grantor_selection::{
-        self, LockGrantorRolesByHost, LockSupportByMember, host_with_service_data,
-    },
+    grantor_selection::{self, LockGrantorRolesByHost, host_with_service_data},
     problems::unlocked_job_warning,
 };
-use crate::member_meta::{Feature, MemberMeta};
+use crate::member_meta;
 
 /// The host and cluster state passed with each input to [`super::holding::LockHolderStateMachine`].
 #[derive(Debug)]
@@ -51,15 +49,16 @@ impl LockContext {
         }
     }
 
-    pub(super) fn lock_support_by_member(&self) -> LockSupportByMember {
-        let mut members = LockSupportByMember::new();
-        for member in self.members.iter() {
-            let has_locks = MemberMeta::parse(&member.meta).supports(Feature::Locks);
-            members.insert(member.name.clone(), has_locks);
-        }
-        // This host always supports locks, even if its metadata has no space left to say so.
-        members.insert(self.hostname().to_owned(), true);
-        members
+    /// The names of the members that grant locks, including this host.
+    pub(super) fn agents(&self) -> BTreeSet<&str> {
+        let agents = self
+            .members
+            .iter()
+            .filter(|member| member_meta::is_agent(&member.meta));
+        agents
+            .map(|member| member.name.as_str())
+            .chain([self.hostname()])
+            .collect()
     }
 
     pub(super) fn grantors(&self, dependencies: &[String]) -> LockGrantorRolesByHost {
@@ -70,17 +69,12 @@ impl LockContext {
                 host_with_service_data(&self.view, service)?,
             ))
         });
-        grantor_selection::choose_grantors(homes, &self.lock_support_by_member())
+        grantor_selection::choose_grantors(homes, &self.agents())
     }
 
     pub(super) fn unlocked_job_warning(&self, job: &str) -> Option<Problem> {
-        let is_without_lock = self.jobs.without_lock.contains(job);
-        unlocked_job_warning(
-            job,
-            is_without_lock,
-            &self.view.catalog,
-            &self.lock_support_by_member(),
-        )
+        self.jobs.without_lock.get(job)?;
+        unlocked_job_warning(job, &self.view.catalog)
     }
 
     pub(super) fn lock_request(&self, job: &str) -> GrantorRequest {

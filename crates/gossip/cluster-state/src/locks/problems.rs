@@ -1,16 +1,11 @@
 //! Problem messages about locks, for `doctor` and the logs of lock containers. Pure.
 
-use std::collections::BTreeSet;
-
 use catalog::Snapshot;
 use problem::Problem;
-use sys::text::format_list_up_to;
 
-use super::{grantor::LOCKS_FILE, grantor_selection::LockSupportByMember};
+use super::grantor::LOCKS_FILE;
 
 const PROBLEM_CATEGORY: &str = "compose";
-/// Maximum number of hosts named in one message.
-const LISTED_HOSTS_MAX: usize = 4;
 /// Name prefix of deploy locks. It cannot clash with a job, as job names contain no spaces.
 const DEPLOY_LOCK_PREFIX: &str = "deploy of ";
 
@@ -55,7 +50,7 @@ pub(super) fn waiting_for_lock_problem(
     holder: &str,
     grantor: &str,
     catalog: &Snapshot,
-    members: &LockSupportByMember,
+    is_holder_member: bool,
 ) -> Problem {
     const HOLDER_AGENT_DOWN_TEXT: &str = "that host holds the lock; its agent is down, but the machine still \
                                  responds, so the lock is not released";
@@ -74,13 +69,13 @@ pub(super) fn waiting_for_lock_problem(
             .with_remedy("wait until the lock expires"),
         // No agent has seen the holder die, so do not suggest `members --forget`, which would not
         // work.
-        None if !members.contains_key(holder) => problem
-            .with_cause(HOLDER_AGENT_DOWN_TEXT)
-            .with_remedy(format!(
+        None if !is_holder_member => problem.with_cause(HOLDER_AGENT_DOWN_TEXT).with_remedy(
+            format!(
                 "start the agent on {holder}; if that host is permanently gone, delete {} in the \
              state directory of {grantor}, and restart the agent on {grantor}",
                 LOCKS_FILE.name
-            )),
+            ),
+        ),
         None => problem
             .with_cause(format!("{holder} holds the lock until its {work} finishes"))
             .with_remedy(format!("wait, or stop the {work} on {holder}")),
@@ -107,38 +102,18 @@ pub(super) fn concurrent_run_problem(job: &str, holder: &str) -> Problem {
     .with_remedy("stop it on one of the two hosts, and check its data")
 }
 
-/// Returns a warning if the job could run on two hosts at once. That can happen if other hosts run
-/// services of the job's project, and either this host or one of those hosts does not use locks.
-pub(super) fn unlocked_job_warning(
-    job: &str,
-    is_without_lock: bool,
-    catalog: &Snapshot,
-    members: &LockSupportByMember,
-) -> Option<Problem> {
+/// Returns a warning for a job that takes no lock, if other hosts run services of its project.
+pub(super) fn unlocked_job_warning(job: &str, catalog: &Snapshot) -> Option<Problem> {
     let prefix = job.split_inclusive('/').next()?;
-    let others = catalog.instances().filter(|instance| {
+    let is_shared = catalog.instances().any(|instance| {
         instance.name.starts_with(prefix)
             && !instance.is_tombstone()
             && *instance.hostname != *catalog.hostname
     });
-    let mut hosts = BTreeSet::from_iter(others.map(|instance| instance.hostname.clone()));
-    let problem = Problem::warning(
-        PROBLEM_CATEGORY,
-        format!("job {job} may run on two hosts at once"),
-    )
-    .with_subject(job);
-    let problem = if is_without_lock {
-        problem
+    is_shared.then(|| {
+        Problem::warning(PROBLEM_CATEGORY, format!("job {job} may run on two hosts at once"))
+            .with_subject(job)
             .with_cause("an older version of sidecar wrote this host's Compose override file, so the job takes no lock")
             .with_remedy(routes::REDEPLOY_REMEDY)
-    } else {
-        hosts.retain(|host| members.get(host) == Some(&false));
-        problem
-            .with_cause(format!(
-                "the agents on these hosts do not support locks: {}",
-                format_list_up_to(&hosts, LISTED_HOSTS_MAX)
-            ))
-            .with_remedy("deploy to one host at a time, or upgrade those agents and deploy again")
-    };
-    (!hosts.is_empty()).then_some(problem)
+    })
 }

@@ -20,10 +20,12 @@ use sys::version::Version;
 /// member, and state exchanges compare digests first. An incompatible protocol needs another
 /// number.
 const PROTOCOL_GENERATION: &str = "1";
-/// The feature level of this agent; see [`MemberMeta::supports`]. It is a single number because
+/// The feature level of this agent, which grows with each new query. It is a single number because
 /// metadata is limited in size, and one field per feature would leave less space for the cluster
 /// name.
 const FEATURE_LEVEL: u64 = 10;
+/// The feature level of [`sys::version::PREVIOUS_RELEASE`].
+const PREVIOUS_FEATURE_LEVEL: u64 = 9;
 
 /// Start of the field with the value of [`TunnelMode`].
 const TUNNELS_FIELD_PREFIX: &str = ",\"Tunnels\":";
@@ -48,43 +50,6 @@ pub const AFFILIATION_CODEC: ClusterIdCodec = ClusterIdCodec {
 pub struct ClusterNameTooLong {
     name: String,
     bytes: usize,
-}
-
-/// An ability that Go Sidecar and some versions of this agent lack.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Feature {
-    /// Tests on request whether it can connect to the requesting host, see [`crate::reachability`].
-    ReachTests,
-    /// Responds to history queries.
-    History,
-    /// Responds to requests for the gossip keys.
-    GossipKeys,
-    /// Responds to the `confirm routing` requests of [`crate::route_ack`].
-    RoutingAcks,
-    /// Responds to traffic queries.
-    Traffic,
-    /// If another service already uses a service port, the member's own services wait for that port
-    /// instead of taking it over.
-    WaitingClaims,
-    /// Responds to the queries of [`crate::departures`].
-    Departures,
-    /// Supports hosts that have left gossip because they are unreachable: serves them a
-    /// [`crate::detached::change_feed`], and runs reachability tests for hosts that are not
-    /// members.
-    DetachedHosts,
-    /// Responds to the queries of [`crate::data_homes`], and routes a stateful service to the host
-    /// that holds its data.
-    Homes,
-    /// Responds to the requests of [`crate::locks`].
-    Locks,
-    /// Responds to the queries of [`crate::inventories`] and [`crate::data_homes::cloned_machine`].
-    Inventories,
-    /// Responds to queries for its problems and releases.
-    Problems,
-    /// Serves its catalog in [pages](crate::sync::pages).
-    CatalogPages,
-    /// Responds to the queries of [`crate::port_confirmation`].
-    PortConfirmations,
 }
 
 /// Whether tunnels are optional or required, for a member that accepts them.
@@ -114,15 +79,12 @@ pub struct MemberMeta<'a> {
     pub host_key: Option<Fingerprint>,
     /// Start time of the agent, in whole seconds; see `replica::restart_records`.
     pub started: Option<Timestamp>,
-    /// The announced version, which is only displayed; see [`Self::agent_version`].
+    /// The announced version, which is only displayed.
     pub version: Option<Version<'a>>,
-    /// The feature level: a number that tells which [`Feature`]s the member supports. It is
-    /// announced in the JSON field `Queries`.
+    /// The member's feature level, from the JSON field `Queries`.
     pub level: u64,
     /// The member's cluster identity and the hash of its seeds.
     pub affiliation: Option<ClusterAffiliation>,
-    /// Whether the member has [`Feature::ReachTests`], which is announced in a separate field.
-    pub tests_reach: bool,
 }
 
 /// The metadata fields as raw JSON, so that one field of an unexpected type does not make the
@@ -140,7 +102,6 @@ struct RawMemberMetaFields<'a> {
     version: Option<&'a RawValue>,
     queries: Option<&'a RawValue>,
     cluster: Option<&'a RawValue>,
-    tests_reach: Option<&'a RawValue>,
 }
 
 impl<'a> RawMemberMetaFields<'a> {
@@ -187,7 +148,6 @@ impl<'a> MemberMeta<'a> {
             version: None,
             level: FEATURE_LEVEL,
             affiliation: None,
-            tests_reach: true,
         }
     }
 
@@ -221,7 +181,6 @@ impl<'a> MemberMeta<'a> {
             version: version.map(|(number, commit)| Version { number, commit }),
             level: raw_json_text(fields.queries).parse().unwrap_or(0),
             affiliation: parse_affiliation(unquoted_json_string(fields.cluster)),
-            tests_reach: raw_json_text(fields.tests_reach) == "1",
         }
     }
 
@@ -246,7 +205,8 @@ impl<'a> MemberMeta<'a> {
         };
         // If space is short, the fields take priority in this order.
         let level = take_if_fits((self.level > 0).then(|| encode_feature_level_field(self.level)));
-        let tests_reach = take_if_fits(self.tests_reach.then(|| ",\"TestsReach\":1".to_owned()));
+        // The previous release asks for no reachability test without this field.
+        let tests_reach = take_if_fits(Some(",\"TestsReach\":1".to_owned()));
         let tunnels = take_if_fits(
             self.tunnels
                 .map(|tunnels| format!("{TUNNELS_FIELD_PREFIX}{}", tunnels as u8)),
@@ -261,8 +221,7 @@ impl<'a> MemberMeta<'a> {
             self.version
                 .map(|Version { number, commit }| format!(",\"Version\":\"{number}+{commit}\"")),
         );
-        // Do not change this output order. Released agents search the text, and find `TestsReach`
-        // only at the end and `Started` only before a comma.
+
         for field in [
             tunnels,
             host_key,
@@ -293,47 +252,14 @@ impl<'a> MemberMeta<'a> {
         meta
     }
 
-    /// Whether the member has this feature.
-    pub fn supports(&self, feature: Feature) -> bool {
-        let is_announced = match feature {
-            Feature::ReachTests => self.tests_reach,
-            Feature::History | Feature::GossipKeys | Feature::RoutingAcks => self.level >= 1,
-            Feature::Traffic => self.level >= 2,
-            Feature::WaitingClaims => self.level >= 3,
-            Feature::Departures => self.level >= 4,
-            Feature::DetachedHosts => self.level >= 5,
-            Feature::Homes | Feature::Locks => self.level >= 6,
-            Feature::Inventories => self.level >= 7,
-            Feature::Problems => self.level >= 8,
-            Feature::CatalogPages => self.level >= 9,
-            Feature::PortConfirmations => self.level >= 10,
-        };
-        self.kind == MemberImplementation::Ours && is_announced
+    /// Whether the member is an agent from before the previous release.
+    pub fn is_outdated(&self) -> bool {
+        self.kind == MemberImplementation::Ours && self.level < PREVIOUS_FEATURE_LEVEL
     }
 
-    /// Returns the version of the agent; `None` for other software, or if the cluster's name has
-    /// left no space for it.
-    pub fn agent_version(&self) -> Option<Version<'a>> {
-        if self.kind != MemberImplementation::Ours {
-            return None;
-        }
-        if self.version.is_some() {
-            return self.version;
-        }
-        // The first three releases announce no version, but each of them has a different feature
-        // level.
-        let number = match self.level {
-            0 if self.encode_required_fields().len()
-                + encode_feature_level_field(FEATURE_LEVEL).len()
-                < META_BYTES_MAX =>
-            {
-                "0.1.0"
-            }
-            1 => "0.2.0",
-            2 => "0.3.0",
-            _ => return None,
-        };
-        Some(Version { number, commit: "" })
+    /// Whether the member responds to the queries of [`crate::port_confirmation`].
+    pub fn confirms_ports(&self) -> bool {
+        self.kind == MemberImplementation::Ours && self.level > PREVIOUS_FEATURE_LEVEL
     }
 
     /// Returns the member's zone and region, if it has announced valid ones.

@@ -87,7 +87,7 @@ fn version_is_right_or_unknown_with_a_cluster_name_of_any_length() {
             meta.version = Some(own);
             let encoded = meta.encode().unwrap();
             assert!(encoded.len() <= META_BYTES_MAX);
-            match MemberMeta::parse(&encoded).agent_version() {
+            match MemberMeta::parse(&encoded).version {
                 Some(read) => assert_eq!(read, own),
                 None => assert!(length > 400, "{length}"),
             }
@@ -124,13 +124,21 @@ fn metadata_identifies_the_program() {
 
 #[test]
 fn features_need_their_level_and_this_program() {
-    let older = MemberMeta::parse(br#"{"Generation":1,"Queries":1}"#);
-    assert!(older.supports(Feature::History));
-    assert!(!older.supports(Feature::Traffic) && !older.supports(Feature::ReachTests));
-    let other = MemberMeta::parse(br#"{"Generation":2,"Queries":6,"TestsReach":1}"#);
-    assert!(!other.supports(Feature::History) && !other.supports(Feature::ReachTests));
-    assert_eq!(other.agent_version(), None);
-    assert!(MemberMeta::new("lab").supports(Feature::Locks));
+    for (meta, is_outdated, confirms_ports) in [
+        (r#"{"Generation":1}"#, true, false),
+        (r#"{"Generation":1,"Queries":8}"#, true, false),
+        (r#"{"Generation":1,"Queries":9}"#, false, false),
+        (r#"{"Generation":1,"Queries":10}"#, false, true),
+        (r#"{"Generation":2,"Queries":10}"#, false, false),
+        ("", false, false),
+    ] {
+        let parsed = MemberMeta::parse(meta.as_bytes());
+        assert_eq!(
+            (parsed.is_outdated(), parsed.confirms_ports()),
+            (is_outdated, confirms_ports),
+            "{meta}"
+        );
+    }
 }
 
 #[test]

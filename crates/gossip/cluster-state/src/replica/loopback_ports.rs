@@ -5,7 +5,7 @@
 //! each host's clients on their own host's instance.
 //!
 //! Another host may announce the same service at a loopback address and without a `Locality`, as
-//! version 0.7.0 does. That host may ignore this host's `Locality`, and send some of its clients
+//! Go Sidecar does. That host may ignore this host's `Locality`, and send some of its clients
 //! here. While the service has such an instance, this host announces loopback addresses too.
 
 use std::{collections::BTreeSet, net::IpAddr};

@@ -8,7 +8,7 @@ use problem::{Problem, ProblemReporter};
 use tracing::{debug, info};
 
 use super::{Action, ClusterStateMachine, MemberChange, add_to_counter};
-use crate::member_meta::{Feature, MemberMeta};
+use crate::member_meta::MemberMeta;
 
 /// After this many joins or changes of metadata, this host starts extra state exchanges until one finds both member tables
 /// equal. Gossip alone can miss some joins in a burst, on either side.
@@ -89,14 +89,11 @@ impl ClusterStateMachine {
         self.replica.set_locality(&member.name, meta.locality());
         self.replica
             .set_tunnel_host(&member.name, meta.tunnel_host(member.addr));
-        self.replica
-            .set_member_never_waits(&member.name, !meta.supports(Feature::WaitingClaims));
-        let is_source = meta.supports(Feature::CatalogPages) && self.is_peer_agent(&member.name);
+        let is_agent = meta.kind == MemberImplementation::Ours;
+        self.replica.set_member_never_waits(&member.name, !is_agent);
+        let is_source = !meta.is_outdated() && self.is_peer_agent(&member.name);
         for (peers, is_listed) in [
-            (
-                &mut self.routing_ack_peers,
-                meta.supports(Feature::RoutingAcks),
-            ),
+            (&mut self.routing_ack_peers, is_agent),
             (&mut self.page_sources, is_source),
         ] {
             match is_listed {

@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use catalog::{
     BucketSet, Digest, HOST_DIGEST_BYTES, HostDigestComparison, HostDigests, InstanceRecord,
-    MemberImplementation, Snapshot, Timestamp, bucket_of, json,
+    Snapshot, Timestamp, bucket_of, json,
 };
 use memberlist::{Member, STREAM_USER_MESSAGE_BYTES_MAX};
 
@@ -45,7 +45,7 @@ use super::{
     message::{MemberTableComparison, Message, MessageHeader},
     pages,
 };
-use crate::member_meta::{Feature, MemberMeta};
+use crate::member_meta;
 
 /// If more digest buckets than this differ between two catalogs, one of the hosts has probably
 /// missed records. A few buckets always differ, because records change all the time.
@@ -82,13 +82,10 @@ pub fn opening_message(
     is_starting: bool,
     clock: Timestamp,
 ) -> Option<Bytes> {
-    let meta = peer.map(|peer| MemberMeta::parse(&peer.meta));
-    match meta.filter(|meta| !(is_starting && meta.supports(Feature::CatalogPages))) {
-        None => Some(pages::hello_message(ours)),
-        Some(meta) if meta.kind == MemberImplementation::Ours => {
-            Some(encode_root_hash_message(ours, clock, None))
-        }
-        Some(_) => None,
+    match peer.map(|peer| member_meta::is_agent(&peer.meta)) {
+        Some(false) => None,
+        Some(true) if !is_starting => Some(encode_root_hash_message(ours, clock, None)),
+        Some(true) | None => Some(pages::hello_message(ours)),
     }
 }
 

@@ -1,6 +1,6 @@
-//! Runs exchanges with many members, using the protocol that each member's version supports.
+//! Runs exchanges with many members.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use cluster_state::member_meta;
 use futures_util::{StreamExt as _, stream};
@@ -8,7 +8,7 @@ use memberlist::Member;
 use tracing::debug;
 
 use crate::{
-    exchange::{ExchangeError, ExpectedPeerName, KeyExchangeOutcome, RosterSyncScope, compat},
+    exchange::{ExchangeError, ExpectedPeerName, KeyExchangeOutcome, RosterSyncScope},
     store::KeyStore,
 };
 
@@ -24,16 +24,13 @@ impl KeyStore {
         scope: RosterSyncScope,
     ) -> Vec<(Member, Result<KeyExchangeOutcome, ExchangeError>)> {
         let exchanges = stream::iter(members).map(|member| async move {
-            let outcome = match member_meta::host_key(&member.meta) {
-                Some(_) => {
-                    self.exchange_keys_with(
-                        member.addr,
-                        ExpectedPeerName::Named(&member.name),
-                        scope,
-                    )
-                    .await
+            // An agent's metadata may have had no room for its host key, so every agent is asked.
+            let outcome = match member_meta::is_agent(&member.meta) {
+                true => {
+                    let name = ExpectedPeerName::Named(&member.name);
+                    self.exchange_keys_with(member.addr, name, scope).await
                 }
-                None => compat::exchange_key_documents(self, &member).await,
+                false => Err(io::Error::from(io::ErrorKind::Unsupported).into()),
             };
             if let Err(error) = &outcome {
                 debug!(peer = member.name, %error, "no exchange of keys");

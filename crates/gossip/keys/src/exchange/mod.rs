@@ -13,7 +13,6 @@
 //! roster, it authorises the peer again against exactly that state.
 
 mod all_members;
-pub mod compat;
 
 use std::{
     collections::BTreeSet,
@@ -24,7 +23,7 @@ use std::{
 };
 
 use catalog::Fingerprint;
-use memberlist::{Handle, Key, NonGossipConnection, PeerRequestError};
+use memberlist::{Handle, Key, NonGossipConnection};
 use serde::{Deserialize, Serialize};
 use sys::task::run_blocking_work;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
@@ -137,9 +136,6 @@ pub(crate) enum ExchangeError {
     OtherHost,
     #[error(transparent)]
     Failed(#[from] io::Error),
-    /// The legacy exchange with an agent without a host key failed.
-    #[error(transparent)]
-    Compat(PeerRequestError),
 }
 
 impl ExchangeError {

@@ -15,7 +15,7 @@ use futures_util::{
 use sys::task::run_blocking_work;
 
 use crate::{
-    exchange::{ExchangeError, ExpectedPeerName, PeerKeyStatus, RosterSyncScope, compat},
+    exchange::{ExchangeError, ExpectedPeerName, PeerKeyStatus, RosterSyncScope},
     store::KeyStore,
     token::InvitationCredentials,
     trust::TrustRejection,
@@ -97,17 +97,9 @@ impl SeedKeyFetcher {
 
     async fn fetch_current_keys(&self, seeds: &[SocketAddr]) -> KeyRenewalOutcome {
         let attempts = seeds.iter().map(async |seed| {
-            match self
-                .0
+            self.0
                 .exchange_keys_with(*seed, ExpectedPeerName::Any, RosterSyncScope::Updates)
                 .await
-            {
-                // An agent without a host key closes the connection, so try the legacy exchange.
-                Err(ExchangeError::Failed(_)) => {
-                    compat::exchange_key_documents_at(&self.0, *seed).await
-                }
-                outcome => outcome,
-            }
         });
         let outcomes = join_all(attempts).await;
         if outcomes.iter().any(Result::is_ok) {
@@ -125,7 +117,8 @@ impl SeedKeyFetcher {
                 ExchangeError::Untrusted(TrustRejection::Expelled(_)) => {
                     seed_error(SeedErrorKind::SeedExpelled, "that host was expelled")
                 }
-                ExchangeError::Untrusted(_) | ExchangeError::Compat(_) if was_member => seed_error(
+                // An agent without keys closes the connection.
+                ExchangeError::Untrusted(_) | ExchangeError::Failed(_) if was_member => seed_error(
                     SeedErrorKind::SeedInOtherCluster,
                     "that agent does not have this cluster's key",
                 ),

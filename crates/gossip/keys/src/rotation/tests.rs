@@ -4,10 +4,7 @@ use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use catalog::Fingerprint;
-use cluster_state::{
-    join::{GossipKeyFetcher as _, KeyRenewalOutcome},
-    peer_query::{QueryResponder, QueryTopic},
-};
+use cluster_state::join::{GossipKeyFetcher as _, KeyRenewalOutcome};
 use memberlist::{
     Handle, Keyring, NonGossipConnection, NonGossipConnectionSenders, PortSharingOptions,
 };
@@ -19,7 +16,7 @@ use tokio::sync::mpsc;
 use super::{KeyChange::*, *};
 use crate::{
     commands::{self, CommandError, InvitationRequest},
-    exchange::{ExpectedPeerName, KeyServer, compat},
+    exchange::{ExpectedPeerName, KeyServer},
     join::seed_key_exchange::SeedKeyFetcher,
     key_document::tests::token,
     store::{NotMemberError, startup::load_identity, tests::settings},
@@ -37,27 +34,20 @@ struct Agent {
     directory: TempDir,
 }
 
-/// Responds to key queries.
-#[derive(Default)]
-struct Responder(QueryResponder);
+struct Stateless;
 
-impl memberlist::Delegate for Responder {
+impl memberlist::Delegate for Stateless {
     fn local_state(&self, _join: bool) -> Bytes {
         Bytes::new()
     }
-
-    fn reply_to_encrypted_query(&self, theirs: &Bytes) -> Option<Bytes> {
-        self.0.respond(QueryTopic::Keys, theirs)
-    }
 }
 
-/// Starts gossip. A member without a `host_key` looks like one of version 0.3.0.
+/// Starts gossip. A member without a `host_key` looks like one whose metadata has no room for it.
 async fn member(
     name: &str,
     keyring: Keyring,
     host_key: Option<Fingerprint>,
-) -> (Handle, Arc<Responder>, mpsc::Receiver<NonGossipConnection>) {
-    let responder = Arc::new(Responder::default());
+) -> (Handle, mpsc::Receiver<NonGossipConnection>) {
     let mut meta = member_meta::MemberMeta::new("lab");
     meta.host_key = host_key;
     let config = memberlist::Config {
@@ -74,10 +64,10 @@ async fn member(
             connections_tx,
         }),
     };
-    let started = memberlist::start_on_shared_port(config, responder.clone(), shared).await;
+    let started = memberlist::start_on_shared_port(config, Arc::new(Stateless), shared).await;
     // Events are dropped without a receiver.
     let (gossip, ..) = started.unwrap();
-    (gossip, responder, connections_rx)
+    (gossip, connections_rx)
 }
 
 async fn join(gossip: &Handle, others: &[&Agent]) {
@@ -102,10 +92,9 @@ impl Agent {
         let path = StateDirectory::open(directory.path(), true);
         let store = Arc::new(KeyStore::open(path, token, settings(name)).unwrap().0);
         let host_key = has_host_key.then_some(store.identity().fingerprint);
-        let (gossip, responder, connections_rx) =
-            member(name, store.key_document().keyring(), host_key).await;
+        let (gossip, connections_rx) = member(name, store.key_document().keyring(), host_key).await;
         store.attach_gossip(gossip.clone());
-        compat::register_key_query_handler(&responder.0, store.clone());
+
         tokio::spawn(KeyServer::Store(store.clone(), mpsc::channel(1).0).serve(connections_rx));
         Self {
             name,
@@ -249,9 +238,8 @@ async fn hosts_with_own_keys_block_each_step() {
 async fn start_with_own_keys(a: &Agent, has_host_key: bool) -> Handle {
     let (host, _) = load_identity(&StateDirectory::default(), settings("own")).unwrap();
     let host_key = has_host_key.then_some(host.fingerprint);
-    let (own, responder, connections_rx) =
-        member("own", Keyring::new(token(1).key), host_key).await;
-    compat::serve_manual_keys(&responder.0, own.clone());
+    let (own, connections_rx) = member("own", Keyring::new(token(1).key), host_key).await;
+
     tokio::spawn(KeyServer::ManualKeys(host, own.clone()).serve(connections_rx));
     join(&own, &[a]).await;
     own
@@ -385,21 +373,14 @@ async fn expulsion_refuses_what_would_go_wrong() {
 }
 
 #[tokio::test]
-async fn keys_travel_in_gossip_only_while_a_member_has_no_host_key() {
+async fn keys_reach_a_member_whose_metadata_has_no_room_for_its_host_key() {
     let a = Agent::start("a", &[]).await;
-    a.expect(Rotate, true, &[]).await;
-    let older = Agent::with("older", &token(1), false).await;
-    let ask = async || compat::exchange_key_documents_at(&older.store, a.gossip.local_addr()).await;
-    assert!(ask().await.is_err());
-    assert_eq!(
-        older.store.key_document(),
-        KeyDocument::from_token(&token(1))
-    );
-    join(&older.gossip, &[&a]).await;
+    let long = Agent::with("long", &token(1), false).await;
+    join(&long.gossip, &[&a]).await;
     a.until_members_are(2).await;
-    ask().await.unwrap();
+    a.expect(Rotate, true, &[]).await;
     a.expect(Finish, true, &[]).await;
-    assert_eq!(older.store.key_document(), a.store.key_document());
+    assert_eq!(long.store.key_document(), a.store.key_document());
 }
 
 #[tokio::test]

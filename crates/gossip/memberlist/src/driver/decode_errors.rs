@@ -1,20 +1,18 @@
 //! Classifies invalid input from peers, and logs it with a rate limit.
 
-use std::collections::HashMap;
-use std::fmt::Display;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::{
+    fmt::Display,
+    net::SocketAddr,
+    sync::Mutex,
+    time::{Duration, Instant},
+};
 
-use crate::wire::WireError;
-use crate::wire::error::EncryptionProblem;
+use sys::log::log_limiter::LogLimiter;
 
-/// Repeated errors of one kind from one address are logged again only after this long without such
-/// an error.
-const LOG_SUPPRESSION_PERIOD: Duration = Duration::from_secs(3600);
-/// Maximum number of remembered (error kind, address) pairs. Beyond it, errors for new pairs are
-/// not logged until old pairs expire.
-const HISTORY_ENTRIES_MAX: usize = 1024;
+use crate::wire::{WireError, error::EncryptionProblem};
+
+/// Errors of one kind from one address are logged once in this time.
+const LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Error kind for input that none of the local keys decrypts.
 const ERROR_KIND_ENCRYPTION: &str = "encryption";
@@ -31,47 +29,20 @@ pub(super) const ERROR_KIND_BUSY: &str = "stream_busy";
 /// Error kind for a message that found the memory of all streams in use.
 pub(super) const ERROR_KIND_BUDGET: &str = "stream_budget";
 
-#[derive(Debug, Default)]
-struct LastErrorTimesByPeer {
-    /// Time of the latest error, by kind and address.
-    latest: HashMap<(&'static str, IpAddr), Instant>,
-}
+/// Logs peer errors, suppressing repeats.
+#[derive(Debug)]
+pub(super) struct PeerErrorLog(Mutex<LogLimiter>);
 
-impl LastErrorTimesByPeer {
-    /// Records an error. Returns whether it is new and should be logged.
-    fn record_and_should_log(&mut self, kind: &'static str, peer: IpAddr, now: Instant) -> bool {
-        let lasts = |at: &Instant| now.duration_since(*at) < LOG_SUPPRESSION_PERIOD;
-        if let Some(latest) = self.latest.get_mut(&(kind, peer)) {
-            let lasted = lasts(latest);
-            *latest = now;
-            return !lasted;
-        }
-        if self.latest.len() >= HISTORY_ENTRIES_MAX {
-            self.latest.retain(|_, at| lasts(at));
-            if self.latest.len() >= HISTORY_ENTRIES_MAX {
-                return false;
-            }
-        }
-        self.latest.insert((kind, peer), now);
-        true
+impl Default for PeerErrorLog {
+    fn default() -> Self {
+        Self(Mutex::new(LogLimiter::new(LOG_INTERVAL)))
     }
 }
 
-/// Logs peer errors, suppressing repeats.
-#[derive(Debug, Default)]
-pub(super) struct ThrottledErrorLog {
-    history: Mutex<LastErrorTimesByPeer>,
-}
-
-impl ThrottledErrorLog {
-    /// Logs an error, unless this peer caused one of the same kind within the last
-    /// [`LOG_SUPPRESSION_PERIOD`].
+impl PeerErrorLog {
     pub(super) fn record(&self, kind: &'static str, peer: SocketAddr, reason: &dyn Display) {
-        let history = self.history.lock();
-        let mut history = history.unwrap_or_else(PoisonError::into_inner);
-        let is_new = history.record_and_should_log(kind, peer.ip(), Instant::now());
-        drop(history);
-        if !is_new {
+        let key = format!("{kind} {}", peer.ip());
+        if !sys::lock(&self.0).try_admit_message(&key, Instant::now()) {
             return;
         }
         match kind {
@@ -119,41 +90,5 @@ pub(super) fn error_kind(error: &WireError) -> &'static str {
         WireError::ClusterMismatch { .. } => "cluster",
         WireError::TooManyMessages => "too_many_messages",
         WireError::Stream(_) => "stream",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn repeated_errors_of_a_peer_are_logged_once() {
-        let mut history = LastErrorTimesByPeer::default();
-        let begin = Instant::now();
-        let [one, other] = [1, 2].map(|last| IpAddr::from([10, 0, 0, last]));
-        let mut is_new = |kind, peer, minutes: u64| {
-            history.record_and_should_log(kind, peer, begin + Duration::from_secs(60 * minutes))
-        };
-        assert!(is_new(ERROR_KIND_ENCRYPTION, one, 0) && is_new("msgpack", one, 0));
-        assert!(is_new(ERROR_KIND_ENCRYPTION, other, 1));
-        for minutes in 1..600 {
-            assert!(
-                !is_new(ERROR_KIND_ENCRYPTION, one, minutes),
-                "after {minutes} min"
-            );
-        }
-        assert!(is_new("msgpack", one, 600), "it had been over for long");
-    }
-
-    #[test]
-    fn flood_of_peers_costs_bounded_memory() {
-        let mut history = LastErrorTimesByPeer::default();
-        let begin = Instant::now();
-        for peer in 0..5000_u32 {
-            history.record_and_should_log("msgpack", IpAddr::from(peer.to_be_bytes()), begin);
-        }
-        assert_eq!(history.latest.len(), HISTORY_ENTRIES_MAX);
-        let later = begin + LOG_SUPPRESSION_PERIOD;
-        assert!(history.record_and_should_log("msgpack", IpAddr::from([1, 1, 1, 1]), later));
     }
 }

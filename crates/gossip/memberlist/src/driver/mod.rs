@@ -23,32 +23,41 @@ mod sockets;
 mod stats;
 mod streams;
 
-use std::collections::BTreeSet;
-use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, SocketAddr},
+    pin::Pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::TaskTracker,
+};
 
-use self::core::{CoreJobSender, CoreTask};
-use self::security::TransportSecurity;
-use self::stats::SharedStats;
-use self::streams::{StreamError, TcpConnectionContext};
-use crate::node::{BroadcastPriority, ConfigError, Node, StreamRequest};
-use crate::wire::{Keyring, KeyringError};
-
-pub use self::security::KeysInUse;
-pub use self::stats::Stats;
-pub use self::streams::{
-    APP_CONNECTION_FIRST_BYTE, ConnectionPermit, INBOUND_EXCHANGES_MAX, NonGossipConnection,
-    NonGossipConnectionSenders, PeerRequestError, PeerRequestErrorKind,
+use self::{
+    core::{CoreJobSender, CoreTask},
+    security::TransportSecurity,
+    stats::SharedStats,
+    streams::{StreamError, TcpConnectionContext},
+};
+pub use self::{
+    security::KeysInUse,
+    stats::Stats,
+    streams::{
+        APP_CONNECTION_FIRST_BYTE, ConnectionPermit, INBOUND_EXCHANGES_MAX, NonGossipConnection,
+        NonGossipConnectionSenders, PeerRequestError, PeerRequestErrorKind,
+    },
 };
 pub use crate::node::{Config, Event, LostMember, Member, TcpOnlyMember};
+use crate::{
+    node::{BroadcastPriority, ConfigError, Node, StreamRequest},
+    wire::{Keyring, KeyringError},
+};
 
 /// The application's side of state exchanges (push/pull). All methods except
 /// `answers_while_detached` and `long_poll_wait` are called on blocking threads, possibly
@@ -81,14 +90,6 @@ pub trait Delegate: Send + Sync + 'static {
     /// differ.
     fn digest_only_request(&self, peer: &Member, table_digest: u64) -> Option<Bytes> {
         let _ = (peer, table_digest);
-        None
-    }
-
-    /// Returns the reply if `peer_state` is a query sent with [`Handle::query_encrypted`], and
-    /// `None` otherwise. The query arrived encrypted, and the reply is encrypted with the same key.
-    /// The default returns `None`.
-    fn reply_to_encrypted_query(&self, peer_state: &Bytes) -> Option<Bytes> {
-        let _ = peer_state;
         None
     }
 
@@ -418,21 +419,7 @@ impl Handle {
     /// # Errors
     /// If the connection fails or there is no response. Nothing has changed.
     pub async fn query(&self, to: SocketAddr, query: Bytes) -> Result<Bytes, PeerRequestError> {
-        let reply = self.inner.streams.query(to, query, false).await;
-        reply.map_err(|error| (&error).into())
-    }
-
-    /// Like [`Handle::query`], but the query and the response are encrypted even if other messages
-    /// are not. Returns what the peer's [`Delegate::reply_to_encrypted_query`] returns.
-    ///
-    /// # Errors
-    /// If there are no keys, the connection fails, or there is no response. Nothing has changed.
-    pub async fn query_encrypted(
-        &self,
-        to: SocketAddr,
-        query: Bytes,
-    ) -> Result<Bytes, PeerRequestError> {
-        let reply = self.inner.streams.query(to, query, true).await;
+        let reply = self.inner.streams.query(to, query).await;
         reply.map_err(|error| (&error).into())
     }
 

@@ -1,14 +1,16 @@
 //! Statistics of a running member.
 
-use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    fmt::Display,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use tokio::sync::watch;
 
-use super::decode_errors::ThrottledErrorLog;
+use super::decode_errors::PeerErrorLog;
 use crate::node::{Counters, Node, TcpOnlyMember};
 
 /// Counters (since the start) and gauges of a running member.
@@ -79,7 +81,7 @@ pub struct Stats {
 #[derive(Debug, Default)]
 pub(super) struct SharedStats {
     stats: Mutex<Stats>,
-    error_log: ThrottledErrorLog,
+    error_log: PeerErrorLog,
     udp_closed: Mutex<Arc<Vec<TcpOnlyMember>>>,
     /// The last peer that was refused because of `Config::refuses_peers`.
     pub(super) refused_peer_tx: watch::Sender<Option<IpAddr>>,

@@ -17,30 +17,37 @@ mod limits;
 mod outbound;
 mod reading;
 
-use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::HashMap,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex},
+};
 
 use bytes::Bytes;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
+use tokio::{io::AsyncWriteExt, net::TcpStream, sync::Semaphore};
 
-use self::budget::{MemoryReservation, RECEIVE_BUDGET_KIB, attach_reservation};
-use self::limits::INBOUND_CONNECTIONS_MAX;
-use self::reading::DecodeLimiter;
-use super::core::{CoreJobSender, CoreTask};
-use super::security::{self, TransportSecurity};
-use super::stats::SharedStats;
-use super::{Config, Delegate};
-use crate::wire::message::{PushPull, StreamMessage};
-use crate::wire::{Envelope, SealError, StreamEncryption, StreamSide, encode_stream};
-
-pub(super) use self::error::StreamError;
-pub use self::error::{PeerRequestError, PeerRequestErrorKind};
-pub(super) use self::limits::run_accept_loop;
-pub use self::limits::{
-    APP_CONNECTION_FIRST_BYTE, ConnectionPermit, NonGossipConnection, NonGossipConnectionSenders,
+use self::{
+    budget::{MemoryReservation, RECEIVE_BUDGET_KIB, attach_reservation},
+    limits::INBOUND_CONNECTIONS_MAX,
+    reading::DecodeLimiter,
+};
+pub(super) use self::{error::StreamError, limits::run_accept_loop};
+pub use self::{
+    error::{PeerRequestError, PeerRequestErrorKind},
+    limits::{
+        APP_CONNECTION_FIRST_BYTE, ConnectionPermit, NonGossipConnection,
+        NonGossipConnectionSenders,
+    },
+};
+use super::{
+    Config, Delegate,
+    core::{CoreJobSender, CoreTask},
+    security::{self, TransportSecurity},
+    stats::SharedStats,
+};
+use crate::wire::{
+    Envelope, SealError, StreamEncryption, StreamSide, encode_stream,
+    message::{PushPull, StreamMessage},
 };
 
 /// Maximum number of concurrent state exchanges initiated by peers.
@@ -251,22 +258,8 @@ impl TcpConnectionContext {
             self.delegate.clone(),
             self.reply_encoder(role.request_encryption()),
         );
-        let encode_secret = match role.request_encryption() {
-            StreamEncryption::Key(key) => {
-                Some(self.encoder_with(self.security.envelope().with_only_key(key.clone())))
-            }
-            StreamEncryption::None => None,
-        };
+
         let sealed = tokio::task::spawn_blocking(move || {
-            if let (Some(theirs), Some(encode)) = (&theirs, encode_secret)
-                && let Some(user_state) = delegate.reply_to_encrypted_query(theirs)
-            {
-                let ours = PushPull {
-                    user_state,
-                    ..PushPull::default()
-                };
-                return Some(encode(&StreamMessage::PushPull(ours), side)).transpose();
-            }
             let state = match (theirs, peer) {
                 (Some(theirs), _) => delegate.digest_only_reply(&theirs, members),
                 (None, Some(peer)) => delegate.digest_only_request(&peer, members),

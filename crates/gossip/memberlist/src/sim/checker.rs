@@ -17,15 +17,17 @@
 //! | P19 takeover | a running member keeps its address |
 //! | P20 Go-peer safety | the strict decoder of the Go fork accepts every datagram |
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
-use super::HostId;
-use super::go_sidecar;
-use super::stats::SimEventCounts;
-use crate::node::{Config, Counters, Event, MemberlistVariant, Node, Transmit};
-use crate::wire::message::{Message, NodeState};
+use super::{HostId, go_sidecar, network::NodeStepInput, stats::SimEventCounts};
+use crate::{
+    node::{Config, Counters, Event, MemberlistVariant, Node, Transmit},
+    wire::message::{Message, NodeState},
+};
 
 /// Bytes by which a datagram may exceed the size limit that the node uses when it fills datagrams.
 /// The slack allows for one length field and the checksum header.
@@ -45,16 +47,6 @@ const REMINDER_TIMERS_MAX: usize = 4;
 
 /// Minimum suspicion timeout for an unresponsive host, in probe intervals.
 const SILENT_SUSPICION_INTERVALS: f64 = 1.9;
-
-/// The kind of input that triggers a step. In one step, a simulated node handles one input and
-/// sends what results from it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NodeStepInput {
-    Datagram { from: SocketAddr },
-    Exchange,
-    Timeout,
-    Api,
-}
 
 /// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]

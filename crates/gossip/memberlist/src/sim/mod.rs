@@ -5,8 +5,8 @@
 //! buffers and deadlines are not modelled. Time jumps to the next event, so a minute of a small
 //! cluster takes milliseconds.
 //!
-//! [`Network`] runs a sequence of events, and its [`InvariantChecker`] checks named invariants
-//! throughout. The same seed gives the same run, bit for bit. The scenarios that draw complete runs
+//! [`Network`] runs a sequence of events, and with the feature `sim-checker` checks named
+//! invariants throughout. The same seed gives the same run, bit for bit. The scenarios that draw complete runs
 //! from a seed are in `tests/simulation`.
 //!
 //! | module | responsibility |
@@ -45,12 +45,14 @@
 //! P9 (order) and P10 (repetition) are properties of single messages: `node/tests/ordering.rs`.
 
 mod application;
+#[cfg(feature = "sim-checker")]
 mod checker;
 mod clock;
 mod compression;
 mod datagrams;
 mod digest_exchange;
 mod faults;
+#[cfg(feature = "sim-checker")]
 pub mod go_sidecar;
 mod host;
 mod network;
@@ -58,16 +60,19 @@ mod record_app;
 mod stats;
 mod streams;
 
-pub use self::application::Application;
+#[cfg(feature = "sim-checker")]
 pub use self::checker::{
     InvariantChecker, InvariantViolation, OptionalInvariants, is_probe_message,
     suspicion_timeout_range,
 };
-pub use self::faults::{Firewall, NetworkFaults};
-pub use self::host::SentTraffic;
-pub use self::network::Network;
-pub use self::record_app::VersionedRecordApp;
-pub use self::stats::SimEventCounts;
+pub use self::{
+    application::Application,
+    faults::{Firewall, NetworkFaults},
+    host::SentTraffic,
+    network::Network,
+    record_app::VersionedRecordApp,
+    stats::SimEventCounts,
+};
 
 /// Number of a host, in the order of [`Network::add_host`].
 pub type HostId = usize;

@@ -1,25 +1,42 @@
 //! Virtual network: hosts, links and clock in a single-threaded scheduler. Time jumps to the next
 //! event, and all randomness is drawn from one seed.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
-use super::HostId;
-use super::application::Application;
-use super::checker::{InvariantChecker, NodeStepInput};
-use super::clock::Clock;
-use super::compression::CompressionEstimate;
-use super::faults::{FaultTable, Firewall, LinkFaults, NetworkFaults};
-use super::host::{DATAGRAMS_BEFORE_TIMERS_MAX, Host, InFlightMessage, SentTraffic};
-use super::record_app::VersionedRecordApp;
-use super::stats::SimEventCounts;
-use crate::node::{Config, ConfigError, Event, Node, SharedMemberTable, StreamRequest};
-use crate::wire::message::NodeState;
+#[cfg(feature = "sim-checker")]
+use super::checker::InvariantChecker;
+use super::{
+    HostId,
+    application::Application,
+    clock::Clock,
+    compression::CompressionEstimate,
+    faults::{FaultTable, Firewall, LinkFaults, NetworkFaults},
+    host::{DATAGRAMS_BEFORE_TIMERS_MAX, Host, InFlightMessage, SentTraffic},
+    record_app::VersionedRecordApp,
+    stats::SimEventCounts,
+};
+use crate::{
+    node::{Config, ConfigError, Event, Node, SharedMemberTable, StreamRequest},
+    wire::message::NodeState,
+};
+
+/// The kind of input that triggers a step. In one step, a simulated node handles one input and
+/// sends what results from it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NodeStepInput {
+    Datagram { from: SocketAddr },
+    Exchange,
+    Timeout,
+    Api,
+}
 
 /// Interval of virtual time at which [`Network::wait_until`] checks its condition.
 const CONDITION_CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -50,6 +67,7 @@ pub struct Network<A = VersionedRecordApp> {
     /// digests match.
     pub(super) omits_tables: bool,
     trace: u64,
+    #[cfg(feature = "sim-checker")]
     pub(super) checker: Option<Box<InvariantChecker>>,
 }
 
@@ -98,6 +116,7 @@ impl<A: Application> Network<A> {
             compression: CompressionEstimate::default(),
             omits_tables: false,
             trace: 0xcbf2_9ce4_8422_2325,
+            #[cfg(feature = "sim-checker")]
             checker: None,
         }
     }
@@ -147,6 +166,7 @@ impl<A: Application> Network<A> {
         config.seed = (id as u64) << 32 | host.generation ^ self.rng.random::<u64>();
         let now = host.clock.local_time_at(self.now);
         let node = Node::new(config, now)?;
+        #[cfg(feature = "sim-checker")]
         if let Some(checker) = &mut self.checker {
             checker.record_host_start(id, &host.config);
         }
@@ -187,6 +207,7 @@ impl<A: Application> Network<A> {
         if let Some(node) = host.node.take() {
             self.counts.crashes += 1;
             self.counts.absorb(&SimEventCounts::from(node.counters()));
+            #[cfg(feature = "sim-checker")]
             if let Some(checker) = &mut self.checker {
                 checker.record_host_stop(id);
             }
@@ -493,16 +514,19 @@ impl<A: Application> Network<A> {
 
     /// Installs a checker, which verifies the invariants after every step. Call this before adding
     /// hosts.
+    #[cfg(feature = "sim-checker")]
     pub fn set_checker(&mut self, checker: InvariantChecker) {
         self.checker = Some(Box::new(checker));
     }
 
     /// Returns the checker, if one is set.
+    #[cfg(feature = "sim-checker")]
     pub fn checker(&self) -> Option<&InvariantChecker> {
         self.checker.as_deref()
     }
 
     /// Like [`Network::checker`], but mutable.
+    #[cfg(feature = "sim-checker")]
     pub fn checker_mut(&mut self) -> Option<&mut InvariantChecker> {
         self.checker.as_deref_mut()
     }
@@ -590,10 +614,10 @@ impl<A: Application> Network<A> {
                 }
                 looked = Some(self.now.max(next));
             }
-            let failed = self
-                .checker
-                .as_ref()
-                .is_some_and(|checker| checker.has_violation());
+            let failed = cfg_select! {
+            feature = "sim-checker" => self.checker().is_some_and(InvariantChecker::has_violation),
+            _ => false,
+            };
             if next >= until || failed {
                 self.now = until;
                 return false;
@@ -698,12 +722,14 @@ impl<A: Application> Network<A> {
         let host = &mut self.hosts[id];
         let local = host.clock.local_time_at(self.now);
         let node = host.node.as_mut()?;
+        #[cfg(feature = "sim-checker")]
         if let Some(checker) = &mut self.checker {
             checker.begin_step(id, node);
         }
         node.advance_clock(local);
         let result = act(node, local);
         self.dispatch_node_output(id, step);
+        #[cfg(feature = "sim-checker")]
         if let Some(checker) = &mut self.checker
             && let Some(node) = &self.hosts[id].node
         {
@@ -715,12 +741,14 @@ impl<A: Application> Network<A> {
 
     /// Sends the datagrams, opens the connections and delivers the events that a host's node has
     /// queued.
+    #[cfg_attr(not(feature = "sim-checker"), expect(unused_variables))]
     fn dispatch_node_output(&mut self, id: HostId, step: NodeStepInput) {
         loop {
             let Some(node) = &mut self.hosts[id].node else {
                 return;
             };
             if let Some(transmit) = node.poll_transmit() {
+                #[cfg(feature = "sim-checker")]
                 if let Some(checker) = &mut self.checker {
                     checker.check_outgoing_datagram(
                         id,
@@ -735,6 +763,7 @@ impl<A: Application> Network<A> {
             } else if let Some(request) = node.poll_stream_request() {
                 self.open_stream(id, request);
             } else if let Some(event) = node.poll_event() {
+                #[cfg(feature = "sim-checker")]
                 if let Some(checker) = &mut self.checker {
                     let false_death = checker.check_event(id, &event, self.now);
                     self.counts.false_deaths += u64::from(false_death);

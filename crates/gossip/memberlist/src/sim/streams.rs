@@ -2,23 +2,28 @@
 //! A state exchange keeps its order: the responder answers before it merges. Buffers, segments and
 //! deadlines of real connections belong to the driver and are tested there.
 
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use rand::RngExt;
 
-use super::HostId;
-use super::application::Application;
-use super::checker::NodeStepInput;
-use super::digest_exchange::TableSummary;
-use super::host::{Host, InFlightMessage, InFlightPushPull};
-use super::network::Network;
-use crate::node::{
-    Event, IncompatibleVersionError, Node, SharedMemberRow, StreamRequest, TcpPingOutcome,
+use super::{
+    HostId,
+    application::Application,
+    digest_exchange::TableSummary,
+    host::{Host, InFlightMessage, InFlightPushPull},
+    network::{Network, NodeStepInput},
 };
-use crate::wire::message::{Ping, PushPull, StreamMessage};
-use crate::wire::{ClusterNameFilter, StreamDecoder, StreamProgress, encode_stream};
+use crate::{
+    node::{Event, IncompatibleVersionError, Node, SharedMemberRow, StreamRequest, TcpPingOutcome},
+    wire::{
+        ClusterNameFilter, StreamDecoder, StreamProgress, encode_stream,
+        message::{Ping, PushPull, StreamMessage},
+    },
+};
 
 impl<A: Application> Network<A> {
     pub(super) fn open_stream(&mut self, id: HostId, request: StreamRequest) {

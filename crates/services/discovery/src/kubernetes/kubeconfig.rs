@@ -9,8 +9,10 @@ use hyper::{
     HeaderMap, Uri,
     header::{AUTHORIZATION, HeaderName, HeaderValue},
 };
+use net::{connector::Address, pem, trusted_certs};
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
+use sys::{files::user_file, text::invisible};
 use zeroize::Zeroizing;
 
 use super::{
@@ -20,8 +22,6 @@ use super::{
     exec_auth::{CredentialPlugin, CredentialPluginRunner},
     yaml::parse,
 };
-use net::{connector::Address, pem, trusted_certs};
-use sys::{files::user_file, text::invisible};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -283,7 +283,7 @@ fn parse_client_certificate(certificate: &[u8], key: &[u8]) -> Result<ClientIden
 }
 
 fn parse_header_value(key: &str, text: &str) -> Result<HeaderValue, String> {
-    let mut value = HeaderValue::from_str(text)
+    let mut value = HeaderValue::from_bytes(text.as_bytes())
         .map_err(|_| format!("{key}: it is not valid in an HTTP header"))?;
     value.set_sensitive(true);
     Ok(value)

@@ -10,12 +10,11 @@
 
 use std::collections::VecDeque;
 
+use net::{lines::LineBuffer, percent_encoded};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::objects::{KeyedObject, KubernetesObject};
-use net::lines::{Line, LineBuffer};
-use net::percent_encoded;
 
 /// Maximum number of objects to request per page of a listing. A full page is a few megabytes.
 const PAGE_OBJECTS_MAX: u32 = 250;
@@ -208,9 +207,7 @@ impl<T: KubernetesObject> ListWatch<T> {
             // Reset the position first, so that a line that cannot be parsed leads to a new
             // listing. Resuming the watch would only deliver the same line again.
             let position = std::mem::replace(&mut self.position, ListWatchPosition::Start);
-            let Line::Whole(line) = line else {
-                return Err(WatchError::TooLong);
-            };
+            let line = line.map_err(|_| WatchError::TooLong)?;
             let WatchEventJsonLine { kind, object } = serde_json::from_slice(&line)?;
             let version = object["metadata"]["resourceVersion"].as_str();
             let version = version.filter(|version| !version.is_empty());

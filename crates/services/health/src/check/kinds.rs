@@ -42,7 +42,11 @@ pub const HEADERS_MAX: usize = 64;
 pub(super) fn parse_headers(instance: &Instance, notices: &mut Vec<Diagnostic>) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, value) in &instance.check.headers.0 {
-        let field = (name.parse::<HeaderName>(), value.parse::<HeaderValue>());
+        // Only as bytes may a value have letters outside ASCII.
+        let field = (
+            name.parse::<HeaderName>(),
+            HeaderValue::from_bytes(value.as_bytes()),
+        );
         let reason = match field {
             (Ok(name), _) if RESERVED_HEADERS.contains(&name.as_str()) => {
                 "the agent sets this field"

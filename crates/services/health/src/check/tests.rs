@@ -349,13 +349,18 @@ fn headers_are_sent_by_http_checks_and_never_displayed() {
         planned(&instance)
     };
     for kind in [None, Some("HttpGet")] {
-        let headers = fields(&[("Authorization", "Bearer secret"), ("host", "shop.example")]);
+        let headers = fields(&[
+            ("Authorization", "Bearer secret"),
+            ("host", "shop.example"),
+            ("X-Probe", "grün"),
+        ]);
         let (check, notices) = plan(kind, headers.clone());
         let Check::HttpGet { headers: sent, .. } = &check else {
             panic!("{check:?}");
         };
         assert_eq!(sent["authorization"], "Bearer secret");
         assert_eq!(sent["host"], "shop.example");
+        assert_eq!(sent["x-probe"].as_bytes(), "grün".as_bytes());
         let output = format!("{check:?} {check} {notices:?} {headers:?}");
         assert!(!output.contains("secret"), "{output}");
         assert!(!output.contains("shop"), "{output}");

@@ -208,7 +208,7 @@ fn build_host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host 
         Some(MemberImplementation::Foreign) => HostKind::Foreign,
         None => HostKind::Unknown,
     };
-    let version = meta.as_ref().and_then(MemberMeta::agent_version);
+    let version = meta.as_ref().and_then(|meta| meta.version);
     let version = version.unwrap_or_default();
     let fingerprint = meta.and_then(|meta| meta.host_key);
     let down = departed.map(|host| &*host.instances).unwrap_or_default();

@@ -154,11 +154,7 @@ pub(super) async fn deploy(
         has_unconfirmed_route: Cell::new(false),
         is_tracked,
     };
-    let exit = roll_out(&rollout, &steps, &inputs, progress).await?;
-    if let Some(commit) = commit.filter(|_| !is_tracked) {
-        connection.report_commit(project, commit.as_deref()).await;
-    }
-    Ok(exit)
+    roll_out(&rollout, &steps, &inputs, progress).await
 }
 
 fn print_plan(

@@ -30,7 +30,7 @@ const REJECTION_WARNINGS_MAX: usize = 8;
 pub(super) struct RunningAgentResponses {
     pub(super) overview: Overview,
     pub(super) local: LocalStatusResponse,
-    /// The agent's settings; `None` for an older agent, which does not publish them.
+    /// The agent's settings; `None` for a guest, or if the agent does not give them to this client.
     pub(super) settings: Option<AgentSettings>,
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn check_running_agent(
         }
     };
     let is_here = agent.endpoint.is_this_host();
-    let mut problems = reported_problems(&overview, &local);
+    let mut problems = local.problems.clone();
     if let Some(guest) = &overview.guest {
         let findings = guest_findings(&overview.hostname, guest, problems);
         let settings = None;
@@ -89,13 +89,7 @@ pub(super) async fn check_running_agent(
         failures.any(|problem| problem.part == step)
     };
     let mut findings = vec![readiness_finding(agent, &overview)];
-    // Show no OK lines for an older agent. It does not report all failures, so the absence of one
-    // proves nothing.
-    let facts = overview
-        .status
-        .problems
-        .into_iter()
-        .flat_map(|_| component_ok_lines(&overview, &local));
+    let facts = component_ok_lines(&overview, &local).into_iter();
     let facts = facts.filter(|(step, _)| !has_failed(step));
     findings.extend(facts.map(|(step, what)| DiagnosticStep::ok(step, what)));
     findings.extend(problems.into_iter().map(DiagnosticStep::from));
@@ -159,28 +153,6 @@ fn guest_findings(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Ve
         .collect()
 }
 
-/// Returns the problems that the agent reports. An older agent sends only one sentence per failure,
-/// and those sentences are converted to problems.
-fn reported_problems(overview: &Overview, local: &LocalStatusResponse) -> Vec<Problem> {
-    if overview.status.problems.is_some() {
-        return local.problems.clone();
-    }
-    let older = Problem::warning(
-        "agent",
-        "the agent has an older version, and reports only some problems",
-    );
-    let failure = Problem::failed("agent", "the agent reports a problem");
-    let failures = overview
-        .status
-        .trouble
-        .iter()
-        .map(|sentence| failure.clone().with_cause(sentence));
-    failures
-        .chain([older
-            .with_remedy("upgrade the agent, or run `sidecar doctor` with the agent's own binary")])
-        .collect()
-}
-
 /// Whether a process other than an agent listens at the API's address on this host.
 fn is_api_port_taken(endpoint: &AgentEndpoint) -> bool {
     let Ok(ip) = endpoint.address.host.parse() else {
@@ -211,11 +183,7 @@ fn unencrypted_gossip_warning(refuses_peers: bool) -> Problem {
 
 fn readiness_finding(agent: &AgentClient, overview: &Overview) -> DiagnosticStep {
     let (host, endpoint) = (&overview.hostname, &agent.endpoint);
-    let version = match overview.agent_version.as_str() {
-        // Every release up to 0.3.0 reports its version as 0.1.0.
-        "0.1.0" => "0.3.0 or older",
-        version => version,
-    };
+    let version = &overview.agent_version;
     let what = format!("the agent of {host} (version {version}) answers at {endpoint}");
     if overview.status.ready {
         return DiagnosticStep::ok("agent", format!("{what} and is ready"));

@@ -126,30 +126,6 @@ async fn one_reachable_seed_is_enough() {
     );
 }
 
-#[tokio::test]
-async fn reports_only_failures_of_older_agent() {
-    let overview = r#"{"hostname":"web-01","cluster_name":"lab","ready":false,"awaited":["checks"],
-        "now":"2026-02-03T12:00:00Z","proxy":{"plane":"builtin","bind_ip":"192.168.168.168"},
-        "trouble":["docker: no answer","port 10080 (web): in use"]}"#;
-    let script = ResponseScript::default()
-        .with_v2_response("overview", overview)
-        .with_v2_response("local", "{}");
-    let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
-    let (findings, running) = agent::check_running_agent(&agent).await;
-    assert!(running.is_some());
-    let failures = findings
-        .iter()
-        .filter(|step| step.state == FindingStatus::Failed);
-    let causes = Vec::from_iter(failures.filter_map(|step| step.cause.clone()));
-    let expected = "it is waiting for checks|docker: no answer|port 10080 (web): in use";
-    assert_eq!(causes.join("|"), expected);
-    assert!(
-        findings
-            .iter()
-            .all(|finding| finding.state != FindingStatus::Ok)
-    );
-}
-
 /// Returns a healthy agent with these settings and these keys of `/api/v2/local`.
 fn running(settings: &[(&str, &str)], local: &str) -> ResponseScript {
     let overview = r#"{"hostname":"web-01","cluster_name":"lab","ready":true,

@@ -44,18 +44,9 @@ pub(super) async fn run(
         return Err(wrong_host_error(&agent, meant, &what, &command).await);
     }
     let wait = options.wait.unwrap_or(DEFAULT_DRAIN_WAIT);
-    let response = match agent.set_host_drain(action, timeout, wait, is_forced).await {
-        // The agent is too old to drain a whole host. Do not fall back to draining each instance:
-        // that would not cover instances that start later, and an instance's drain ends when its
-        // container restarts.
-        Err(failure) if failure.is_not_found() => {
-            return Err(Error::msg(format!(
-                "the agent of {hostname} has an older version, which cannot {action} a host; upgrade it, or run `sidecar \
-                 {action} ID --wait` for each instance of `sidecar services --host {hostname}`"
-            )));
-        }
-        response => response?,
-    };
+    let response = agent
+        .set_host_drain(action, timeout, wait, is_forced)
+        .await?;
     let result = response.deserialize()?;
     if options.json {
         output.write_json(&response.text)?;
@@ -200,14 +191,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn older_agent_and_another_hosts_name_are_refused() {
-        for (host, expected) in [
-            ("", "has an older version"),
-            ("web-02", "must go to web-02"),
-        ] {
-            let failure = drained(ResponseScript::default(), host, &mut Output::in_memory()).await;
-            let text = failure.unwrap_err().to_string();
-            assert!(text.contains(expected), "{text}");
-        }
+    async fn name_of_another_host_is_refused() {
+        let failure = drained(
+            ResponseScript::default(),
+            "web-02",
+            &mut Output::in_memory(),
+        )
+        .await;
+        let text = failure.unwrap_err().to_string();
+        assert!(text.contains("must go to web-02"), "{text}");
     }
 }

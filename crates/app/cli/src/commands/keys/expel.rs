@@ -1,6 +1,6 @@
 //! `sidecar expel`: removes a host or a guest from the cluster for good.
 
-use api::schema::{ExpelResponse, Host, KeyChangeProblem};
+use api::schema::{ExpelResponse, KeyChangeProblem};
 use clap::Args;
 use problem::{CommandExitCode, Error, shell_quote};
 use sys::text::{format_list_up_to, pluralize};
@@ -45,7 +45,6 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Comman
         output.write_json(&document.text)?;
     } else {
         output.write_lines(&expulsion_lines(&expelled))?;
-        output.write_lines(v0_4_proxy_expulsion_warning(&expelled, &running.hosts).as_slice())?;
     }
     let is_confirmed = expelled.done && expelled.unconfirmed.is_empty();
     Ok(if is_confirmed {
@@ -105,45 +104,11 @@ fn expulsion_lines(expelled: &ExpelResponse) -> Vec<String> {
     lines
 }
 
-/// Returns a warning about hosts that run version 0.4. In that version, a proxy process that has
-/// been replaced but is still running does not learn of an expulsion, so it keeps the expelled
-/// host's connections open.
-fn v0_4_proxy_expulsion_warning(expelled: &ExpelResponse, hosts: &[Host]) -> Option<String> {
-    // Only 0.4.x needs the warning: earlier versions do not support expulsions at all.
-    let earlier = hosts
-        .iter()
-        .filter(|host| host.agent_version.starts_with("0.4.") && host.name != expelled.name);
-    let earlier = Vec::from_iter(earlier.map(|host| &host.name));
-    (!earlier.is_empty()).then(|| {
-        format!(
-            "an old proxy process (version 0.4) keeps the connections of {} open: on \
-             {}, kill every `sidecar proxy-worker` but the newest",
-            expelled.name,
-            format_list_up_to(&earlier, HOSTS_IN_MESSAGE_MAX)
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
 
     use super::*;
-
-    #[test]
-    fn hosts_with_proxies_that_cannot_be_told_are_named() {
-        let expelled = r#"{"name":"n3","fingerprints":[],"done":true,"confirmed":[],"away":[],"unconfirmed":[],"cancelled_invitations":0}"#;
-        let expelled = serde_json::from_str(expelled).unwrap();
-        let hosts = [("n1", "0.5.0"), ("n3", "0.4.0"), ("n2", "0.4.0")];
-        let hosts = hosts.map(|(name, version)| Host {
-            name: name.to_owned(),
-            agent_version: version.to_owned(),
-            ..Host::default()
-        });
-        assert_eq!(v0_4_proxy_expulsion_warning(&expelled, &hosts[..2]), None);
-        let warning = v0_4_proxy_expulsion_warning(&expelled, &hosts).unwrap();
-        assert!(warning.contains("of n3 open: on n2, kill"), "{warning}");
-    }
 
     #[test]
     fn report_names_all_hosts_and_the_lines_to_replace() {

@@ -151,7 +151,7 @@ async fn ensure_gossip_key(
     };
     let (running, joined) =
         match send_join_request_to_agent(running, &options.connection, flags, &request).await {
-            // An older agent cannot store a join line, so it cannot switch to the `--via` address.
+            // An agent that cannot store a join line cannot switch to the `--via` address.
             // It already has a key, so continue with its current address.
             Err(_) if had_key => {
                 return LocalAgentHandle::wait_until_agent_responds(&options.connection, "invite")

@@ -173,19 +173,10 @@ pub(super) async fn send_join_request_to_agent(
     let _lock = run_blocking_work(move || command_proof::lock_key_commands(&directory)).await;
     let before = running.agent.fetch_overview().await?;
     let change = Zeroizing::new(json::encode(change));
-    let joined = match running
+    let joined = running
         .agent
         .join_cluster(running.write_proof_file(&change)?)
-        .await
-    {
-        Err(failure) if failure.is_not_found() => {
-            return Err(Error::msg(format!(
-                "the running agent has version {}, which takes a join line only as SIDECAR_JOIN: restart it with this binary",
-                before.agent_version
-            )));
-        }
-        response => response?,
-    };
+        .await?;
     if joined.restarts {
         poll_overview_until(&running.agent, |overview| {
             overview.started != before.started

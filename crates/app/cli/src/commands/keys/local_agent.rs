@@ -147,7 +147,7 @@ impl LocalAgentHandle {
                        run the command with the agent's own binary";
         let config = settings.to_config(&read_unquoted_env_vars());
         let config = config.map_err(|_| Error::msg(unknown))?;
-        // Older agents lack this endpoint.
+
         let exclusion = agent.missing_keys_reason().await.unwrap_or_default();
         let mut hosts = agent.fetch_hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);

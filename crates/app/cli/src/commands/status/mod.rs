@@ -78,15 +78,15 @@ async fn fetch_status_responses(agent: &AgentClient) -> Result<StatusResponses, 
     let cluster = cluster.unwrap_or_else(|failure| {
         let problem = Problem::warning("cluster", "the problems of other hosts are unknown")
             .with_cause(failure);
-        Some(ClusterProblems {
+        ClusterProblems {
             problems: vec![problem.into()],
             ..ClusterProblems::default()
-        })
+        }
     });
     Ok(StatusResponses {
         overview,
         local,
-        cluster: cluster.unwrap_or_default(),
+        cluster,
         services,
         instances,
         hosts,

@@ -47,6 +47,7 @@ fn script(projects: usize) -> ResponseScript {
         .with_v2_response("overview", overview)
         .with_v2_response("hosts", hosts)
         .with_v2_response("traffic", traffic)
+        .with_v2_response("problems", "{}")
         .with_v2_response("local", "{}")
         .with_v2_response("instances/web-02/a", &failure.to_string())
         .with_v2_response("services", &json!({"services": services}).to_string())

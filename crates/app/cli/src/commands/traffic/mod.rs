@@ -73,7 +73,7 @@ impl RecentCallFailures {
     fn from_response(response: Result<TrafficSummary, Error>) -> Self {
         match response {
             Ok(summary) => Self::from_summary(summary),
-            // The agent is an older one, which does not count calls.
+            // A guest's agent does not count calls.
             Err(failure) if failure.exit == CommandExitCode::No => Self::default(),
             Err(failure) => Self::unavailable(&failure.to_string()),
         }

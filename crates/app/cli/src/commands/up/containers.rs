@@ -21,7 +21,7 @@ use multi_host::{
 use problem::{CommandExitCode, Error, Problem};
 
 use super::{options::HostSelectionFlags, report};
-use crate::terminal::{Output, finding, text::escape_log_line};
+use crate::terminal::{Output, text::escape_log_line};
 
 const INCOMPLETE_OUTPUT_MESSAGE: &str = "some hosts failed, so the output may be incomplete";
 
@@ -140,12 +140,11 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<CommandExitCode
         since: options.since.clone(),
         timestamps: options.timestamps,
     };
-    let read = if options.follow {
-        logs::follow_logs_on_all_hosts
+    if options.follow {
+        logs::follow_logs_on_all_hosts(&mut hosts, &selection);
     } else {
-        logs::print_logs
-    };
-    read(&mut hosts, &checkout.references.name, &selection);
+        logs::print_logs(&mut hosts, &checkout.references.name, &selection);
+    }
     hosts.close();
     hosts
         .flush_problems(INCOMPLETE_OUTPUT_MESSAGE)
@@ -227,16 +226,13 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<CommandExitCode
     );
     docker.push(container.name.clone());
     docker.extend(command.iter().skip_while(|word| *word == "--").cloned());
-    let drops_banner = host.has_banner && !has_terminal;
-    let outdated = host.error_if_below_v0_7("keeping the login banner out of this output");
+
     let session_options = SessionOptions {
         docker,
-        marks_output: drops_banner && outdated.is_none(),
+        marks_output: host.has_banner && !has_terminal,
         ..hosts::session_options(&checkout)
     };
-    if let Some(outdated) = outdated.filter(|_| drops_banner) {
-        finding::print_problem_to_stderr(outdated.into_warning());
-    }
+
     let mut ssh = ssh::session_command(
         &host.destination,
         &[if has_terminal { "-t" } else { "-T" }],

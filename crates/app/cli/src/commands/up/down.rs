@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _};
 
 use clap::Args;
 use multi_host::{
-    messages::{ProtocolRevision, SessionOptions},
+    messages::SessionOptions,
     plan::Host,
     run::{
         down,
@@ -94,11 +94,8 @@ fn confirm_volume_deletion(
                 .mounts
                 .iter()
                 .filter(|mount| mount.source == *volume);
-            let users = if host.description.revision < ProtocolRevision::V0_8 {
-                "unknown".to_owned()
-            } else {
-                format_list(mounts.map(|mount| format!("{} at {}", mount.service, mount.target)))
-            };
+            let users =
+                format_list(mounts.map(|mount| format!("{} at {}", mount.service, mount.target)));
             table.add_row([&*host.destination, volume, &users]);
             count += 1;
         }

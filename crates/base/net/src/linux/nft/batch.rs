@@ -10,7 +10,6 @@ pub mod kind {
     pub const NFT_MSG_GETCHAIN: u8 = 4;
     pub const NFT_MSG_NEWRULE: u8 = 6;
     pub const NFT_MSG_GETRULE: u8 = 7;
-    pub const NFT_MSG_DELRULE: u8 = 8;
     pub const NFT_MSG_NEWSET: u8 = 9;
     pub const NFT_MSG_NEWSETELEM: u8 = 12;
     pub const NFT_MSG_GETSETELEM: u8 = 13;

@@ -19,13 +19,9 @@ pub const IPPROTO_UDP: u8 = 17;
 /// conntrack subsystem in the high byte.
 const GET_ENTRY_MESSAGE_TYPE: u16 = 0x101;
 const DELETE_ENTRY_MESSAGE_TYPE: u16 = 0x102;
-/// Attributes of an entry: its addresses in the original and reply directions, and its protocol
-/// state.
+/// Attributes of an entry: its addresses in the original and reply directions.
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
-const CTA_PROTOINFO: u16 = 4;
-/// Conntrack states of a closed TCP connection: `TCP_CONNTRACK_TIME_WAIT` and `_CLOSE`.
-const CLOSED_TCP_STATES: [u8; 2] = [7, 8];
 
 /// An entry of the connection tracking table.
 #[derive(Debug)]
@@ -36,8 +32,7 @@ pub struct ConntrackEntry {
     pub original: (SocketAddr, SocketAddr),
     /// Source and destination as the server sees them.
     pub translated: (SocketAddr, SocketAddr),
-    /// Whether this is a closed TCP connection.
-    pub is_closed: bool,
+
     /// The netlink message that described the entry; it is sent back to delete the entry. It
     /// contains the entry's ID, so it never matches a later connection with the same ports.
     message: Vec<u8>,
@@ -72,11 +67,7 @@ impl ConntrackEntry {
 
     fn parse(message: &[u8]) -> Option<Self> {
         let attributes = AttributeReader::new(message.get(NFGENMSG_BYTES..)?);
-        // Read the TCP state: `CTA_PROTOINFO_TCP` (1), and in it `CTA_PROTOINFO_TCP_STATE` (1).
-        let tcp = attributes
-            .get_nested(CTA_PROTOINFO)
-            .and_then(|info| info.get_nested(1));
-        let state = tcp.and_then(|tcp| tcp.get_bytes(1)?.first());
+
         let original = attributes.get_nested(CTA_TUPLE_ORIG)?;
         let (server, client) = parse_address_tuple(&attributes.get_nested(CTA_TUPLE_REPLY)?)?;
         Some(Self {
@@ -84,7 +75,7 @@ impl ConntrackEntry {
             protocol: *original.get_nested(2)?.get_bytes(1)?.first()?,
             original: parse_address_tuple(&original)?,
             translated: (client, server),
-            is_closed: state.is_some_and(|state| CLOSED_TCP_STATES.contains(state)),
+
             message: message.to_vec(),
         })
     }

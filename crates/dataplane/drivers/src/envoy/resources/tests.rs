@@ -32,10 +32,10 @@ use envoy_types::pb::envoy::{
     },
 };
 use prost::{Message, Name};
+use proxy::test_data;
 
 use super::*;
 use crate::envoy::names::{listener_of_cluster, port_from_resource_name};
-use proxy::test_data;
 
 const BIND: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 168, 168));
 
@@ -557,26 +557,12 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
 
 /// With any other encoding, an upgrade closes the connections of Envoy.
 #[test]
-fn listeners_are_encoded_as_in_the_releases() {
+fn listeners_are_encoded_as_in_the_previous_release() {
     let composer = composed(&[web(1), db()]);
-    let versions = |name| {
-        let listener = composer
-            .resources()
-            .unwrap()
-            .get(ResourceType::Listener, name)
-            .unwrap();
-        [
-            ListenerEncodingVersion::V0_3,
-            ListenerEncodingVersion::V0_4,
-            ListenerEncodingVersion::V0_7,
-        ]
-        .map(|form| &*listener.variant_for_encoding(form).version)
-    };
-    assert_eq!(
-        versions("web:80"),
-        ["2272dd0b75f1eb5b", "8b419ba421ac17aa", "a83ef26deb8b90f3"]
-    );
-    assert_eq!(versions("db:81"), ["619606933300b6bc"; 3]);
+    let resources = composer.resources().unwrap();
+    let versions = ["web:80", "db:81"]
+        .map(|name| &*resources.get(ResourceType::Listener, name).unwrap().version);
+    assert_eq!(versions, ["75226471744c729f", "b76c9457bde0af37"]);
 }
 
 #[test]

@@ -6,9 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use sys::backoff::Backoff;
+
 use super::{DEPENDENCY_ACK_WAIT_MAX, Protocol, Rejection, Request, truncate_nack_message};
 use crate::envoy::resources::{Resource, ResourceType, Resources};
-use sys::backoff::Backoff;
 
 /// Initial delay before a rejected resource is sent again. The delay doubles up to
 /// `NACK_RETRY_BACKOFF_MAX`. Resending is worthwhile because the cause of the rejection, such as a
@@ -57,9 +58,7 @@ pub(super) struct RejectedResource {
 pub(super) struct PerTypeSubscriptionState {
     kind: ResourceType,
     pub(super) is_subscribed: bool,
-    /// The [`Request::version`] that the client reported in its first request on this stream. It
-    /// reveals which sidecar release configured the client before.
-    pub(super) first_version: String,
+
     wildcard: bool,
     had_names: bool,
     /// Names that the client subscribes to explicitly, as opposed to by wildcard. The client must
@@ -169,9 +168,7 @@ impl PerTypeSubscriptionState {
         resources: Option<&Resources>,
     ) {
         let is_first = !std::mem::replace(&mut self.is_subscribed, true);
-        if is_first {
-            self.first_version.clone_from(&request.version);
-        }
+
         let is_all_new = match protocol {
             Protocol::Sotw => self.apply_sotw_subscription(request.names, is_first),
             Protocol::Delta => self.apply_delta_subscription(request, is_first),

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use catalog::{Fingerprint, GuestScope, GuestTunnelAuthorization, Timestamp, TunnelKey};
 use net::host_key::{KeyPair, derive_gossip_proof_key};
 use routes::{Endpoint, GuestAccessiblePort, TunnelProxyConfig, TunnelTarget, TunneledPort};
-
+use sys::process::descriptors;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
@@ -17,7 +17,6 @@ use super::{
     *,
 };
 use crate::{builtin::plane::IN_AGENT_FD_DIVISOR, test_data};
-use sys::process::descriptors;
 
 /// A proxy that accepts tunnels.
 struct Host {
@@ -70,11 +69,6 @@ impl Host {
 
     fn fingerprint(&self) -> Fingerprint {
         KeyPair::new(&self.host_key()).fingerprint
-    }
-
-    /// Makes the host behave like version 0.3.0, which has no host key.
-    async fn drop_host_key(&mut self) {
-        self.change(|tunnels| tunnels.trust.host_key = None).await;
     }
 
     /// Waits until a peer's new connections have shown its passes, and have ended.
@@ -292,11 +286,9 @@ async fn stream_after_key_changes(pair: &mut Pair) -> (TcpStream, TcpStream) {
 
 #[tokio::test]
 async fn streams_survive_key_changes_until_a_host_has_only_a_retired_key() {
-    let story = async |has_host_key: bool, is_client_left_out: bool| {
+    let story = async |is_client_left_out: bool| {
         let mut pair = Pair::start(ProxyMode::Tcp).await;
-        if !has_host_key {
-            pair.near.drop_host_key().await;
-        }
+
         let (mut client, mut server) = stream_after_key_changes(&mut pair).await;
         let staying = match is_client_left_out {
             true => &mut pair.far,
@@ -306,12 +298,7 @@ async fn streams_survive_key_changes_until_a_host_has_only_a_retired_key() {
         assert_eq!(read_to_end(&mut client).await, RESET);
         assert_eq!(read_to_end(&mut server).await, RESET);
     };
-    tokio::join!(
-        story(true, true),
-        story(true, false),
-        story(false, true),
-        story(false, false)
-    );
+    tokio::join!(story(true), story(false));
 }
 
 #[tokio::test]

@@ -29,7 +29,9 @@ use crate::builtin::{
 const RECORD_BYTES_MAX: usize = 16 * 1024;
 
 static KEYRING: LazyLock<Keyring> = LazyLock::new(|| {
-    Keyring::new(&[net::host_key::derive_gossip_proof_key(b"fuzz")], None).expect("a valid key")
+    let key = net::host_key::derive_gossip_proof_key(b"fuzz");
+    let host = net::host_key::KeyPair::new(&key);
+    Keyring::new(&[key], host).expect("a valid key")
 });
 
 /// Decoded contents of a tunnel connection.
@@ -196,8 +198,7 @@ impl<'a> SimulatedTunnelPeer<'a> {
         near: tokio::net::TcpStream,
         mut socket: &'a UnixStream,
     ) -> (Self, TlsChannel) {
-        let tls = KEYRING.new_client_connections().next().and_then(Result::ok);
-        let mut tls = tls.expect("a client");
+        let mut tls = KEYRING.new_client_connection().expect("a client");
         tls.set_buffer_limit(None);
         let handshake = async {
             while tls.is_handshaking() || tls.wants_write() {

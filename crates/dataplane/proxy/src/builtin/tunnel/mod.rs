@@ -156,9 +156,12 @@ impl Tunnels {
         let has_other_identity = before.trust.host_key.as_ref() != host_key;
         let have_keys_changed = before.keys != settings.keys;
         if have_keys_changed || has_other_identity {
-            let keyring = Keyring::new(&settings.keys, host_key)
-                .inspect_err(|error| tracing::error!(%error, "cannot use the keys for tunnels"));
-            let keyring = keyring.ok().filter(|_| !settings.keys.is_empty());
+            let host_key = host_key.filter(|_| !settings.keys.is_empty());
+            let keyring = host_key.and_then(|host_key| {
+                Keyring::new(&settings.keys, net::host_key::KeyPair::new(host_key))
+                    .inspect_err(|error| tracing::error!(%error, "cannot use the keys for tunnels"))
+                    .ok()
+            });
             self.keyring_tx.send_replace(keyring.map(Arc::new));
         }
         if has_other_identity {

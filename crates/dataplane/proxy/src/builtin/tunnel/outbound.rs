@@ -217,56 +217,37 @@ impl Tunnels {
         pool.handshakes.run(step_timeout, connecting).await
     }
 
-    /// Connects to a host, trying each key until the host accepts one. On return, the host's key
-    /// proofs (which show that it has a gossip key) may not have been received yet.
+    /// Connects to a host. On return, the host's key proofs (which show that it has a gossip key)
+    /// may not have been received yet.
     ///
     /// # Errors
-    /// `PermissionDenied` if the host accepts no key.
+    /// `PermissionDenied` if either side rejects the other's key.
     pub(super) async fn connect(
         &self,
         address: SocketAddr,
         limiter: &OutboundHandshakeLimiter,
         step_timeout: Duration,
     ) -> io::Result<Arc<TlsChannel>> {
-        let mut rejection =
-            io::Error::new(ErrorKind::PermissionDenied, "this host has no gossip key");
-        for client in self
-            .keyring()
-            .iter()
-            .flat_map(|keyring| keyring.new_client_connections())
-        {
-            // Create the TLS ClientHello before connecting, so that the peer's agent does not have
-            // to wait for it.
-            let client = client?;
-            let tcp = match with_io_timeout(step_timeout, self.connect_tcp(address)).await {
-                Ok(tcp) => tcp,
-                // A local firewall can cause `PermissionDenied` too. Callers take that error kind
-                // to mean a rejected key, so convert it to another kind.
-                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                    return Err(io::Error::other(error));
-                }
-                Err(error) => return Err(error),
-            };
-            set_socket_options(&tcp, SocketUse::Passive);
-            match limiter
-                .wait_for_response(step_timeout, TlsChannel::establish(tcp, client, address))
-                .await
-            {
-                Ok(channel) => {
-                    let channel = self.register_if_trusted(channel)?;
-                    if matches!(lock(&channel.peer).identity, PeerIdentity::Unproven(_)) {
-                        self.send_key_proofs(&channel).await?;
-                    }
-                    return Ok(channel);
-                }
-                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                    let reason = format!("they have no common gossip key: {error}");
-                    rejection = io::Error::new(error.kind(), reason);
-                }
-                Err(error) => return Err(error),
+        let no_key = || io::Error::new(ErrorKind::PermissionDenied, "this host has no gossip key");
+        // Create the TLS ClientHello before connecting, so that the peer's agent does not have to
+        // wait for it.
+        let client = self.keyring().ok_or_else(no_key)?.new_client_connection()?;
+        let tcp = match with_io_timeout(step_timeout, self.connect_tcp(address)).await {
+            // A local firewall can cause `PermissionDenied` too. Callers take that error kind to
+            // mean a rejected key, so convert it to another kind.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                Err(io::Error::other(error))
             }
+            outcome => outcome,
+        }?;
+        set_socket_options(&tcp, SocketUse::Passive);
+        let handshake = TlsChannel::establish(tcp, client, address);
+        let channel = limiter.wait_for_response(step_timeout, handshake).await?;
+        let channel = self.register_if_trusted(channel)?;
+        if matches!(lock(&channel.peer).identity, PeerIdentity::Unproven(_)) {
+            self.send_key_proofs(&channel).await?;
         }
-        Err(rejection)
+        Ok(channel)
     }
 
     /// Connects from the gossip address, by which peers recognise and admit this host.

@@ -53,7 +53,6 @@ impl Tunnels {
             return PeerTrust::Unverified;
         };
         let is_valid = match identity {
-            PeerIdentity::Shared(pair) => keyring.has_shared_key(*pair),
             PeerIdentity::Unproven(host) | PeerIdentity::Host(host, _)
                 if self.is_host_expelled(*host) =>
             {
@@ -211,8 +210,7 @@ impl Tunnels {
                     unverified.push(Arc::downgrade(&channel));
                 }
                 PeerTrust::Valid => {
-                    let has_host_key = !matches!(peer.identity, PeerIdentity::Shared(_));
-                    if have_keys_changed && peer.is_server && has_host_key {
+                    if have_keys_changed && peer.is_server {
                         to_call.entry(peer.address).or_default();
                     }
                 }
@@ -229,17 +227,13 @@ impl Tunnels {
     pub(in crate::builtin) fn apply_host_and_guest_revocations(&self, newer: &TunnelAuthConfig) {
         let mut settings = lock(&self.settings);
         let trust = &mut Arc::make_mut(&mut settings).trust;
-        let has_expelled = !newer.expelled.is_subset(&trust.expelled);
+
         trust.expelled.extend(&newer.expelled);
         trust.guests.clone_from(&newer.guests);
         drop(settings);
         for channel in self.open_channels() {
             let identity = lock(&channel.peer).identity.clone();
-            // If a host was newly expelled, also close all connections that were authenticated with
-            // the shared key. That key does not identify the peer, so any of them may belong to the
-            // expelled host.
-            let is_suspect = has_expelled && matches!(identity, PeerIdentity::Shared(_));
-            if is_suspect || self.check_identity(&identity) == PeerTrust::Expelled {
+            if self.check_identity(&identity) == PeerTrust::Expelled {
                 channel.force_close();
             }
         }
@@ -263,11 +257,8 @@ impl Tunnels {
             loop {
                 // Keep trying after a rejection, since the peer's proxy may receive the new keys in
                 // a moment.
-                if let Ok(identity) = self.probe_peer_identity(address).await {
-                    self.identify_keyless_peers(&invalid(), &identity);
-                    if invalid().is_empty() {
-                        return;
-                    }
+                if self.exchange_key_proofs(address).await.is_ok() && invalid().is_empty() {
+                    return;
                 }
                 sleep_until(retries.schedule_next_attempt()).await;
             }
@@ -281,32 +272,11 @@ impl Tunnels {
         invalid.iter().for_each(|channel| channel.force_close());
     }
 
-    /// Makes a connection only to exchange key proofs. Returns the identity that the host at
-    /// `address` has proved.
-    async fn probe_peer_identity(&self, address: SocketAddr) -> io::Result<PeerIdentity> {
+    /// Makes a connection only to exchange key proofs.
+    async fn exchange_key_proofs(&self, address: SocketAddr) -> io::Result<()> {
         let queue = OutboundHandshakeLimiter::new();
         let channel = self.connect(address, &queue, NEW_KEY_PROOF_TIMEOUT).await?;
-        self.verify_key_proofs(&channel).await?;
-        Ok(lock(&channel.peer).identity.clone())
-    }
-
-    /// Sets the peer identity of those `channels` whose peer has no host key. They get the identity
-    /// `proved`, which the host at their address has just proved on a new connection.
-    fn identify_keyless_peers(&self, channels: &[Arc<TlsChannel>], proved: &PeerIdentity) {
-        // If `proved` is a host key, it normally applies to the older connections too, since their
-        // host may have been upgraded from a proxy without a host key. That is unsafe once any host
-        // has been expelled from the cluster: the older connections could belong to the expelled
-        // host, and the new one to another host at the same address.
-        let has_expelled = !lock(&self.settings).trust.expelled.is_empty();
-        if has_expelled && matches!(proved, PeerIdentity::Host(..)) {
-            return;
-        }
-        for channel in channels {
-            let mut peer = lock(&channel.peer);
-            if matches!(peer.identity, PeerIdentity::Shared(_)) {
-                peer.identity = proved.clone();
-            }
-        }
+        self.verify_key_proofs(&channel).await.map(drop)
     }
 }
 

@@ -18,7 +18,6 @@ use net::host_key::{GossipKeyProof, peer_fingerprint};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use super::tls_config::ALPN_HOST_KEY;
 use crate::{
     builtin::{
         nonblocking::{is_would_block, try_read},
@@ -78,8 +77,6 @@ pub(in crate::builtin) struct TunnelPeer {
 /// The key with which a peer has authenticated.
 #[derive(Debug, Clone)]
 pub(super) enum PeerIdentity {
-    /// The key pair derived from a gossip key, which all hosts share.
-    Shared(Fingerprint),
     /// The peer's host key. The peer has not yet proved that it also has a gossip key.
     Unproven(Fingerprint),
     /// The peer's host key, with the key proofs from that host's latest connection. The proofs show
@@ -153,10 +150,7 @@ impl TlsChannel {
         let peer = TunnelPeer {
             address,
             is_server: matches!(tls, rustls::Connection::Client(_)),
-            identity: match tls.alpn_protocol() {
-                Some(ALPN_HOST_KEY) => PeerIdentity::Unproven(key),
-                _ => PeerIdentity::Shared(key),
-            },
+            identity: PeerIdentity::Unproven(key),
         };
         Ok(Self {
             tcp,

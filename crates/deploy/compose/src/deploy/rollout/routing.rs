@@ -207,13 +207,7 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
             }
             Ok(())
         };
-        match self.retry_agent_request(&hold).await {
-            Err(error) if error.is_not_found() => self.warn(
-                "new containers get traffic before they are verified, because the agent is older \
-                 than this command; restart the agent to upgrade it",
-            ),
-            taken => taken?,
-        }
+        self.retry_agent_request(&hold).await?;
         with_lease_renewal(hold, task).await
     }
 

@@ -570,10 +570,10 @@ impl ClusterModel {
     fn cluster(&self, own: usize) -> ClusterFacts {
         let mut cluster = cluster(&[]);
         cluster.hostname = HOST_NAMES[own].into();
-        cluster.homes = Some(Homes {
+        cluster.homes = Homes {
             homes: self.homes.clone(),
             ..Homes::default()
-        });
+        };
         for (host, name) in self.hosts.iter().zip(HOST_NAMES) {
             let announced = host
                 .databases

@@ -1,10 +1,9 @@
-use problem::Error;
-
 use compose::options::DeployStageKind;
+use problem::Error;
 
 use super::*;
 use crate::{
-    messages::{Container, DiskUsage, MountDigest, PlannedBackup, ProtocolRevision, ServiceImage},
+    messages::{Container, DiskUsage, MountDigest, PlannedBackup, ServiceImage},
     plan::{
         moves::{self, DataMove, HostStorageQueries, MountOnHost},
         rollback::FailedRun,
@@ -68,7 +67,6 @@ pub(super) fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
             .iter_mut()
             .zip([ServiceDataPresence::Here, ServiceDataPresence::Declared])
         {
-            host.description.revision = ProtocolRevision::CURRENT;
             host.report.services.push(Service {
                 name: name.into(),
                 data,
@@ -107,7 +105,7 @@ fn all_moves_to_a_host_need_room_together() {
     assert_eq!(problems(&[("db", &["a", "b"])]), "");
     assert_eq!(
         problems(&[("db", &["a", "b"]), ("queue", &["c", "d"])]),
-        "cannot move queue to h1: the copy needs 12.0 MB, but the disk of d has only 10.0 MB free; free up disk space on h1"
+        "cannot move queue to h1: the copy needs 12 MB, but the disk of d has only 10 MB free; free up disk space on h1"
     );
 }
 
@@ -116,7 +114,7 @@ fn second_copy_is_described_and_nobody_is_told_to_delete_it() {
     let hosts = moving(&[("db", &["rows"])]);
     let (_, text) = plan(&hosts, separate_disks(2_100_000_000));
     for part in [
-        "h0, in use: 3.0 MB, last written 1970-01-02T00:00:00Z",
+        "h0, in use: 3 MB, last written 1970-01-02T00:00:00Z",
         "h1: 2.1 GB",
         "--force",
     ] {
@@ -241,18 +239,6 @@ fn failure_rolls_back_only_the_unconfirmed_moves() {
 }
 
 #[test]
-fn move_to_an_older_host_warns_that_it_has_no_rollback() {
-    let mut hosts = moving(&[("db", &["rows"])]);
-    hosts[1].description.revision = ProtocolRevision::default();
-    let (planned, text) = plan(&hosts, separate_disks(0));
-    assert!(!planned[0].is_reversible);
-    assert!(
-        text.starts_with("the rollback of a failed move needs sidecar 0.7.0"),
-        "{text}"
-    );
-}
-
-#[test]
 fn image_warning_needs_the_same_tag_without_a_common_digest() {
     let warnings = |reference: &str, digest: &str| {
         let mut hosts = moving(&[("db", &["rows"])]);
@@ -354,7 +340,7 @@ fn backups_of_a_rolled_back_move_are_named_and_need_room_together() {
     );
     let text = problems(Some(3_000_000));
     assert!(
-        text.contains("needs 4.0 MB, but the disk of /root/old has only 3.0 MB"),
+        text.contains("needs 4 MB, but the disk of /root/old has only 3 MB"),
         "{text}"
     );
 }

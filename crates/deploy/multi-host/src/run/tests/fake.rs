@@ -12,9 +12,9 @@ use compose::{
     options::{DeployStage, DeployStageKind},
     rules::{ServiceDataPresence, ServiceDeployAction},
 };
-use deploy_state::containers::{DeployedContainer, RunState};
 use deploy_state::{
     DeployEvent, DeployRecord, DesiredDeployState, DesiredServiceState, ServiceStatus,
+    containers::{DeployedContainer, RunState},
 };
 use problem::Error;
 use sys::lock;
@@ -450,7 +450,7 @@ pub(super) fn connect(world: &Arc<Mutex<FakeCluster>>) -> Vec<Result<Session, Er
         };
         Ok(Session {
             destination: HOSTS[index].into(),
-            revision: ProtocolRevision::default(),
+
             has_banner: false,
             connection: Box::new(connection),
         })

@@ -399,18 +399,18 @@ fn age_decides_when_all_agents_start_without_any_memory() {
 }
 
 #[test]
-fn age_decides_against_an_agent_that_never_waits() {
+fn age_decides_against_a_go_sidecar() {
     let mut world = PortCluster::new(&[0, 0, 0], 0);
     world.start(0, "shop-1", 1, Status::Alive);
     world.start(1, "wiki-1", 2, Status::Alive);
-    // The record of `wiki` as a released agent writes it.
+    // The record of `wiki` as Go Sidecar writes it.
     let wiki = world.containers["wiki-1"].1.clone();
     world.remove("wiki-1");
     world
         .lab
         .with_machine(0, ClusterStateMachine::deregister_all);
     world.lab.restart(0, false);
-    let meta = r#"{"Generation":1,"Queries":2}"#;
+    let meta = r#"{"State":"Running"}"#;
     let joined = Event::Joined(member("old", 9, meta));
     world
         .lab

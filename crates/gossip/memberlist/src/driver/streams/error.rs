@@ -1,11 +1,12 @@
 //! Errors of streams, and the names of their counters.
 
-use std::io;
-use std::time::Duration;
+use std::{io, time::Duration};
 
-use crate::driver::decode_errors;
-use crate::node::{IncompatibleVersionError, OtherClusterError};
-use crate::wire::{SealError, WireError, error::EncryptionProblem};
+use crate::{
+    driver::decode_errors,
+    node::{IncompatibleVersionError, OtherClusterError},
+    wire::{SealError, WireError, error::EncryptionProblem},
+};
 
 /// Error of a failed exchange with one peer. Nothing changed; a retry helps once the cause is gone.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -122,8 +123,7 @@ pub(in crate::driver) enum StreamError {
         "it has neither a key nor seeds, and admits no other host until it gets SIDECAR_SEEDS or runs `sidecar invite`"
     )]
     PeerClosed,
-    #[error("no gossip keys")]
-    NoKeys,
+
     #[error("shut down")]
     Stopped,
 }
@@ -164,7 +164,7 @@ impl StreamError {
             Self::Wire(WireError::Encryption(EncryptionProblem::Plaintext)) => {
                 PeerRequestErrorKind::Plaintext
             }
-            Self::Wire(WireError::Encryption(_)) | Self::NoKeys => PeerRequestErrorKind::Encryption,
+            Self::Wire(WireError::Encryption(_)) => PeerRequestErrorKind::Encryption,
             Self::Wire(WireError::Label(_)) => PeerRequestErrorKind::Label,
             Self::Wire(WireError::ClusterMismatch { .. }) => PeerRequestErrorKind::ClusterName,
             Self::Wire(_) | Self::Unexpected(_) => PeerRequestErrorKind::Malformed,
@@ -193,7 +193,7 @@ impl StreamError {
             Self::Ourselves => "ourselves",
             Self::Budget => decode_errors::ERROR_KIND_BUDGET,
             Self::Busy | Self::PeerBusy => decode_errors::ERROR_KIND_BUSY,
-            Self::NoKeys => "encryption",
+
             Self::Stopped => "stopped",
         }
     }

@@ -1,24 +1,29 @@
 //! Incoming connections: reads one request from each and responds to it.
 
-use std::net::SocketAddr;
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::sync::SemaphorePermit;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    sync::SemaphorePermit,
+};
 
-use super::budget::{MemoryReservation, attach_reservation};
-use super::error::CLOSED_REPLY;
-use super::reading::ReceivedMessage;
 use super::{
     ConnectionPermit, ExchangeRole, OutgoingPushPullParams, StreamError, TcpConnectionContext,
+    budget::{MemoryReservation, attach_reservation},
+    error::CLOSED_REPLY,
+    reading::ReceivedMessage,
 };
-use crate::driver::core::CoreTask;
-use crate::node::Event;
-use crate::wire::error::EncryptionProblem;
-use crate::wire::message::{Ack, PushPull, StreamMessage};
-use crate::wire::{StreamEncryption, StreamSide, WireError};
+use crate::{
+    driver::core::CoreTask,
+    node::Event,
+    wire::{
+        StreamEncryption, StreamSide, WireError,
+        error::EncryptionProblem,
+        message::{Ack, PushPull, StreamMessage},
+    },
+};
 
 /// Maximum number of unread bytes that are discarded after an error reply, within
 /// `DRAIN_TIMEOUT`.
@@ -43,7 +48,7 @@ impl TcpConnectionContext {
     }
 
     /// Whether the error only means that a member sent an encrypted query to this node, which has
-    /// no keys. The two can still communicate in plain text.
+    /// no keys. The two can still communicate in plain text. Version 0.9.0 asks for keys in that way.
     async fn is_encrypted_query(&self, error: &StreamError, peer: SocketAddr) -> bool {
         let problem = WireError::Encryption(EncryptionProblem::NotConfigured);
         if !matches!(error, StreamError::Wire(error) if *error == problem) {

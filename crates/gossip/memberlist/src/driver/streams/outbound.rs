@@ -1,19 +1,25 @@
 //! Outgoing connections for state exchanges, pings, queries and messages.
 
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use tokio::net::TcpStream;
 
-use super::budget::{MemoryReservation, attach_reservation};
-use super::{ExchangeRole, OutgoingPushPullParams, StreamError, TcpConnectionContext};
-use crate::driver::core::CoreTask;
-use crate::driver::sockets;
-use crate::driver::stats::micros;
-use crate::node::{Event, StreamRequest, TcpPingOutcome};
-use crate::wire::message::{Ping, PushPull, StreamMessage};
-use crate::wire::{Envelope, StreamEncryption, StreamSide};
+use super::{
+    ExchangeRole, OutgoingPushPullParams, StreamError, TcpConnectionContext,
+    budget::{MemoryReservation, attach_reservation},
+};
+use crate::{
+    driver::{core::CoreTask, sockets, stats::micros},
+    node::{Event, StreamRequest, TcpPingOutcome},
+    wire::{
+        Envelope, StreamEncryption, StreamSide,
+        message::{Ping, PushPull, StreamMessage},
+    },
+};
 
 /// Connect timeout for fetching a peer's state. After this long, it is better to try another
 /// member. The timeout leaves time for Linux to retransmit a lost SYN, which it does after 1 s.
@@ -127,19 +133,13 @@ impl TcpConnectionContext {
         self.merge_remote_state(remote, join, reserved).await
     }
 
-    /// Sends a query to a node's application, and returns the response without merging it. With
-    /// `force_encryption`, the query and the response are encrypted even if other messages are not.
+    /// Sends a query to a node's application, and returns the response without merging it.
     pub(in crate::driver) async fn query(
         &self,
         to: SocketAddr,
         query: Bytes,
-        force_encryption: bool,
     ) -> Result<Bytes, StreamError> {
-        let mut envelope = self.security.envelope();
-        if force_encryption {
-            let keyring = envelope.keyring.clone().ok_or(StreamError::NoKeys)?;
-            envelope = envelope.with_only_key(keyring.primary().clone());
-        }
+        let envelope = self.security.envelope();
         let _permit = self.outbound.try_acquire().map_err(|_| StreamError::Busy)?;
         let stream = self.dial(to).await?;
         let (remote, reserved) = self
@@ -150,7 +150,7 @@ impl TcpConnectionContext {
 
     /// Sends a query, and delivers the response as an event.
     async fn fetch_for_application(&self, to: SocketAddr, query: Bytes) -> Result<(), StreamError> {
-        let state = self.query(to, query, false).await?;
+        let state = self.query(to, query).await?;
         let event = Event::RemoteState { state, join: false };
         let deliver = |core: &mut CoreTask, _| core.deliver_event(event);
         self.core.send(deliver).await

@@ -259,7 +259,7 @@ impl H2Responder<'_> {
             .iter()
             .flatten()
         {
-            if let Ok(value) = HeaderValue::from_str(value) {
+            if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
                 head.headers.append(*name, value);
             }
         }

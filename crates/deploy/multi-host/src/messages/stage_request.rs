@@ -1,21 +1,17 @@
-//! Converts messages to and from the format of earlier versions.
+//! The request for one stage of a deploy. Its options travel as flags, so that a host can name one
+//! that it does not know.
 
-use compose::{
-    options::{DeployOptions, DeployStage},
-    rules::{FailedCheck, FixAdviceWording, PreflightCheckCode},
-};
+use compose::options::{DeployOptions, DeployStage};
 use problem::Error;
 use serde::{Deserialize, Serialize};
 use sys::text::values::{format_duration, parse_duration};
-
-use super::{DataMount, HostReport, MountAccess, MountFilesReport};
 
 /// Request to check or run one deploy stage.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StageRequest {
     flags: Vec<String>,
-    /// `--move-data`, kept out of `flags` because version 0.6.0 would reject it there.
+    /// `--move-data`, which is not among the `flags`.
     moves_data: bool,
     pub commit: Option<String>,
     #[serde(flatten)]
@@ -92,62 +88,6 @@ fn boolean_flags(options: &mut DeployOptions) -> [(&'static str, &mut bool); 7] 
         ("--force", &mut options.force),
         ("--renew-stand-ins", &mut options.renew_stand_ins),
     ]
-}
-
-/// Converts the report of a host with version 0.6.0 to the current form. That version reports only
-/// the mounts inside the project, and only whether they exist.
-pub(crate) fn convert_legacy_report(report: &mut HostReport) {
-    report
-        .failed_checks
-        .iter_mut()
-        .for_each(convert_legacy_check);
-    report
-        .inputs
-        .extend(report.mounts.iter().map(|mount| MountFilesReport {
-            mount: DataMount {
-                service: mount.service.clone(),
-                ..DataMount::default()
-            },
-            project_path: Some(mount.path.clone()),
-            access: if mount.may_be_empty {
-                MountAccess::Data
-            } else {
-                MountAccess::ReadOnly
-            },
-            is_missing: mount.is_missing,
-            ..MountFilesReport::default()
-        }));
-}
-
-/// Rewords the `--force` hints in the report of a host older than version 0.8.0. Such a host gives
-/// the same hint even if the user passed `--move-data`, so the hint is recognised by its exact
-/// words.
-pub(crate) fn reword_force_hints(report: &mut HostReport, advice: FixAdviceWording) {
-    let checks = report
-        .failed_checks
-        .iter_mut()
-        .filter(|check| check.is_data_loss_check());
-    for FailedCheck { problem, .. } in checks {
-        problem.remedy = problem
-            .remedy
-            .replace("use --force", &format!("use {}", advice.force_flag()));
-    }
-}
-
-/// Converts a failed check from a host with version 0.6.0. In that version, only data checks have a
-/// bare service name as their subject, and all of them recommend the label `SidecarData=false`.
-fn convert_legacy_check(FailedCheck { id, problem }: &mut FailedCheck) {
-    if !problem.subject.is_empty() && !problem.subject.contains('/') {
-        id.code = PreflightCheckCode::DataAtRisk;
-    }
-    // These are the exact words of 0.6.0.
-    let label = format!("give {} the label SidecarData=false", problem.subject);
-    let key = FixAdviceWording::Up.how_to_mark_disposable(&problem.subject);
-    problem.cause = problem.cause.replace(&label, &key);
-    problem.remedy = problem.remedy.replace(
-        "give each the label SidecarData=false",
-        FixAdviceWording::Up.how_to_mark_sharers_disposable(),
-    );
 }
 
 #[cfg(test)]
