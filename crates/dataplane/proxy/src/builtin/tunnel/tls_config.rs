@@ -7,10 +7,12 @@ use catalog::{Fingerprint, TunnelKey};
 use net::host_key::{GossipKeyProof, KeyPair, client_config, has_valid_proof, server_config};
 use rustls::{
     ClientConfig, ClientConnection, ServerConfig, ServerConnection,
-    client::AlwaysResolvesClientRawPublicKeys, server::AlwaysResolvesServerRawPublicKeys,
+    client::AlwaysResolvesClientRawPublicKeys,
+    server::{ClientHello, ResolvesServerCert},
+    sign::CertifiedKey,
 };
 
-const ALPN_PROTOCOLS: &[&[u8]] = &[b"sidecar-tunnel/2"];
+const ALPN_PROTOCOL: &[u8] = b"sidecar-tunnel/2";
 /// The CA name `CN=host` in DER, which a server sends in its certificate request. Without it, a
 /// client of version 0.9.0 does not present its host key.
 const HOST_KEY_HINT_DER: &[u8] = b"\x30\x0f\x31\x0d\x30\x0b\x06\x03\x55\x04\x03\x0c\x04host";
@@ -24,6 +26,23 @@ pub(in crate::builtin) struct Keyring {
     server: Arc<ServerConfig>,
 }
 
+/// Presents the host's key only to a client that asks for a tunnel, so that a scanner learns nothing.
+#[derive(Debug)]
+struct ServerKey(Arc<CertifiedKey>);
+
+impl ResolvesServerCert for ServerKey {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        hello
+            .alpn()?
+            .any(|protocol| protocol == ALPN_PROTOCOL)
+            .then(|| self.0.clone())
+    }
+
+    fn only_raw_public_keys(&self) -> bool {
+        true
+    }
+}
+
 impl Keyring {
     /// Builds the TLS configurations for these gossip keys and this host key.
     ///
@@ -31,13 +50,13 @@ impl Keyring {
     /// If rustls rejects a setting.
     pub(super) fn new(keys: &[TunnelKey], host: KeyPair) -> io::Result<Self> {
         let as_client = AlwaysResolvesClientRawPublicKeys::new(host.certified.clone());
-        let as_server = AlwaysResolvesServerRawPublicKeys::new(host.certified);
+        let as_server = ServerKey(host.certified);
         let hints = vec![HOST_KEY_HINT_DER.to_vec().into()];
         Ok(Self {
             keys: keys.to_vec(),
             host: host.fingerprint,
-            client: client_config(Arc::new(as_client), ALPN_PROTOCOLS)?,
-            server: server_config(Arc::new(as_server), ALPN_PROTOCOLS, hints)?,
+            client: client_config(Arc::new(as_client), &[ALPN_PROTOCOL])?,
+            server: server_config(Arc::new(as_server), &[ALPN_PROTOCOL], hints)?,
         })
     }
 
