@@ -37,7 +37,7 @@ impl<'a> ResolvedSubject<'a> {
     pub(crate) async fn resolve_silently(agent: &AgentClient, argument: &'a str) -> Self {
         let mut lookup = NameLookupResponse::default();
         if !is_container_id(argument) && argument.parse::<u16>().is_err() {
-            // Ignore errors, since they will recur in the command's main request, which reports it.
+            // Ignore errors, since they will recur in the command's main request, which reports them.
             lookup = agent.look_up_name(argument).await.unwrap_or_default();
         }
         Self { argument, lookup }

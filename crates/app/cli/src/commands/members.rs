@@ -54,7 +54,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
         return Ok(CommandExitCode::Ok);
     }
     let failing = RecentCallFailures::fetch_with_short_timeout(&agent).await;
-    // A host without a join line has none.
+    // The table of hosts is worth printing without them.
     let admissions = agent.fetch_admissions().await.unwrap_or_default();
     // List an expelled host only in the table of expulsions.
     let is_expelled = |name: &str| admissions.expulsions.iter().any(|one| one.name == name);

@@ -18,8 +18,8 @@ const NON_HTTP_PORTS: [u16; 14] = [
 /// Splits a service's name into its Compose project and its Compose service name. Returns `None` if
 /// the service belongs to no project.
 ///
-/// Containers that version 0.4.0 has deployed do not name their project. So a service also counts as part of a project
-/// if it has ports that are reached by Compose service name.
+/// Containers that version 0.4.0 has deployed do not name their project. So a service also counts as
+/// part of a project if it has ports that are reached by Compose service name.
 pub(super) fn split_project_name(service: &ServiceSummary) -> Option<(&str, &str)> {
     let is_in_project = service.project.is_some() || !service.named_ports.is_empty();
     service.name.rsplit_once('/').filter(|_| is_in_project)

@@ -16,8 +16,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STOP_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until the agent lets the stand-in exit. Returns at once on a guest, or if there is no agent.
-/// The wait has no timeout of its own, and ends at the latest
-/// when Docker kills the container.
+/// The wait has no timeout of its own, and ends at the latest when Docker kills the container.
 pub(super) async fn wait_for_callers_to_stop(service: &str) {
     let signalled = Instant::now();
     loop {

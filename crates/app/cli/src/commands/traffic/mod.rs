@@ -5,7 +5,7 @@ pub(super) mod coverage;
 use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::{InstanceTraffic, ServiceSummary, ServiceTraffic, TrafficSummary};
-use problem::{CommandExitCode, Error, Problem};
+use problem::{Error, Problem};
 use proxy::builtin::{FaultKind, InstanceFault};
 use tokio::time::timeout;
 
@@ -73,8 +73,7 @@ impl RecentCallFailures {
     fn from_response(response: Result<TrafficSummary, Error>) -> Self {
         match response {
             Ok(summary) => Self::from_summary(summary),
-            // A guest's agent does not count calls.
-            Err(failure) if failure.exit == CommandExitCode::No => Self::default(),
+
             Err(failure) => Self::unavailable(&failure.to_string()),
         }
     }
