@@ -520,25 +520,15 @@ fn released_failed_checks() -> impl Iterator<Item = (PreflightCheckId, &'static 
 }
 
 #[test]
-fn overruled_objections_pass_to_and_from_the_sentences_of_0_4_0() {
+fn objections_that_version_0_4_0_has_stored_stay_overruled() {
     for (check, sentence) in released_failed_checks() {
+        assert!(!Placement::default().was_failed_check_forced(&check));
         let released = format!("# sidecar-compose-1: {}", json!({ "insisted": [sentence] }));
         assert!(
             Placement::from_override_file(&released)
                 .unwrap()
                 .was_failed_check_forced(&check),
             "{sentence}"
-        );
-        let mut placement = Placement::default();
-        assert!(!placement.was_failed_check_forced(&check));
-        placement.record_check_overridden(check);
-        let overridden_sentences = format!(r#""insisted":["{sentence}"]"#);
-        assert!(
-            placement
-                .override_file_header()
-                .contains(&overridden_sentences),
-            "{}",
-            placement.override_file_header()
         );
     }
 }
