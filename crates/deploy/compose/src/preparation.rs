@@ -150,7 +150,7 @@ impl ProjectSource {
         let files =
             ComposeFiles::find(&or_uploaded(&invocation.files, &uploaded.files), &variables)?;
         let mut project = compose.read_project(&files.user_files).await?;
-        let target = files.find_override_file(&project.name)?;
+        let mut target = files.find_override_file(&project.name)?;
         let stored_variables = Vec::from_iter(uploaded.environment.0.keys().cloned());
         let sent = ProjectDirectory::find_enclosing(&files.absolute_directory(), here)?;
         let sent = sent.filter(|sent| sent.record.manifest.project == project.name);
@@ -181,13 +181,14 @@ impl ProjectSource {
             _ => PathBuf::from("."),
         };
         let variables = compose.query_variables(&directory, &wanted).await;
-        if let Some(sent) = &sent {
-            project.add_labels_from_upload(sent, |name| variables.get(name));
-        }
         project.confidential_values = confidential
             .iter()
             .filter_map(|name| variables.get(name))
             .collect();
+        if let Some(sent) = &sent {
+            project.add_labels_from_upload(sent, |name| variables.get(name));
+            target.keep_out(&project.confidential_values, &sent.root)?;
+        }
         Ok(Self {
             docker: daemon::docker_client(),
             compose,

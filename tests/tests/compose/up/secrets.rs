@@ -107,6 +107,53 @@ fn service_that_mounts_the_project_cannot_read_the_stored_variables() {
     });
 }
 
+/// A stand-in has the labels of its service, which the override file holds.
+#[test]
+fn service_that_mounts_the_project_cannot_read_a_secret_in_a_label() {
+    on_hosts(|_, checkout, [one, two], _| {
+        checkout.write(
+            "sidecar.yaml",
+            "{hosts: {one: [web], two: [api]}, environment: [KEY]}",
+        );
+        let deploy = |program: &Path, number: u8, label: &str| {
+            for machine in [checkout, one, two] {
+                machine.install(program);
+            }
+            let server = format!("image: '{IMAGE}', stop_signal: SIGKILL, expose: [80]");
+            checkout.write(
+                "compose.yaml",
+                &format!(
+                    "services:
+  web: {{{server}, volumes: ['.:/site:ro'], environment: [N={number}]}}
+  api: {{{server}, labels: {{users: '{label}'}}}}"
+                ),
+            );
+            checkout.run(&format!("KEY='\"$apr1$hidden' {UP}"));
+            // Plain Compose reads the override file.
+            let seen = one.run("cd ../sidecar-projects/shop; docker compose config api");
+            assert_says(&seen, &["stand-in"]);
+            assert_eq!(seen.contains("hidden"), label.contains("KEY"), "{seen}");
+            in_web(checkout, "/bin/busybox grep -ls hidden /site/*.yaml || :")
+        };
+        let released = Release::of("0.9.0").program();
+        let leak = "/site/compose.override.yaml";
+        assert_eq!(deploy(&released, 1, "a:$KEY"), leak);
+        assert_eq!(deploy(&sidecar(), 2, "a:$KEY"), "");
+        assert_eq!(deploy(&released, 3, "a:$KEY"), leak);
+        assert_eq!(deploy(&sidecar(), 4, "a:$KEY"), "");
+        assert_says(&checkout.run(UP), &["up to date"]);
+
+        // Without a secret, a container that runs Compose can read the file again.
+        deploy(&sidecar(), 5, "none");
+        assert_says(
+            &in_web(checkout, "cat /site/compose.override.yaml"),
+            &["api"],
+        );
+        one.try_run("ls ../sidecar-projects/shop/.sidecar-up/*.yaml")
+            .unwrap_err();
+    });
+}
+
 #[test]
 fn new_host_without_a_required_variable_is_named_once() {
     on_hosts(|_, checkout, [_, _], _| {

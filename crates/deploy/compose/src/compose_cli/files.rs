@@ -1,26 +1,25 @@
 //! Finds a project's Compose files as Compose does, and chooses the path of the override file.
 
 use std::{
-    env, fs, io,
-    os::unix::fs::MetadataExt as _,
+    env, fs,
     path::{Component, Path, PathBuf},
 };
 
 use problem::{Error, Problem};
-use sys::files::{
-    draft::{DEFAULT_FILE_MODE, DraftFile},
-    user_file,
-};
+use sys::files::user_file;
 
 use crate::{
-    compose_cli::variables::ComposeVariables,
+    compose_cli::{
+        override_path::{OverrideFile, leads_to_state},
+        variables::ComposeVariables,
+    },
     files::names::{DEFAULT_COMPOSE_FILES, DEFAULT_OVERRIDE_FILES},
     plan::Placement,
 };
 
 const DEFAULT_OVERRIDE_NAME: &str = "compose.override.yaml";
 /// Name prefix of an override file that Compose does not read by default.
-const CUSTOM_OVERRIDE_PREFIX: &str = "compose.sidecar";
+pub(super) const CUSTOM_OVERRIDE_PREFIX: &str = "compose.sidecar";
 const COMPOSE_FILE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
@@ -33,7 +32,6 @@ pub struct ComposeFiles {
     pub variables: Option<PathBuf>,
     /// The env files that the user passed with `--env-file`.
     env_files: Vec<PathBuf>,
-    has_forwarded_variables: bool,
 }
 
 /// How the user selects the Compose files.
@@ -43,15 +41,6 @@ pub enum ComposeFileSelection {
     Flags,
     /// The `COMPOSE_FILE` variable selects the files. Holds all paths that it lists.
     Variable(Vec<PathBuf>),
-}
-
-/// The override file that sidecar writes.
-#[derive(Debug)]
-pub struct OverrideFile {
-    pub path: PathBuf,
-    /// The placement (the previous run's decisions) stored in the existing file; `None` if there is
-    /// no file yet.
-    pub previous: Option<Placement>,
 }
 
 impl ComposeFiles {
@@ -80,7 +69,6 @@ impl ComposeFiles {
             ));
         };
         let env_files = variables.env_files.clone();
-        let has_forwarded_variables = !variables.forwarded.is_empty();
         let variables = env_files
             .last()
             .cloned()
@@ -88,7 +76,6 @@ impl ComposeFiles {
         Ok(Self {
             directory: directory.to_owned(),
             variables: variables.exists().then_some(variables),
-            has_forwarded_variables,
             env_files,
             user_files: of_user,
             selection,
@@ -107,10 +94,7 @@ impl ComposeFiles {
             if let Some(placement) =
                 read_placement(path).filter(|placement| placement.project == project)
             {
-                return Ok(OverrideFile {
-                    path: path.clone(),
-                    previous: Some(placement),
-                });
+                return Ok(OverrideFile::new(path.clone(), Some(placement)));
             }
         }
         // Use the default override name only if the user has no other Compose file. Compose reads
@@ -120,11 +104,10 @@ impl ComposeFiles {
         } else {
             &paths[1..]
         };
-        match usable.iter().find(|path| path.symlink_metadata().is_err()) {
-            Some(path) => Ok(OverrideFile {
-                path: path.clone(),
-                previous: None,
-            }),
+        let is_free =
+            |path: &&PathBuf| !path.exists() && (!path.is_symlink() || leads_to_state(path));
+        match usable.iter().find(is_free) {
+            Some(path) => Ok(OverrideFile::new(path.clone(), None)),
             None => Err(Error::msg(format!(
                 "cannot write the override file for the project {project}: {} already exists; \
                  rename that file",
@@ -247,52 +230,6 @@ impl ComposeFiles {
             && !matches!(self.selection, ComposeFileSelection::Variable(_))
             && overrides.all(|path| !path.exists() || is_sidecar_override(&path))
     }
-}
-
-/// The temporary name under which a process writes the new override file.
-pub(crate) fn temporary_override_name(process: &str) -> String {
-    format!(".{CUSTOM_OVERRIDE_PREFIX}-{process}.yaml")
-}
-
-impl OverrideFile {
-    /// Writes the override file's `text` to a temporary file. The labels in `text` may contain
-    /// variable values, so the temporary file gets the same owner and mode as the project's env
-    /// file. If variables were forwarded from the user's shell, the temporary file is readable only
-    /// by its owner.
-    pub fn write_temporary_copy(
-        &self,
-        text: &str,
-        files: &ComposeFiles,
-    ) -> Result<DraftFile, Error> {
-        let name = temporary_override_name(&std::process::id().to_string());
-        let write = || -> io::Result<DraftFile> {
-            let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.user_files[0]))?;
-            let mode = if files.has_forwarded_variables {
-                0o600
-            } else {
-                model.mode() & DEFAULT_FILE_MODE
-            };
-            let mut draft = DraftFile::create(self.path.with_file_name(name), mode)?;
-            // Ignore failure: only root can change the owner, and only root needs to.
-            let _ = draft.copy_owner(&model);
-            draft.write_and_sync(text.as_bytes())?;
-            Ok(draft)
-        };
-        write().map_err(|error| file_error("write", &self.path, &error))
-    }
-
-    pub fn replace_with(&self, draft: DraftFile) -> Result<(), Error> {
-        let outcome = draft.rename_to(&self.path);
-        outcome.map_err(|error| file_error("write", &self.path, &error))
-    }
-
-    pub fn remove(&self) -> Result<(), Error> {
-        fs::remove_file(&self.path).map_err(|error| file_error("remove", &self.path, &error))
-    }
-}
-
-fn file_error(verb: &str, path: &Path, error: &io::Error) -> Error {
-    Error::msg(format!("cannot {verb} {}: {error}", path.display()))
 }
 
 fn read_placement(path: &Path) -> Option<Placement> {

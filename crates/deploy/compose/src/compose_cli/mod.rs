@@ -4,6 +4,7 @@
 pub mod files;
 mod installation;
 pub mod output_cache;
+pub(crate) mod override_path;
 pub(crate) mod process;
 pub mod variables;
 
@@ -22,8 +23,9 @@ use serde_json::Value;
 use sys::subprocess::shell_words;
 
 pub use self::{
-    files::{ComposeFileSelection, ComposeFiles, OverrideFile},
+    files::{ComposeFileSelection, ComposeFiles},
     output_cache::OutputCache,
+    override_path::OverrideFile,
     variables::ComposeVariables,
 };
 use self::{

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::daemon_client::DaemonClient;
 use crate::{
-    compose_cli::files::temporary_override_name,
+    compose_cli::override_path::temporary_override_name,
     files::{
         ProjectDirectory, STATE_DIRECTORY, ScratchDirectory, prefix_error_with_path, relative_path,
     },
@@ -147,11 +147,9 @@ fn copy_dockerfile(
         None => Vec::new(),
     };
     // Exclude the override file too: its labels may contain the variables' values.
-    let override_file = relative_path(
-        &context,
-        &resolve_symlinks(&Path::new(".").join(override_file)),
-    )
-    .unwrap_or_default();
+    let override_file = resolve_symlinks(&override_file.with_file_name("."))
+        .join(override_file.file_name().unwrap_or_default());
+    let override_file = relative_path(&context, &override_file).unwrap_or_default();
     patterns.extend(
         format!(
             "\n**/{STATE_DIRECTORY}\n**/{}\n{override_file}\n",

@@ -99,7 +99,7 @@ pub fn make_private_directory(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(prefix_error_with_path(path))
 }
 
-pub(super) fn copy_owner(reference: &Path, path: &Path) {
+pub(crate) fn copy_owner(reference: &Path, path: &Path) {
     if let Ok(reference) = reference.metadata() {
         // Ignore failure: only root can change the owner, and only root needs to.
         let _ = lchown(path, Some(reference.uid()), Some(reference.gid()));

@@ -106,10 +106,7 @@ fn newest_container_shows_whether_the_file_is_passed() {
         files: files.split(',').map(PathBuf::from).collect(),
         ..LocalContainer::default()
     };
-    let file = |path: &str, previous| OverrideFile {
-        path: path.into(),
-        previous,
-    };
+    let file = |path: &str, previous| OverrideFile::new(path.into(), previous);
     let shows = |target: &str, containers: &[LocalContainer]| {
         user_passes_override(
             &file(target, None),

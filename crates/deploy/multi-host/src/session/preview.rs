@@ -11,6 +11,7 @@ use std::{
 };
 
 use compose::{
+    compose_cli::OverrideFile,
     files::{
         MountInProjectDirectory, ProjectDirectory,
         scratch::{FILES_SUBDIRECTORY, MIRROR_SUBDIRECTORY},
@@ -65,7 +66,8 @@ pub(super) fn replace_with_preview(
         .join(".sidecar-preview.json");
     fs::write(&file, document)
         .map_err(|error| Error::msg(format!("cannot write {}: {error}", file.display())))?;
-    source.target.path = file.with_extension("yaml");
+    // The scratch directory is private, so the preview may hold secrets.
+    source.target = OverrideFile::new(file.with_extension("yaml"), source.target.previous.take());
     files.user_files = vec![file];
     Ok(mounts)
 }
