@@ -40,6 +40,32 @@ fn published_ports_use_tunnels_if_either_host_is_private() {
     assert_eq!(plain.len(), PLAIN_TEXTS.len(), "{plain:?}");
 }
 
+/// A VPN that drops large packets and tells nobody. A post-quantum handshake must still fit.
+#[test]
+fn small_requests_pass_where_full_size_packets_are_lost() {
+    let lab = Lab::new(&["server", "client"]);
+    let rules = "table inet hole { chain input { type filter hook input priority 0; \
+                 iifname \"eth0\" meta l4proto tcp meta length > 1280 drop; }; }";
+    for host in lab.hosts() {
+        host.output(&["nft", rules]);
+    }
+    let _server = serve(&lab, 0);
+    let token = join_token(&lab, lab.host(0), "").token();
+    let _agents = [
+        private(&lab, 0, &token)
+            .services(&[hello()])
+            .env("SIDECAR_PRIVATE", "true")
+            .start(),
+        private(&lab, 1, &token).start(),
+    ];
+    wait("a request through a tunnel", || {
+        served_by(&lab.hosts()[1..], &["server"])
+    });
+    // The agents pass a new key over TLS too.
+    change_key(&lab, "--rotate");
+    change_key(&lab, "--finish");
+}
+
 #[test]
 fn proxy_gets_a_new_key_before_its_restarted_agent_routes() {
     let lab = Lab::new(&["server", "client"]);

@@ -14,6 +14,7 @@ pub mod connector;
 pub mod container_sockets;
 pub mod hairpin;
 pub mod half_open;
+pub mod handshake_packets;
 pub mod host_key;
 pub mod http_client;
 pub mod http_connection;

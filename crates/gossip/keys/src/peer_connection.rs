@@ -6,7 +6,10 @@ use std::{fmt, io, net::SocketAddr, sync::Arc};
 
 use catalog::{Fingerprint, TunnelKey};
 use memberlist::{APP_CONNECTION_FIRST_BYTE, KeysInUse};
-use net::host_key::{GossipKeyProof, KeyPair, client_config, peer_fingerprint, server_config};
+use net::{
+    handshake_packets::HandshakeStream,
+    host_key::{GossipKeyProof, KeyPair, client_config, peer_fingerprint, server_config},
+};
 use rustls::{
     client::AlwaysResolvesClientRawPublicKeys, pki_types::ServerName,
     server::AlwaysResolvesServerRawPublicKeys,
@@ -114,7 +117,7 @@ impl GossipEncryptionFlags {
 
 /// An established TLS connection to another agent or a guest.
 pub struct PeerConnection {
-    tls: TlsStream<TcpStream>,
+    tls: TlsStream<HandshakeStream>,
     /// Fingerprint of the key that the peer authenticated with.
     pub peer: Fingerprint,
     partial: PartialMessage,
@@ -171,19 +174,30 @@ impl HostIdentity {
         tcp.write_all(&[APP_CONNECTION_FIRST_BYTE]).await?;
         // Using an IP address as the server name omits SNI from the handshake.
         let name = ServerName::from(tcp.peer_addr()?.ip());
-        PeerConnection::from_tls(self.connector.connect(name, tcp).await?.into())
+        PeerConnection::from_tls(
+            self.connector
+                .connect(name, HandshakeStream::new(tcp))
+                .await?
+                .into(),
+        )
     }
 
     /// Performs the TLS handshake as the server. Nothing may have been read from `tcp` yet.
     pub(crate) async fn accept(&self, mut tcp: TcpStream) -> io::Result<PeerConnection> {
         tcp.set_nodelay(true)?;
         let _mark = tcp.read_u8().await?;
-        PeerConnection::from_tls(self.acceptor.accept(tcp).await?.into())
+        PeerConnection::from_tls(
+            self.acceptor
+                .accept(HandshakeStream::new(tcp))
+                .await?
+                .into(),
+        )
     }
 }
 
 impl PeerConnection {
-    fn from_tls(tls: TlsStream<TcpStream>) -> io::Result<Self> {
+    fn from_tls(mut tls: TlsStream<HandshakeStream>) -> io::Result<Self> {
+        tls.get_mut().0.end_handshake();
         let peer = peer_fingerprint(tls.get_ref().1).ok_or(io::ErrorKind::PermissionDenied)?;
         Ok(Self {
             tls,

@@ -14,7 +14,10 @@ use std::{
 };
 
 use catalog::Fingerprint;
-use net::host_key::{GossipKeyProof, peer_fingerprint};
+use net::{
+    handshake_packets::SmallPackets,
+    host_key::{GossipKeyProof, peer_fingerprint},
+};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
@@ -478,7 +481,11 @@ impl FrameReader {
 
 fn try_flush(tls: &mut rustls::Connection, tcp: &TcpStream) -> io::Result<()> {
     while tls.wants_write() {
-        if tls.write_tls(&mut NonblockingSocket(tcp))? == 0 {
+        let written = match tls.is_handshaking() {
+            true => tls.write_tls(&mut SmallPackets(tcp))?,
+            false => tls.write_tls(&mut NonblockingSocket(tcp))?,
+        };
+        if written == 0 {
             return Err(ErrorKind::WriteZero.into());
         }
     }
