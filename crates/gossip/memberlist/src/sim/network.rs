@@ -1,6 +1,9 @@
 //! Virtual network: hosts, links and clock in a single-threaded scheduler. Time jumps to the next
 //! event, and all randomness is drawn from one seed.
 
+#[cfg(feature = "sim-checker")]
+mod for_tests;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -18,15 +21,12 @@ use super::{
     application::Application,
     clock::Clock,
     compression::CompressionEstimate,
-    faults::{FaultTable, Firewall, LinkFaults, NetworkFaults},
+    faults::{FaultTable, NetworkFaults},
     host::{DATAGRAMS_BEFORE_TIMERS_MAX, Host, InFlightMessage, SentTraffic},
     record_app::VersionedRecordApp,
     stats::SimEventCounts,
 };
-use crate::{
-    node::{Config, ConfigError, Event, Node, SharedMemberTable, StreamRequest},
-    wire::message::NodeState,
-};
+use crate::node::{Config, ConfigError, Event, Node, SharedMemberTable, StreamRequest};
 
 /// The kind of input that triggers a step. In one step, a simulated node handles one input and
 /// sends what results from it.
@@ -38,7 +38,7 @@ pub(super) enum NodeStepInput {
     Api,
 }
 
-/// Interval of virtual time at which [`Network::wait_until`] checks its condition.
+/// Interval of virtual time at which a run checks its condition.
 const CONDITION_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Number of datagrams that fit the socket buffer of an ordinary host.
@@ -53,7 +53,7 @@ pub struct Network<A = VersionedRecordApp> {
     pub(super) links: FaultTable,
     pub(super) hosts: Vec<Host<A>>,
     by_addr: BTreeMap<SocketAddr, HostId>,
-    /// Datagrams received at addresses without a host, for [`Network::capture_datagrams_at`].
+    /// Datagrams received at addresses without a host, if a test captures them.
     pub(super) taps: BTreeMap<SocketAddr, Vec<(Duration, Bytes)>>,
     /// Messages in transit with their receivers, by arrival time and then by send order.
     in_flight: BTreeMap<(Duration, u64), (HostId, InFlightMessage)>,
@@ -183,24 +183,6 @@ impl<A: Application> Network<A> {
         &mut self.hosts[id].config
     }
 
-    /// Moves a crashed host to another address.
-    pub fn move_host(&mut self, id: HostId, to: IpAddr) {
-        let host = &mut self.hosts[id];
-        self.by_addr.remove(&host.addr);
-        host.config.advertise = to;
-        host.addr = SocketAddr::new(to, host.config.advertised_port());
-        self.by_addr.insert(host.addr, id);
-        self.counts.moves += 1;
-    }
-
-    /// Stops a host as if it had lost power or its network link. From then on it does not respond
-    /// at all, unlike a host whose agent has crashed, which still refuses connections.
-    pub fn cut_power(&mut self, id: HostId) {
-        self.crash(id);
-        self.hosts[id].powered_off = true;
-        self.counts.power_cuts += 1;
-    }
-
     /// Stops the agent of a host without a leave message.
     pub fn crash(&mut self, id: HostId) {
         let host = &mut self.hosts[id];
@@ -218,32 +200,6 @@ impl<A: Application> Network<A> {
         self.set_wakeup(id, None);
     }
 
-    /// Freezes a host for a while. Messages that arrive meanwhile wait in its inbox.
-    pub fn freeze_host(&mut self, id: HostId, time: Duration) {
-        let until = self.now + time;
-        let host = &mut self.hosts[id];
-        host.busy_until = host.busy_until.max(until);
-        host.frozen_until = host.frozen_until.max(until);
-        self.counts.freezes += 1;
-        self.schedule_next_wakeup(id);
-    }
-
-    /// Stops a host from reading messages for `time` while its timers keep firing, as on an
-    /// overloaded machine. Messages wait in its inbox.
-    pub fn pause_reads(&mut self, id: HostId, time: Duration) {
-        let host = &mut self.hosts[id];
-        host.reads_paused_until = host.reads_paused_until.max(self.now + time);
-        self.schedule_next_wakeup(id);
-    }
-
-    /// Lets a host that is frozen or busy continue at once.
-    pub fn unfreeze_host(&mut self, id: HostId) {
-        let host = &mut self.hosts[id];
-        host.busy_until = host.busy_until.min(self.now);
-        host.frozen_until = host.frozen_until.min(self.now);
-        self.run_checked_node_step(id, NodeStepInput::Api, |_, _| ());
-    }
-
     /// Sets how long a host takes to process each datagram, and how many datagrams its inbox holds.
     pub fn set_processing_limits(
         &mut self,
@@ -255,18 +211,6 @@ impl<A: Application> Network<A> {
         (host.handling, host.inbox_max) =
             (time_per_datagram, inbox_max.clamp(1, INBOX_DATAGRAMS_MAX));
         self.counts.slowdowns += u64::from(!time_per_datagram.is_zero());
-    }
-
-    /// Restores a host's default processing time and inbox capacity.
-    pub fn reset_processing_limits(&mut self, id: HostId) {
-        self.set_processing_limits(id, Duration::ZERO, INBOX_DATAGRAMS_MAX);
-    }
-
-    /// Sets the clock of a host, which must be down. The clock is `offset` ahead of virtual time,
-    /// and runs fast by `rate_ppm` parts per million.
-    pub fn set_clock(&mut self, id: HostId, offset: Duration, rate_ppm: i32) {
-        debug_assert!(self.hosts[id].node.is_none(), "a clock never jumps");
-        self.hosts[id].clock = Clock::new(self.start, offset, rate_ppm);
     }
 
     /// Starts a partition: only hosts of the same group reach each other. Hosts in none of the
@@ -293,41 +237,9 @@ impl<A: Application> Network<A> {
         self.links.heal_partition();
     }
 
-    /// Removes all link faults and the partition.
-    pub fn clear_link_faults(&mut self) {
-        self.links = FaultTable::default();
-    }
-
-    /// Blocks datagrams and streams from one host to the other for this time.
-    pub fn cut_link(&mut self, from: HostId, to: HostId, time: Duration) {
-        let until = self.now + time;
-        self.link_faults_mut(from, to).cut_until = until;
-    }
-
-    /// Blocks datagrams from one host to the other for this time; streams pass.
-    pub fn cut_datagrams(&mut self, from: HostId, to: HostId, time: Duration) {
-        let until = self.now + time;
-        self.link_faults_mut(from, to).datagrams_cut_until = until;
-    }
-
-    /// Adds a firewall for traffic from one host to the other.
-    pub fn add_firewall(&mut self, from: HostId, to: HostId, firewall: Firewall) {
-        self.link_faults_mut(from, to).firewall = Some(firewall);
-    }
-
     /// Whether one host can connect to the running agent of the other.
     pub fn can_connect(&self, from: HostId, to: HostId) -> bool {
         self.hosts[to].node.is_some() && self.links.can_connect(from, to, self.now)
-    }
-
-    /// Drops datagrams longer than `mtu` from one host to the other.
-    pub fn set_link_mtu(&mut self, from: HostId, to: HostId, mtu: usize) {
-        self.link_faults_mut(from, to).mtu = Some(mtu);
-    }
-
-    fn link_faults_mut(&mut self, from: HostId, to: HostId) -> &mut LinkFaults {
-        self.counts.cuts += 1;
-        self.links.faults_between_mut(from, to)
     }
 
     /// Sets the faults of the whole network.
@@ -342,7 +254,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Sets whether state exchanges pass table rows directly instead of encoding and decoding them.
-    /// Default no. Also sets [`Network::set_digest_exchanges`] to the same value.
+    /// Default no. Tables whose digests match are then omitted too.
     /// Intended for large clusters of one version and one cluster name, if the exchange itself is
     /// not measured.
     pub fn set_skip_table_encoding(&mut self, skip: bool) {
@@ -356,13 +268,6 @@ impl<A: Application> Network<A> {
         self.compression.enable();
     }
 
-    /// Sets whether members omit their tables from state exchanges while the digests match, as
-    /// Sidecar agents do. Default no; [`Network::set_skip_table_encoding`] also changes this
-    /// setting.
-    pub fn set_digest_exchanges(&mut self, omit: bool) {
-        self.omits_tables = omit;
-    }
-
     /// Makes host `id` add `seed` to its seeds and join it.
     pub fn join(&mut self, id: HostId, seed: HostId) {
         let to = self.hosts[seed].addr;
@@ -374,16 +279,8 @@ impl<A: Application> Network<A> {
         }
     }
 
-    /// Adds every running host to the member table of every other, as if they had long been
-    /// members. This creates a large cluster at once, for measurements. Applications are not
-    /// notified, and no invariant is checked.
-    pub fn prefill_member_tables(&mut self) {
-        let all: Vec<HostId> = (0..self.hosts.len()).collect();
-        self.prefill_member_tables_of(&all);
-    }
-
-    /// Like [`Network::prefill_member_tables`], but fills only the tables of the hosts in `part`.
-    /// Those tables list every host outside `part` as having been dead for an hour.
+    /// Fills the member tables of the hosts in `part`, as if those had long been members, and all
+    /// others dead for an hour. Applications are not notified, and no invariant is checked.
     pub fn prefill_member_tables_of(&mut self, part: &[HostId]) {
         let mut inside = vec![false; self.hosts.len()];
         for &id in part {
@@ -412,12 +309,6 @@ impl<A: Application> Network<A> {
     /// Returns the application of a host.
     pub fn application(&self, id: HostId) -> Option<&A> {
         self.hosts[id].application.as_ref()
-    }
-
-    /// Gives access to the application of a host. Unlike [`Network::set_application`], this does
-    /// not schedule its timers.
-    pub fn application_mut(&mut self, id: HostId) -> &mut Option<A> {
-        &mut self.hosts[id].application
     }
 
     /// Calls `act` with a running application and its node, and opens the connections that it
@@ -454,28 +345,6 @@ impl<A: Application> Network<A> {
         self.run_checked_node_step(id, NodeStepInput::Api, act)
     }
 
-    /// Sets the application state that the host sends in exchanges.
-    pub fn set_fixed_user_state(&mut self, id: HostId, state: impl Into<Bytes>) {
-        self.hosts[id].state = state.into();
-    }
-
-    /// Delivers a forged datagram to a host after the usual delay.
-    pub fn inject_datagram(&mut self, from: SocketAddr, to: HostId, bytes: Bytes) {
-        self.counts.forged += 1;
-        let delay = self.faults.sample_delay(&mut self.rng);
-        self.schedule_delivery(delay, to, InFlightMessage::Datagram { from, bytes });
-    }
-
-    /// Starts recording the datagrams that are sent to `addr`, an address that no host has.
-    pub fn capture_datagrams_at(&mut self, addr: SocketAddr) {
-        self.taps.insert(addr, Vec::new());
-    }
-
-    /// Returns the datagrams recorded at an address, with their arrival times.
-    pub fn captured_datagrams(&self, addr: SocketAddr) -> &[(Duration, Bytes)] {
-        self.taps.get(&addr).map_or(&[], Vec::as_slice)
-    }
-
     /// Returns the node of a host that is up.
     pub fn node(&self, id: HostId) -> Option<&Node> {
         self.hosts[id].node.as_ref()
@@ -506,41 +375,6 @@ impl<A: Application> Network<A> {
         counts
     }
 
-    /// Returns the network's event counters for modification, so that a scenario can count events
-    /// that the network cannot see.
-    pub fn event_counts_mut(&mut self) -> &mut SimEventCounts {
-        &mut self.counts
-    }
-
-    /// Installs a checker, which verifies the invariants after every step. Call this before adding
-    /// hosts.
-    #[cfg(feature = "sim-checker")]
-    pub fn set_checker(&mut self, checker: InvariantChecker) {
-        self.checker = Some(Box::new(checker));
-    }
-
-    /// Returns the checker, if one is set.
-    #[cfg(feature = "sim-checker")]
-    pub fn checker(&self) -> Option<&InvariantChecker> {
-        self.checker.as_deref()
-    }
-
-    /// Like [`Network::checker`], but mutable.
-    #[cfg(feature = "sim-checker")]
-    pub fn checker_mut(&mut self) -> Option<&mut InvariantChecker> {
-        self.checker.as_deref_mut()
-    }
-
-    /// Returns how often a host has started.
-    pub fn start_count(&self, id: HostId) -> u64 {
-        self.hosts[id].generation
-    }
-
-    /// Returns a hash of all datagrams and wake-ups so far, with their order and times.
-    pub fn trace_hash(&self) -> u64 {
-        self.trace
-    }
-
     /// Virtual time since the start.
     pub fn elapsed(&self) -> Duration {
         self.now
@@ -552,41 +386,10 @@ impl<A: Application> Network<A> {
         hosts.filter_map(|(id, host)| Some((id, host.node.as_ref()?)))
     }
 
-    /// Whether every running host lists exactly the running hosts as members, all alive and at the
-    /// same incarnations.
-    pub fn has_membership_converged(&self) -> bool {
-        let running: BTreeMap<&str, &Node> = self
-            .running_nodes()
-            .map(|(_, node)| (node.config().name.as_str(), node))
-            .collect();
-        let Some(first) = running.values().next().map(|node| node.members()) else {
-            return true;
-        };
-        let all_alive = first.iter().all(|member| member.state == NodeState::Alive);
-        all_alive
-            && first.len() == running.len()
-            && first
-                .iter()
-                .all(|member| running.contains_key(member.name.as_str()))
-            && running.values().all(|node| node.members() == first)
-    }
-
     /// Runs the simulation for `time` of virtual time.
     pub fn run_for(&mut self, time: Duration) {
         let until = self.now + time;
         self.run_until(until, CONDITION_CHECK_INTERVAL, |_| false);
-    }
-
-    /// Runs the simulation until `done`, for at most `time`. Returns the time it took, or `None` on
-    /// a timeout.
-    pub fn wait_until(
-        &mut self,
-        time: Duration,
-        done: impl FnMut(&Self) -> bool,
-    ) -> Option<Duration> {
-        let begin = self.now;
-        self.run_until(begin + time, CONDITION_CHECK_INTERVAL, done)
-            .then(|| self.now - begin)
     }
 
     /// Runs the simulation until `done`, which is checked once per `period`, or until the virtual
@@ -825,7 +628,7 @@ impl<A: Application> Network<A> {
         self.by_addr.get(&addr).copied()
     }
 
-    /// Mixes `words` and the current time into the hash that [`Network::trace_hash`] returns.
+    /// Mixes `words` and the current time into the hash of the run.
     pub(super) fn mix_into_trace_hash(&mut self, words: &[u64]) {
         let now = self.now.as_nanos() as u64;
         for word in words.iter().chain([&now]) {
