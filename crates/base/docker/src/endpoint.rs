@@ -5,7 +5,7 @@
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
-use net::{connector::split_authority, http_client::without_credentials};
+use net::{connector::split_authority_with, http_client::without_credentials};
 
 /// Default TCP ports of a Docker daemon, without and with TLS.
 const TCP_PORT_DEFAULT: u16 = 2375;
@@ -120,8 +120,10 @@ fn parse_host_and_port(text: &str, default: u16) -> Result<(String, u16), &'stat
     if text.contains(['/', '?', '#', '@']) {
         return Err("only host and port may follow the scheme");
     }
+    // /etc/hosts may have any name.
+    let is_in_name = |char: char| char != ':' && !char.is_whitespace();
     // The parser's reason may quote a password.
-    let (host, port) = split_authority(text).unwrap_or_default();
+    let (host, port) = split_authority_with(text, is_in_name).unwrap_or_default();
     match port.unwrap_or(default) {
         port @ 1.. if !host.is_empty() => Ok((host, port)),
         _ => Err("it has no valid host, or its port is not a number from 1 to 65535"),
@@ -160,6 +162,7 @@ mod tests {
             ("tcp://10.0.0.1:2376", "tcp://10.0.0.1:2376"),
             ("http://engine.local:80/", "tcp://engine.local:80"),
             ("tcp://engine", "tcp://engine:2375"),
+            ("tcp://büro:1", "tcp://büro:1"),
             ("TCP://[fd00::1]:2375", "tcp://[fd00::1]:2375"),
             ("tcp://[::1]", "tcp://[::1]:2375"),
         ] {

@@ -109,7 +109,7 @@ impl Transport {
         let head = Request::builder()
             .method(&method)
             .uri(path)
-            .header(HOST, authority)
+            .header(HOST, authority.as_bytes())
             .header(USER_AGENT, concat!("sidecar/", env!("CARGO_PKG_VERSION")));
         let (head, body) = match request_body {
             RequestBody::None if method == Method::POST => {

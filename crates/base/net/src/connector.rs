@@ -197,6 +197,16 @@ fn host_or_loopback(host: &str) -> &str {
 
 /// Splits a URL's authority into the host, without IPv6 brackets, and the port if there is one.
 pub fn split_authority(authority: &str) -> Result<(String, Option<u16>), String> {
+    split_authority_with(authority, |char| {
+        char.is_ascii_alphanumeric() || "-_.~".contains(char)
+    })
+}
+
+/// Like [`split_authority`], with the characters that a host name may have.
+pub fn split_authority_with(
+    authority: &str,
+    is_in_name: fn(char) -> bool,
+) -> Result<(String, Option<u16>), String> {
     if authority.is_empty() {
         return Err("it has no host and no port".to_owned());
     }
@@ -223,8 +233,7 @@ pub fn split_authority(authority: &str) -> Result<(String, Option<u16>), String>
             None => (authority, ""),
         }
     };
-    let good = |char: char| char.is_ascii_alphanumeric() || "-_.~".contains(char);
-    if !host.chars().all(good) && host.parse::<Ipv6Addr>().is_err() {
+    if !host.chars().all(is_in_name) && host.parse::<Ipv6Addr>().is_err() {
         return Err(format!("{host:?} is not a host name or an address"));
     }
     let port = match port {
