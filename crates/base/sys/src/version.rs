@@ -13,6 +13,11 @@ pub fn is_outdated(number: &str) -> bool {
     parts(number).is_some_and(|own| Some(own) < parts(PREVIOUS_RELEASE))
 }
 
+/// The remedy for something that [is outdated](is_outdated), such as "the agent".
+pub fn upgrade_advice(subject: &str) -> String {
+    format!("upgrade {subject} to {PREVIOUS_RELEASE}, and then to this version")
+}
+
 /// A version, which is displayed as `0.4.0 (364ea732)`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Version<'a> {

@@ -3,7 +3,10 @@
 
 use memberlist::{Handle, Member};
 use problem::{Problem, ProblemReporter};
-use sys::{text::format_list_up_to, version::PREVIOUS_RELEASE};
+use sys::{
+    text::format_list_up_to,
+    version::{PREVIOUS_RELEASE, upgrade_advice},
+};
 
 use crate::member_meta::MemberMeta;
 
@@ -33,8 +36,6 @@ fn problem(members: &[Member]) -> Option<Problem> {
             format!("agents before {PREVIOUS_RELEASE} run on {hosts}"),
         )
         .with_cause("their services are routed, but locks, homes and key changes may fail")
-        .with_remedy(format!(
-            "upgrade them to {PREVIOUS_RELEASE}, and then to this version"
-        ))
+        .with_remedy(upgrade_advice("them"))
     })
 }

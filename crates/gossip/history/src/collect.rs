@@ -1,6 +1,4 @@
 //! Queries to other agents: for their history, and for the details of a failed health check.
-//!
-//! Agents up to 0.8.0 ignore the flags `containers` and `redacted`, and send the plain response.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

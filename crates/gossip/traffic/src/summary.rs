@@ -63,8 +63,7 @@ pub struct HostTrafficCoverage {
     pub lacks_latency: bool,
     /// Whether the host has calls whose callers are unknown.
     pub lacks_callers: bool,
-    /// Names of the guests that are connected to the host now; missing if there are none, and for
-    /// agents before 0.5.0.
+    /// Names of the guests that are connected to the host now; missing if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub guests: Vec<String>,
 }

@@ -16,7 +16,7 @@ pub struct AgentStatus {
     /// The parts of the agent that are not ready yet.
     #[serde(default)]
     pub awaited: Vec<String>,
-    /// Whether gossip is encrypted. Older agents do not report it.
+    /// Whether gossip is encrypted.
     pub encrypted: Option<bool>,
     #[serde(default)]
     pub sources: BTreeMap<String, SourceStatus>,
@@ -54,7 +54,6 @@ pub struct StandInMountDirectory {
     pub path: String,
     /// ID of the agent's container; null if it runs in none.
     pub container: Option<String>,
-    /// Whether Compose jobs can request their locks through this directory. False on guests and
-    /// older agents.
+    /// Whether Compose jobs can request their locks through this directory. False on guests.
     pub locks: bool,
 }

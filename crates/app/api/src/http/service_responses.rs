@@ -220,7 +220,7 @@ mod tests {
         let mut lines = String::new();
         for service in services() {
             let is_faulty = matches!(
-                service.condition(),
+                service.condition,
                 ServiceCondition::Down | ServiceCondition::Degraded
             );
             assert!(!is_faulty || !service.causes.is_empty(), "{service:?}");
@@ -278,7 +278,7 @@ mod tests {
         let Services { services, .. } = serde_json::from_str(&document).unwrap();
         let lines = services.iter().map(|service| {
             let causes = Vec::from_iter(service.causes.iter().map(|cause| &*cause.text));
-            format!("{} {:?} {causes:?}\n", service.name, service.condition())
+            format!("{} {:?} {causes:?}\n", service.name, service.condition)
         });
         expect_test::expect![[r#"
             hello Up []

@@ -36,8 +36,7 @@ pub struct Overview {
     pub instances: InstanceCounts,
     /// Number of services with at least one instance that is not removed.
     pub services: usize,
-    /// Whether clients with public addresses need a token to read. Missing if false, and for older
-    /// agents.
+    /// Whether clients with public addresses need a token to read. Missing if false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub closed_to_public: bool,
     /// `open` if the host is part of a cluster without a key, and trusts its network; otherwise
@@ -89,7 +88,7 @@ pub struct LocalStatusResponse {
     pub checks: BTreeMap<String, CheckStatus>,
     /// Webhooks, by name.
     pub listeners: BTreeMap<String, ListenerStatus>,
-    /// Membership of this host in its cluster. Older agents do not report it.
+    /// Membership of this host in its cluster.
     pub cluster: Option<ClusterStatus>,
     /// Status of the Envoy xDS server; present only while it runs.
     #[serde(skip_serializing_if = "Option::is_none")]

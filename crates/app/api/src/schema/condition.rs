@@ -135,11 +135,7 @@ impl ServiceCondition {
             || instances
                 .iter()
                 .any(|record| context.has_potential_callers(record));
-        Self::from_counts(counts, instances.iter().any(is_labelled), is_called)
-    }
-
-    fn from_counts(counts: InstanceCounts, is_labelled: bool, is_called: bool) -> Self {
-        let should_run = is_labelled || counts.unhealthy > 0;
+        let should_run = instances.iter().any(is_labelled) || counts.unhealthy > 0;
         match counts.service_state() {
             ServiceState::Up if should_run && counts.unhealthy + counts.down > 0 => Self::Degraded,
             ServiceState::Up => Self::Up,
@@ -151,17 +147,8 @@ impl ServiceCondition {
 }
 
 impl ServiceSummary {
-    /// Returns the service's condition. Agents before 0.5.0 do not send one, so it is then derived
-    /// from the instance counts. That derivation needs to know whether the service has Sidecar
-    /// labels, and assumes that it does if it has ports.
-    pub fn condition(&self) -> ServiceCondition {
-        let has_ports = !(self.service_ports.is_empty() && self.named_ports.is_empty());
-        self.condition
-            .unwrap_or_else(|| ServiceCondition::from_counts(self.instances, has_ports, false))
-    }
-
     /// Returns whether the service is shown as down.
     pub fn is_down(&self) -> bool {
-        self.condition() == ServiceCondition::Down
+        self.condition == ServiceCondition::Down
     }
 }

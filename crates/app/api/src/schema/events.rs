@@ -121,11 +121,11 @@ pub struct ClusterEventHistory {
     pub unanswered: Vec<String>,
     pub events: Vec<ClusterEvent>,
     /// The events of the kind `home`, by service. Each records a change of the host that holds a
-    /// service's data. They are not in `events`, because clients before 0.6.0 reject that kind.
+    /// service's data. They are not in `events`.
     #[serde(default)]
     pub homes: Vec<ClusterEvent>,
     /// Names of the running and recently removed containers of `hosts`, by the ID of their instance.
-    /// Only with `containers=true`, and missing if there are none. Agents up to 0.8.0 report none.
+    /// Only with `containers=true`, and missing if there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub containers: BTreeMap<String, String>,
 }

@@ -40,8 +40,8 @@ pub struct Host {
     /// Commit from which the agent was built. Missing if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub agent_commit: String,
-    /// Fingerprint of the key pair that the host announces. Missing without a gossip key, for
-    /// versions before 0.4.0, and for a host that is currently not a member.
+    /// Fingerprint of the key pair that the host announces. Missing without a gossip key, and
+    /// for a host that is currently not a member.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub fingerprint: String,
     /// The host's zone; missing if unknown.

@@ -36,7 +36,7 @@ pub enum ServiceState {
 }
 
 /// The condition of a service, as the CLI and the web UI show it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "Condition")]
 pub enum ServiceCondition {
@@ -47,6 +47,7 @@ pub enum ServiceCondition {
     /// No instance is both healthy and routed, although the service should run or has callers.
     Down,
     /// No instance is healthy, and none is expected to be.
+    #[default]
     Idle,
 }
 
@@ -136,13 +137,11 @@ pub struct Services {
 pub struct ServiceSummary {
     pub name: String,
     pub state: ServiceState,
-    /// The condition that the CLI and the web UI show; missing before version 0.5.0. This field
+    /// The condition that the CLI and the web UI show. This field
     /// does not take failing calls into account. A stopped service whose calls fail is also down,
     /// but that shows only in the field `down` of the traffic summary.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "ServiceCondition")]
-    pub condition: Option<ServiceCondition>,
-    /// Why some instances get no traffic. Missing if all get traffic, and before version 0.6.0.
+    pub condition: ServiceCondition,
+    /// Why some instances get no traffic. Missing if all get traffic.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub causes: Vec<OutageCause>,
     pub instances: InstanceCounts,

@@ -70,7 +70,7 @@ impl ServiceSummary {
         let mut summary = Self {
             name: name.to_owned(),
             state: counts.service_state(),
-            condition: Some(ServiceCondition::from_instances(instances, context, false)),
+            condition: ServiceCondition::from_instances(instances, context, false),
             causes: Vec::new(),
             instances: counts,
             hosts: hosts.len(),

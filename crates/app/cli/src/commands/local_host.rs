@@ -21,7 +21,7 @@ use docker::DaemonVariant;
 use history::EventKind;
 use multi_host::{messages::HostDescription, session::machine::MemberAgent};
 use problem::{Error, Problem};
-use sys::version::{PREVIOUS_RELEASE, is_outdated};
+use sys::version::{PREVIOUS_RELEASE, is_outdated, upgrade_advice};
 
 use crate::{
     api_client::{
@@ -72,8 +72,7 @@ impl ClusterClient for ConnectionFlags {
         let overview = agent.fetch_overview().await?;
         if is_outdated(&overview.agent_version) {
             let what = format!("the running agent is older than {PREVIOUS_RELEASE}");
-            let remedy =
-                format!("restart it with version {PREVIOUS_RELEASE}, and then with this one");
+            let remedy = upgrade_advice("it") + "; restart it each time";
             return Err(Problem::failed("agent", what).with_remedy(remedy).into());
         }
         let Some(directory) = overview.proxy.stand_ins else {

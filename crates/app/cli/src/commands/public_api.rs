@@ -9,7 +9,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use api::schema::Overview;
 use net::{interfaces::interfaces, public_address::is_public};
 use problem::Problem;
-use sys::text::values::parse_bool;
 
 use crate::{
     api_client::{agent::AgentClient, settings::AgentSettings},
@@ -31,12 +30,7 @@ pub(super) fn unauthenticated_public_api_warning(
     overview: &Overview,
     settings: &AgentSettings,
 ) -> Option<Problem> {
-    // Also check the agent's setting for read tokens, because an older agent does not report
-    // `closed_to_public`.
-    let token_reads = settings
-        .value_of("SIDECAR_API_TOKEN_READS")
-        .and_then(parse_bool);
-    if overview.closed_to_public || token_reads == Some(true) {
+    if overview.closed_to_public {
         return None;
     }
     let bound: SocketAddr = settings.value_of("SIDECAR_HTTP_BIND")?.parse().ok()?;

@@ -136,7 +136,8 @@ async fn find_own_file(
 ) -> Option<String> {
     let written = match docker.written_paths(&container.id).await {
         Err(DaemonError::NotFound { .. }) => return None,
-        written => written.unwrap_or_else(|_| vec!["/".to_owned(); CHECKED_PATHS_MAX + 1]),
+        Err(_) => return Some("/".to_owned()),
+        Ok(written) => written,
     };
     let mount_points = container.mount_points.iter().cloned();
     let provided = Vec::from_iter(mount_points.chain(service.secret_and_config_paths()));

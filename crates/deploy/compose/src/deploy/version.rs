@@ -272,14 +272,10 @@ impl<'a> ProjectVersion<'a> {
     ) -> ServiceHooks {
         let service = self.plan.project.services.get(name);
         let service = service.filter(|_| !container.is_some_and(|container| container.is_stand_in));
-        let mut hooks = ServiceHooks {
-            post_start: service
-                .map(|service| service.post_start.clone())
-                .unwrap_or_default(),
-            pre_stop: service
-                .map(|service| service.pre_stop.clone())
-                .unwrap_or_default(),
-        };
+        let mut hooks = service.map_or_default(|service| ServiceHooks {
+            post_start: service.post_start.clone(),
+            pre_stop: service.pre_stop.clone(),
+        });
         if let Some((container, recorded)) = container.zip(record.start_hooks.get(name))
             && container.hash == recorded.config_hash
         {

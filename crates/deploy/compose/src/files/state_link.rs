@@ -11,6 +11,8 @@ use std::{
     time::UNIX_EPOCH,
 };
 
+use sys::subprocess::program_output::check_exit_status;
+
 use super::{
     content::{copy_owner, create_readable_dir, make_private_directory},
     tree::{STATE_DIRECTORY, prefix_error_with_path},
@@ -40,11 +42,9 @@ pub fn keep_state_outside(root: &Path, home: &Path) -> io::Result<()> {
     if link.exists() {
         fs::remove_dir(&state).map_err(prefix_error_with_path(&state))?;
         // Unlike `rename`, this also crosses file systems.
-        let moved = Command::new("mv").arg(&link).arg(&state).output()?;
-        if !moved.status.success() {
-            let reason = String::from_utf8_lossy(&moved.stderr);
-            return Err(io::Error::other(reason.trim().to_owned()));
-        }
+        let mut mv = Command::new("mv");
+        let outcome = mv.arg(&link).arg(&state).output();
+        check_exit_status(&mv, outcome).map_err(io::Error::other)?;
     }
     symlink(&state, &link).map_err(prefix_error_with_path(&link))?;
     copy_owner(root, &link);

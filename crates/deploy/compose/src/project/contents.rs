@@ -10,6 +10,7 @@ use std::{
 };
 
 use catalog::Timestamp;
+use tar::Header;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::{
@@ -28,66 +29,43 @@ const ROTATED_LOG_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
 /// write to a volume, so unlike in a project directory, a `.git` or `.env` counts as data.
 pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io::Result<bool> {
     for _ in 0..SCANNED_ENTRIES_MAX {
-        let Some(entry) = ArchiveEntry::read(&mut archive).await? else {
+        let Some(entry) = read_header(&mut archive).await? else {
             return Ok(false);
         };
-        if !entry.is_directory && !is_gitkeep_like_file(Path::new(&entry.name)) {
+        if !entry.entry_type().is_dir() && !is_gitkeep_like_file(&entry.path()?) {
             return Ok(true);
         }
-        entry.skip_content(&mut archive).await?;
+        skip_content(&entry, &mut archive).await?;
     }
     Ok(true)
 }
 
 /// Whether the path of which Docker has made this archive is a directory.
 pub(crate) async fn archive_is_directory(mut archive: impl AsyncRead + Unpin) -> io::Result<bool> {
-    let first = ArchiveEntry::read(&mut archive).await?;
-    Ok(first.is_some_and(|entry| entry.is_directory))
+    let first = read_header(&mut archive).await?;
+    Ok(first.is_some_and(|entry| entry.entry_type().is_dir()))
 }
 
-/// The header of an entry in a tar archive.
-struct ArchiveEntry {
-    name: String,
-    is_directory: bool,
-    /// The size of the content, in octal.
-    size: String,
-}
-
-impl ArchiveEntry {
-    /// Reads the next header; `None` at the end of the archive.
-    async fn read(archive: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Self>> {
-        let mut header = [0; TAR_BLOCK_BYTES];
-        loop {
-            archive.read_exact(&mut header).await?;
-            if header == [0; TAR_BLOCK_BYTES] {
-                return Ok(None);
-            }
-            let field = |bytes: &[u8]| {
-                let text = String::from_utf8_lossy(bytes);
-                text.trim_matches(['\0', ' ']).to_owned()
-            };
-            let (name, size, kind) = (field(&header[..100]), field(&header[124..136]), header[156]);
-            let is_directory = kind == b'5';
-            let entry = Self {
-                name,
-                is_directory,
-                size,
-            };
-            // These types are extended headers for the next entry.
-            if !b"xgLK".contains(&kind) {
-                return Ok(Some(entry));
-            }
-            entry.skip_content(archive).await?;
+/// Reads the header of the next entry; `None` at the end of the archive.
+async fn read_header(archive: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Header>> {
+    let mut header = Header::new_old();
+    loop {
+        archive.read_exact(header.as_mut_bytes()).await?;
+        if header.as_bytes() == &[0; TAR_BLOCK_BYTES] {
+            return Ok(None);
         }
+        // These types are extended headers for the next entry.
+        if !b"xgLK".contains(&header.entry_type().as_byte()) {
+            return Ok(Some(header));
+        }
+        skip_content(&header, archive).await?;
     }
+}
 
-    async fn skip_content(&self, archive: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
-        let size = u64::from_str_radix(&self.size, 8).map_err(io::Error::other)?;
-        let mut content = archive.take(size.next_multiple_of(TAR_BLOCK_BYTES as u64));
-        tokio::io::copy(&mut content, &mut tokio::io::sink())
-            .await
-            .map(drop)
-    }
+async fn skip_content(header: &Header, archive: &mut (impl AsyncRead + Unpin)) -> io::Result<u64> {
+    let size = header.entry_size()?;
+    let mut content = archive.take(size.next_multiple_of(TAR_BLOCK_BYTES as u64));
+    tokio::io::copy(&mut content, &mut tokio::io::sink()).await
 }
 
 /// Scans the host path `root` for data. `since` is the time at which a container first mounted the

@@ -277,7 +277,7 @@ pub struct Service {
     pub calls: Vec<String>,
     /// The other services with which this service shares files or a namespace.
     pub shares: Vec<String>,
-    /// Those of `shares` with which it shares files. Hosts before 0.9.0 report none.
+    /// Those of `shares` with which it shares files.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub shares_files: Vec<String>,
     pub data: ServiceDataPresence,

@@ -6,7 +6,7 @@ use compose::{
 };
 use deploy_state::ServiceStatus;
 use problem::{Error, Problem};
-use sys::version::PREVIOUS_RELEASE;
+use sys::version::{PREVIOUS_RELEASE, upgrade_advice};
 
 use crate::messages::{
     Container, DataMount, HostDescription, HostReport, ImageVariableHistory, MountAccess,
@@ -85,10 +85,8 @@ impl Host {
             return Ok(());
         }
         let what = format!("sidecar on the host is older than {PREVIOUS_RELEASE}");
-        let remedy = format!("upgrade it to {PREVIOUS_RELEASE}, and then to this version");
-        Err(Problem::failed(&self.destination, what)
-            .with_remedy(remedy)
-            .into())
+        let problem = Problem::failed(&self.destination, what);
+        Err(problem.with_remedy(upgrade_advice("it")).into())
     }
 
     pub fn containers<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Container> {

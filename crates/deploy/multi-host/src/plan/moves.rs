@@ -171,7 +171,7 @@ pub(crate) fn running_tasks_problem(mount: &DataMount, host: &str, tasks: &[Stri
         "that one-off container can write to {}, and its writes would stay behind",
         mount.source
     ))
-    .with_remedy("wait until it has ended, or stop it, and run the command again")
+    .with_remedy("wait until it has exited, or stop it, and run the command again")
 }
 
 struct DataMoveValidator<'a> {

@@ -128,7 +128,8 @@ impl Hosts {
                 Err(error) => hosts.problems.push(*error.problem),
             }
         }
-        hosts.collect_responses(&mut |host, response| host.description = response);
+        let outcomes = hosts.collect_responses(&mut |host, response| host.description = response);
+        hosts.drop_failed_hosts(outcomes);
         let supported = hosts.facts.iter().map(Host::require_supported_version);
         hosts.drop_failed_hosts(supported.collect());
         let directory =
@@ -138,30 +139,35 @@ impl Hosts {
     }
 
     /// Sends a request to all hosts in parallel, and passes each response to `store_response`.
+    /// Drops the hosts that fail.
     pub fn call_all<T: DeserializeOwned>(
         &mut self,
         request: &dyn Fn(&Host) -> Request,
         store_response: &mut dyn FnMut(&mut Host, T),
     ) {
+        let outcomes = self.call_each(request, store_response);
+        self.drop_failed_hosts(outcomes);
+    }
+
+    /// Like [`Self::call_all`], but keeps all hosts, and returns the outcome of each.
+    pub(super) fn call_each<T: DeserializeOwned>(
+        &mut self,
+        request: &dyn Fn(&Host) -> Request,
+        store_response: &mut dyn FnMut(&mut Host, T),
+    ) -> Vec<Result<(), Error>> {
         for (host, session) in self.facts.iter().zip(&self.sessions) {
             session.send_request(&request(host));
         }
-        self.collect_responses(store_response);
+        self.collect_responses(store_response)
     }
 
     fn collect_responses<T: DeserializeOwned>(
         &mut self,
         store_response: &mut dyn FnMut(&mut Host, T),
-    ) {
+    ) -> Vec<Result<(), Error>> {
         let all = self.facts.iter_mut().zip(&mut self.sessions);
-        let outcomes = all
-            .map(|(host, session)| {
-                session
-                    .read_response()
-                    .map(|response| store_response(host, response))
-            })
-            .collect();
-        self.drop_failed_hosts(outcomes);
+        all.map(|(host, session)| session.read_response().map(|one| store_response(host, one)))
+            .collect()
     }
 
     /// Acquires the project's lock on each host. All runs lock in the order of host names, which

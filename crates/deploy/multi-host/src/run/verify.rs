@@ -20,15 +20,12 @@ pub(super) fn record_desired_state(
     hosts: &mut Hosts,
     revision: &ProjectRevision,
 ) -> Result<(), Error> {
-    let request = Request::Begin {
+    let names = Vec::from_iter(hosts.facts.iter().map(|host| host.description.name.clone()));
+    let request = |_: &Host| Request::Begin {
         revision: revision.clone(),
-        hosts: hosts
-            .facts
-            .iter()
-            .map(|host| host.description.name.clone())
-            .collect(),
+        hosts: names.clone(),
     };
-    call_keeping_hosts(hosts, &request, |_, ()| {})
+    call_keeping_hosts(hosts, &request, &mut |_, ()| {})
 }
 
 /// Waits until the services in `scope` run as they should on all hosts.
@@ -126,7 +123,7 @@ fn refresh_service_statuses(hosts: &mut Hosts) -> Result<(), Error> {
         .facts
         .iter_mut()
         .for_each(|host| host.statuses.clear());
-    call_keeping_hosts(hosts, &Request::Compare, |host, statuses| {
+    call_keeping_hosts(hosts, &|_| Request::Compare, &mut |host, statuses| {
         host.statuses = statuses;
     })
 }
@@ -135,19 +132,10 @@ fn refresh_service_statuses(hosts: &mut Hosts) -> Result<(), Error> {
 /// failing host from `hosts`, because the deploy's steps refer to hosts by index.
 fn call_keeping_hosts<T: DeserializeOwned>(
     hosts: &mut Hosts,
-    request: &Request,
-    store_response: impl Fn(&mut Host, T),
+    request: &dyn Fn(&Host) -> Request,
+    store_response: &mut dyn FnMut(&mut Host, T),
 ) -> Result<(), Error> {
-    hosts
-        .sessions
-        .iter()
-        .for_each(|session| session.send_request(request));
-    let mut outcome = Ok(());
-    for (host, session) in hosts.facts.iter_mut().zip(&mut hosts.sessions) {
-        let host_outcome = session
-            .read_response()
-            .map(|response| store_response(host, response));
-        outcome = outcome.and(host_outcome);
-    }
+    let outcomes = hosts.call_each(request, store_response);
+    let outcome: Result<(), Error> = outcomes.into_iter().collect();
     outcome.map_err(prefix_error_with_host)
 }

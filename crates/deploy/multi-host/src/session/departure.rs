@@ -29,7 +29,10 @@ const ROLLBACK_ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The services that this session has stopped in order to move their data to another host.
 #[derive(Default)]
-pub(super) struct ServicesStoppedForMove(Vec<DepartingService>);
+pub(super) struct ServicesStoppedForMove {
+    services: Vec<DepartingService>,
+    hooks: BTreeMap<String, ServiceHooks>,
+}
 
 struct DepartingService {
     name: String,
@@ -37,7 +40,6 @@ struct DepartingService {
     qualified: String,
     /// The service's containers that were running before the move stopped them.
     containers: Vec<LocalContainer>,
-    hooks: ServiceHooks,
     /// Whether the service is stateful. This is false if only a configuration file moves with the
     /// service. In that case the cluster records no home for the service.
     is_stateful: bool,
@@ -64,17 +66,16 @@ impl ServicesStoppedForMove {
         for name in names {
             let service = deployment.service(name)?;
             let own = running.iter().filter(|own| own.service == *name);
-            self.0.push(DepartingService {
+            self.services.push(DepartingService {
                 name: name.clone(),
                 qualified: service.qualified.clone(),
                 is_stateful: service.data != ServiceDataPresence::None,
                 containers: own.cloned().collect(),
-                hooks: deployment.hooks.get(name).cloned().unwrap_or_default(),
                 home: DataHomeMoveState::ThisHost,
             });
         }
-        let warnings =
-            containers::stop_for_move(&context.docker, &running, &deployment.hooks).await?;
+        self.hooks.clone_from(&deployment.hooks);
+        let warnings = containers::stop_for_move(&context.docker, &running, &self.hooks).await?;
         context.console.warn(warnings);
         Ok(())
     }
@@ -87,7 +88,10 @@ impl ServicesStoppedForMove {
         host: &str,
         mount: &DataMount,
     ) -> Result<(), Error> {
-        if self.0.iter().any(|service| service.name == mount.service)
+        if self
+            .services
+            .iter()
+            .any(|service| service.name == mount.service)
             && let tasks = tasks_writing_to(docker, &mount.source).await?
             && !tasks.is_empty()
         {
@@ -103,7 +107,7 @@ impl ServicesStoppedForMove {
     ) -> Result<(), Error> {
         let mut is_confirmed = true;
         for service in self
-            .0
+            .services
             .iter_mut()
             .filter(|service| service.home == DataHomeMoveState::ThisHost)
         {
@@ -137,9 +141,9 @@ impl ServicesStoppedForMove {
         hostname: &str,
         names: &[String],
     ) -> Result<Vec<String>, Error> {
-        let (agent, mut old, mut hooks) = (&context.agent, Vec::new(), BTreeMap::new());
+        let (agent, mut old) = (&context.agent, Vec::new());
         for service in self
-            .0
+            .services
             .extract_if(.., |service| names.contains(&service.name))
         {
             if service.is_stateful {
@@ -148,14 +152,13 @@ impl ServicesStoppedForMove {
                     .await?;
             }
             old.extend(service.containers);
-            hooks.insert(service.name, service.hooks);
         }
         let present = context.containers_of_services(names).await?;
         let gone = old.extract_if(.., |container| {
             present.iter().all(|other| other.id != container.id)
         });
         let gone = gone.map(|container| container.service).collect();
-        containers::start_containers(&context.docker, &old, &hooks).await?;
+        containers::start_containers(&context.docker, &old, &self.hooks).await?;
         // Wait only for containers with sidecar's labels, since the agent does not know those of
         // plain Compose.
         for LocalContainer { id, name, .. } in old.iter().filter(|container| container.has_labels) {
@@ -180,8 +183,8 @@ impl ServicesStoppedForMove {
         self,
         context: &SessionContext<impl MemberAgent>,
     ) -> Result<(), Error> {
-        let (mut staying, mut hooks) = (Vec::new(), BTreeMap::new());
-        for service in self.0 {
+        let mut staying = Vec::new();
+        for service in self.services {
             let has_moved = match service.home {
                 DataHomeMoveState::ThisHost => false,
                 DataHomeMoveState::Requested(host) => {
@@ -194,10 +197,9 @@ impl ServicesStoppedForMove {
             };
             if !has_moved {
                 staying.extend(service.containers);
-                hooks.insert(service.name, service.hooks);
             }
         }
-        containers::start_containers(&context.docker, &staying, &hooks).await?;
+        containers::start_containers(&context.docker, &staying, &self.hooks).await?;
         for LocalContainer { name, .. } in staying {
             (context.console.line)(&format!(
                 "! restarted {name} on its old host, because the move did not finish"

@@ -68,7 +68,7 @@ pub struct ReachabilityTestReport {
     gossip: Option<String>,
     /// Instance endpoints that the peer could not connect to.
     pub(crate) instances: Vec<UnreachableEndpoint>,
-    /// The peer that ran the test; `None` from agents before 0.5.0.
+    /// The peer that ran the test; `None` if this host has concluded the result itself.
     pub(crate) tester: Option<ReachabilityReportSender>,
 }
 

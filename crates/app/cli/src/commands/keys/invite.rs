@@ -23,7 +23,7 @@ use net::host_key::fingerprint_of;
 use problem::{CommandExitCode, Error, shell_quote};
 use sys::{
     json,
-    text::{pluralize, values::format_duration},
+    text::{pluralize, units::format_duration},
 };
 use zeroize::Zeroizing;
 
@@ -211,7 +211,7 @@ async fn invite_guest(
     print_to_stderr(&format!(
         "with this line, `sidecar connect` reaches {only} for {}; `sidecar \
          expel {}` revokes the access",
-        format_duration_in_words(ttl),
+        format_duration(ttl),
         shell_quote(&guest.name)
     ));
     for name in only.0 {
@@ -264,7 +264,7 @@ async fn invite_host(
         "this line admits {} within {}, through the agent of {}: paste it into `sidecar \
          join` on the new host, or set it in that agent's environment",
         pluralize(options.uses, "host"),
-        format_duration_in_words(ttl),
+        format_duration(ttl),
         invitation.by
     ));
     if io::stdout().is_terminal() {
@@ -273,39 +273,4 @@ async fn invite_host(
             .write_unwrapped(&format!("\n  sudo sidecar join {}\n\n", *token.encode()));
     }
     Ok(CommandExitCode::Ok)
-}
-
-/// Formats a duration in the largest unit of which it is a whole number: `10 minutes`, `36 hours`.
-fn format_duration_in_words(duration: Duration) -> String {
-    let units = [
-        (24 * 3600, "day"),
-        (3600, "hour"),
-        (60, "minute"),
-        (1, "second"),
-    ];
-    let seconds = duration.as_secs();
-    let mut units = units.into_iter();
-    match units.find(|(length, _)| seconds >= *length && seconds.is_multiple_of(*length)) {
-        Some((length, unit)) if duration.subsec_nanos() == 0 => pluralize(seconds / length, unit),
-        _ => format_duration(duration),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_are_exact_and_in_words() {
-        for (duration, words) in [
-            (DEFAULT_HOST_INVITE_TTL, "10 minutes"),
-            (DEFAULT_GUEST_INVITE_TTL, "8 hours"),
-            (INVITE_TTL_MAX, "30 days"),
-            (Duration::from_secs(3600), "1 hour"),
-            (Duration::from_secs(90), "90 seconds"),
-            (Duration::from_millis(1500), "1.5s"),
-        ] {
-            assert_eq!(format_duration_in_words(duration), words);
-        }
-    }
 }

@@ -85,7 +85,7 @@ impl<'a> StatusReport<'a> {
         let count = |wanted| {
             services
                 .iter()
-                .filter(|service| service.condition() == wanted)
+                .filter(|service| service.condition == wanted)
                 .count()
         };
         let (mut problems, warnings): (Vec<_>, Vec<_>) = problems_with_causes_first(responses)
@@ -239,7 +239,7 @@ fn hosts_by_project(responses: &StatusResponses) -> BTreeMap<&str, BTreeMap<&str
     let services = responses
         .services
         .iter()
-        .filter(|service| service.condition() != ServiceCondition::Idle);
+        .filter(|service| service.condition != ServiceCondition::Idle);
     for (project, name) in services.filter_map(projects::split_project_name) {
         projects
             .entry(project)
@@ -441,13 +441,13 @@ fn service_problems(responses: &StatusResponses) -> Vec<Problem> {
     }
     let is_served = |service: &&ServiceSummary| {
         matches!(
-            service.condition(),
+            service.condition,
             ServiceCondition::Up | ServiceCondition::Degraded
         )
     };
     for service in services.iter().filter(is_served) {
         let name = &service.name;
-        let problem = match service.condition() {
+        let problem = match service.condition {
             _ if failing.is_failing_now(name) => {
                 Problem::failed("calls", format!("{name} is failing"))
             }

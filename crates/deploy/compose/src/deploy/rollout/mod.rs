@@ -61,7 +61,7 @@ pub struct Rollout<'a, E, A> {
     pub is_interrupted: &'a Cell<bool>,
     /// Whether a host has not confirmed that it routes to a new container.
     pub has_unconfirmed_route: Cell<bool>,
-    /// Whether the agent has recorded this deploy's desired state. Guests and older agents do not.
+    /// Whether the agent has recorded this deploy's desired state. Guests do not.
     pub is_tracked: bool,
 }
 

@@ -40,27 +40,27 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
                 .daemon
                 .start_step(&step_name, &settings, &container_name);
             started.await?;
-            let ended = self.await_step_exit(&container_name).await?;
-            let failure = match ended.has_succeeded() {
+            let exited = self.await_step_exit(&container_name).await?;
+            let failure = match exited.has_succeeded() {
                 true => None,
                 false => {
-                    let exit = describe_exit(ended.exit_code, ended.is_out_of_memory);
+                    let exit = describe_exit(exited.exit_code, exited.is_out_of_memory);
                     let reason = format!("step {number} of the pre_start of {name} {exit}");
-                    Some(self.fail_with_logs(&ended, &reason).await)
+                    Some(self.fail_with_logs(&exited, &reason).await)
                 }
             };
-            self.warn_if_failed(self.daemon.remove_step(&ended.id).await);
+            self.warn_if_failed(self.daemon.remove_step(&exited.id).await);
             failure.map_or(Ok(()), Err)?;
         }
         Ok(())
     }
 
     async fn await_step_exit(&self, id: &str) -> Result<LocalContainer, Error> {
-        let ended = async || {
+        let exited = async || {
             let container = self.daemon.inspect(id).await?;
             Ok((!container.is_running).then_some(container))
         };
-        self.poll_until_some(CONTAINER_POLL_INTERVAL, ended).await
+        self.poll_until_some(CONTAINER_POLL_INTERVAL, exited).await
     }
 }
 
