@@ -4,7 +4,7 @@
 //! remain valid. Errors and log lines never contain any part of a token.
 
 use std::{
-    fmt, io,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -39,14 +39,9 @@ pub enum TokenSource {
 }
 
 /// The tokens that are currently valid.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Tokens({} hidden)", self.0.len())]
 pub struct ApiTokens(Vec<Zeroizing<String>>);
-
-impl fmt::Debug for ApiTokens {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Tokens({} hidden)", self.0.len())
-    }
-}
 
 impl PartialEq for ApiTokens {
     fn eq(&self, other: &Self) -> bool {

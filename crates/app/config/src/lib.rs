@@ -81,7 +81,9 @@ pub struct DnsConfig {
 
 /// The agent's validated configuration. [`variables`] has the default and help text of each
 /// setting.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+// URLs and commands in the other fields may contain passwords.
+#[debug("Config({settings:?})")]
 pub struct Config {
     /// Hosts to contact to join the cluster (`SIDECAR_SEEDS`).
     pub seeds: Vec<Seed>,
@@ -184,7 +186,8 @@ pub struct Config {
 }
 
 /// One setting as it was given.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("{name}={:?}", self.redacted_value())]
 pub struct Setting {
     /// Name of the variable.
     pub name: &'static str,

@@ -1,7 +1,5 @@
 //! Output of the effective configuration, in Go Sidecar's format plus the origin of each value.
 
-use std::fmt;
-
 use api::schema;
 use problem::{DiagnosticStep, shell_quote};
 use serde::Serialize;
@@ -55,20 +53,6 @@ impl Config {
         }
         lines.push("-".repeat(CONFIG_HEADING_WIDTH));
         lines
-    }
-}
-
-/// Prints only the list of settings, redacted as in the API. The other fields are omitted because
-/// their URLs and commands may contain passwords.
-impl fmt::Debug for Config {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Config").field(&self.settings).finish()
-    }
-}
-
-impl fmt::Debug for Setting {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}={:?}", self.name, self.redacted_value())
     }
 }
 

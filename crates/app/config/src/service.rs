@@ -31,7 +31,8 @@ const GOSSIP_KEY_VARIABLES: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_
 const SETTINGS_FILE_PROBLEMS_MAX: usize = 32;
 
 /// The environment variables of the systemd service, and the errors in its files.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("SystemdServiceSettings")]
 pub struct SystemdServiceSettings {
     /// The variables as systemd passes them to the agent.
     variables: BTreeMap<String, String>,
@@ -41,12 +42,6 @@ pub struct SystemdServiceSettings {
     /// are kept separately, in `ignored_keys`.
     line_problems: Vec<Problem>,
     ignored_keys: Vec<IgnoredLine>,
-}
-
-impl std::fmt::Debug for SystemdServiceSettings {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ServiceSettings").finish_non_exhaustive()
-    }
 }
 
 /// A line that was meant to set a variable, but does not.

@@ -4,7 +4,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     io::ErrorKind::NotFound,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
@@ -60,6 +59,9 @@ const RESTRICTS_READS: SettingRow<bool> = setting_row("SIDECAR_API_TOKEN_READS",
 type EnvironmentVariables = BTreeMap<String, String>;
 
 /// Settings of `sidecar haproxy-api`.
+#[derive(derive_more::Debug)]
+// Omits the state URL, which may contain a password.
+#[debug("Settings({http_bind:?})")]
 pub struct Settings {
     /// Listen address of the haproxy-api HTTP server.
     pub http_bind: SocketAddr,
@@ -83,16 +85,6 @@ pub struct Settings {
     pub subscribe: Vec<String>,
     /// Warnings to log at the start.
     pub warnings: Vec<String>,
-}
-
-/// Omits the state URL, which may contain a password.
-impl fmt::Debug for Settings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut settings = f.debug_struct("Settings");
-        settings
-            .field("http_bind", &self.http_bind)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Command line options.

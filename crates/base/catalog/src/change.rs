@@ -65,10 +65,7 @@ impl AddressChange {
             let is_same_port = (&old.kind, old.service_port) == (&new.kind, new.service_port);
             is_same_port && new.service_port != 0 && (&old.ip, old.port) != (&new.ip, new.port)
         });
-        let address = |port: &Port| match port.ip.contains(':') {
-            true => format!("[{}]:{}", port.ip, port.port),
-            false => format!("{}:{}", port.ip, port.port),
-        };
+        let address = |port: &Port| crate::join_host_port(&port.ip, port.port);
         Vec::from_iter(moved.map(|(old, new)| Self {
             from: address(old),
             to: address(new),

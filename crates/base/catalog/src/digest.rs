@@ -11,7 +11,7 @@
 //! The hash is XXH3 (64 bits, no seed) over explicit bytes, because it must be the same in all
 //! versions and on all machines.
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
@@ -59,7 +59,8 @@ const BUCKETS_PER_PAGE: usize = 32;
 
 /// A fixed-size summary of all live records, with which two hosts check whether their catalogs
 /// match. The buckets are stored in pages, which clones share until one of them changes.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("Digest({:016x})", self.root)]
 pub struct Digest {
     pages: [Arc<[u64; BUCKETS_PER_PAGE]>; BUCKET_COUNT / BUCKETS_PER_PAGE],
     root: u64,
@@ -72,12 +73,6 @@ impl Default for Digest {
             pages: std::array::from_fn(|_| empty.clone()),
             root: 0,
         }
-    }
-}
-
-impl fmt::Debug for Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Digest({:016x})", self.root)
     }
 }
 

@@ -1,11 +1,15 @@
 //! Fingerprint of a host's public key.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 /// The first half of the SHA-256 of a public key. Its text is 32 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display, derive_more::Debug,
+)]
+#[display("{:032x}", u128::from_be_bytes(self.0))]
+#[debug("{}", self)]
 pub struct Fingerprint(pub [u8; Self::BYTES]);
 
 impl Fingerprint {
@@ -17,18 +21,6 @@ impl Fingerprint {
     /// Returns the first hexadecimal digits, which are enough to tell hosts apart.
     pub fn to_short_hex(self) -> String {
         self.to_string()[..Self::SHORT_HEX_DIGITS].to_owned()
-    }
-}
-
-impl fmt::Display for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", u128::from_be_bytes(self.0))
-    }
-}
-
-impl fmt::Debug for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 

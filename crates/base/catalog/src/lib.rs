@@ -71,11 +71,13 @@ pub use local_host::LocalHost;
 pub use local_projects::{ComposeIssues, ServiceHostAssignment, UnmanagedContainer};
 pub use locality::{Locality, LocalityPolicy};
 pub use member_kind::{MemberImplementation, RecordExpiryPolicy};
-pub use port::{Port, PortReachability, Protocol, ServicePortOwnership, is_ephemeral_port};
+pub use port::{
+    Port, PortReachability, Protocol, ServicePortOwnership, is_ephemeral_port, join_host_port,
+};
 pub use port_confirmations::{ConfirmationRequests, PortConfirmations};
 pub use record::{
     DEFAULT_WEIGHT, InstanceRecord, InvalidService, PORTS_PER_INSTANCE_MAX, ProxyMode, Status,
-    TEXT_FIELD_BYTES_MAX,
+    TEXT_FIELD_BYTES_MAX, image_repository,
 };
 pub use silent::{HostDeathGraceStage, SILENT_HOST_GRACE_PERIOD, SilentHost};
 pub use snapshot::{HostRecords, InstanceDiff, Snapshot, merge_join_by};

@@ -229,3 +229,11 @@ impl Port {
         unwrapped().unwrap_or(entry)
     }
 }
+
+/// Returns `host:port`, with brackets around an IPv6 address.
+pub fn join_host_port(host: &str, port: impl std::fmt::Display) -> String {
+    match host.contains(':') {
+        true => format!("[{host}]:{port}"),
+        false => format!("{host}:{port}"),
+    }
+}

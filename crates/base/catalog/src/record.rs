@@ -213,6 +213,11 @@ impl InstanceRecord {
         self.status == Status::Alive
     }
 
+    /// Whether the status shows that the instance serves or has served.
+    pub fn is_alive_or_draining(&self) -> bool {
+        matches!(self.status, Status::Alive | Status::Draining)
+    }
+
     /// Whether the instance is unhealthy only because its latest checks timed out. It keeps its HTTP
     /// traffic while its service has no healthy instance. Its own host limits that time.
     pub fn is_late(&self) -> bool {
@@ -377,6 +382,14 @@ fn validate_text_field(field: &'static str, value: &str) -> Result<(), InvalidSe
         return Err(InvalidService::ControlCharacter { field });
     }
     Ok(())
+}
+
+/// Returns an image reference without its tag and digest.
+pub fn image_repository(image: &str) -> &str {
+    let name = image.split_once('@').map_or(image, |(name, _)| name);
+    // A colon before the last slash belongs to the port of a registry.
+    let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    tagged.map_or(name, |(repository, _)| repository)
 }
 
 #[cfg(test)]

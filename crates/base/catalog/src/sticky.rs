@@ -1,23 +1,25 @@
 //! Sticky sessions: ways to keep a client on the same instance.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of the name of a cookie or header field, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
 /// How the proxy keeps a client on the same instance, as set by the label `Sticky`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
 pub enum StickyMode {
     /// The proxy sets a cookie that names the instance.
+    #[display("cookie")]
     OwnCookie,
     /// The value of this cookie selects the instance.
+    #[display("cookie:{_0}")]
     Cookie(String),
     /// The value of this header selects the instance. The name is in lower case.
+    #[display("header:{_0}")]
     Header(String),
     /// The client's address selects the instance.
+    #[display("client")]
     Client,
 }
 
@@ -39,17 +41,6 @@ impl StickyMode {
     /// Whether this mode has an effect only on HTTP requests.
     pub fn needs_http(&self) -> bool {
         *self != Self::Client
-    }
-}
-
-impl fmt::Display for StickyMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::OwnCookie => f.write_str("cookie"),
-            Self::Cookie(name) => write!(f, "cookie:{name}"),
-            Self::Header(name) => write!(f, "header:{name}"),
-            Self::Client => f.write_str("client"),
-        }
     }
 }
 

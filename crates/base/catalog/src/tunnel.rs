@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     net::SocketAddr,
 };
 
@@ -57,12 +56,7 @@ impl TunnelAuthConfig {
 /// A secret that the proxy uses for tunnels. It is either the seed of the host's key pair, or a key
 /// derived from a gossip key, with which the proxy proves cluster membership. Neither reveals the
 /// gossip key.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+// Omits the secret from debug output.
+#[debug("TunnelKey(hidden)")]
 pub struct TunnelKey(pub [u8; 32]);
-
-/// Omits the secret from debug output.
-impl fmt::Debug for TunnelKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TunnelKey(hidden)")
-    }
-}

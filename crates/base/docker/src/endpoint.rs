@@ -109,8 +109,7 @@ impl DaemonEndpoint {
     pub(crate) fn authority(&self) -> String {
         match self {
             Self::Unix(_) => "docker".to_owned(),
-            Self::Tcp { host, port, .. } if host.contains(':') => format!("[{host}]:{port}"),
-            Self::Tcp { host, port, .. } => format!("{host}:{port}"),
+            Self::Tcp { host, port, .. } => catalog::join_host_port(host, port),
         }
     }
 }

@@ -13,17 +13,12 @@ use crate::value::Value;
 use crate::{escape, printf};
 
 /// Error of a built-in function.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, derive_more::From)]
 pub(crate) enum BuiltinError {
+    #[from]
     Message(String),
     /// The resulting text is longer than a string may be.
     Overflow,
-}
-
-impl From<String> for BuiltinError {
-    fn from(message: String) -> Self {
-        Self::Message(message)
-    }
 }
 
 /// Returns the minimum number of arguments of a function, and whether more are accepted; `None` if

@@ -1,7 +1,6 @@
 //! Custom functions of a template: a name, the types of the parameters, a closure.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use crate::value::Value;
 
@@ -49,7 +48,8 @@ pub(crate) struct Function<'a> {
 }
 
 /// Functions by name. A function with the name of a built-in one replaces it.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("{:?}", self.by_name.keys())]
 pub struct Functions<'a> {
     by_name: BTreeMap<String, Function<'a>>,
 }
@@ -85,11 +85,5 @@ impl<'a> Functions<'a> {
 
     pub(crate) fn find(&self, name: &str) -> Option<&Function<'a>> {
         self.by_name.get(name)
-    }
-}
-
-impl fmt::Debug for Functions<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.by_name.keys()).finish()
     }
 }

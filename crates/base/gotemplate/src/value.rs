@@ -16,13 +16,14 @@ use std::sync::Arc;
 use crate::time::{Duration, Time};
 
 /// A value in a template; cheap to clone.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, derive_more::From)]
 #[non_exhaustive]
 pub enum Value {
     /// No value: Go's nil, and the result for a missing key of an untyped map. Prints `<no value>`.
     #[default]
     Nil,
     /// Go's `bool`.
+    #[from]
     Bool(bool),
     /// Go's `int`: the default type of an integer literal.
     Int(i64),
@@ -40,6 +41,7 @@ pub enum Value {
     /// A struct, or a pointer to one: fields and methods.
     Object(Arc<dyn Object>),
     /// Go's `time.Time`.
+    #[from]
     Time(Time),
     /// Go's `time.Duration`.
     Duration(Duration),
@@ -249,18 +251,6 @@ impl From<&str> for Value {
 impl From<String> for Value {
     fn from(text: String) -> Self {
         Self::String(text.into())
-    }
-}
-
-impl From<bool> for Value {
-    fn from(truth: bool) -> Self {
-        Self::Bool(truth)
-    }
-}
-
-impl From<Time> for Value {
-    fn from(time: Time) -> Self {
-        Self::Time(time)
     }
 }
 

@@ -11,38 +11,31 @@
 //! Bridges for containers and virtual machines are skipped, as they have the same address on every
 //! host.
 
-use std::{fmt, net::IpAddr};
+use std::net::IpAddr;
 
 use super::interfaces::{Interface, InterfaceReachability, reachability};
 
 /// The rule by which the advertised address was chosen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub enum AdvertisedAddressSource {
     /// The address was set explicitly, with `SIDECAR_ADVERTISE_IP`.
+    #[display("SIDECAR_ADVERTISE_IP")]
     Configured,
     /// Gossip is bound to the address (`SIDECAR_GOSSIP_BIND_IP`).
+    #[display("SIDECAR_GOSSIP_BIND_IP")]
     Bound,
     /// One of `SIDECAR_SEEDS` is an address of this host.
+    #[display("this host's entry in the seed list")]
     Seed,
     /// The address is the source address of the route to one of `SIDECAR_SEEDS`.
+    #[display("the route to the seeds")]
     Route,
     /// The address belongs to the first suitable network interface.
+    #[display("the first network interface")]
     Interface,
     /// No address is suitable, so the loopback address is used until one appears.
+    #[display("default, as no network interface has an address")]
     LoopbackFallback,
-}
-
-impl fmt::Display for AdvertisedAddressSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Configured => "SIDECAR_ADVERTISE_IP",
-            Self::Bound => "SIDECAR_GOSSIP_BIND_IP",
-            Self::Seed => "this host's entry in the seed list",
-            Self::Route => "the route to the seeds",
-            Self::Interface => "the first network interface",
-            Self::LoopbackFallback => "default, as no network interface has an address",
-        })
-    }
 }
 
 /// The address at which other hosts reach this one, and how it was chosen.

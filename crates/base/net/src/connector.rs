@@ -5,7 +5,6 @@
 //! service's clients would. The application protocol is left to `http_client` and the other checks.
 
 use std::{
-    fmt,
     future::Future,
     io,
     net::{IpAddr, Ipv6Addr, SocketAddr},
@@ -45,14 +44,9 @@ pub struct Dialer {
 
 /// A callback that is given an IP address. If that address is reachable only from inside a certain
 /// network namespace, it returns that namespace.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("NetworkNamespaceFinder")]
 struct NetworkNamespaceFinder(Arc<dyn Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync>);
-
-impl fmt::Debug for NetworkNamespaceFinder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Entrances")
-    }
-}
 
 /// Application protocol of an encrypted connection, offered to the server by ALPN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,7 +144,8 @@ impl Deadline {
 }
 
 /// A host and a port.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{}", catalog::join_host_port(host, port))]
 pub struct Address {
     /// Host name or IP address, without IPv6 brackets. Empty means this machine.
     pub host: String,
@@ -176,16 +171,6 @@ impl Address {
             format!("localhost:{}", self.port)
         } else {
             self.to_string()
-        }
-    }
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') {
-            write!(f, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{}:{}", self.host, self.port)
         }
     }
 }

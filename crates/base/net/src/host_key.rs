@@ -7,7 +7,7 @@
 //! A [`GossipKeyProof`] proves that a host has a gossip key. It is bound to the host's public key,
 //! so it is useless to any other host, and it reveals nothing about the gossip key.
 
-use std::{fmt, io, sync::Arc};
+use std::{io, sync::Arc};
 
 use catalog::{Fingerprint, TunnelKey};
 use rustls::{
@@ -73,7 +73,9 @@ pub fn peer_fingerprint(connection: &CommonState) -> Option<Fingerprint> {
 }
 
 /// An Ed25519 key pair. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+// Hides the private key.
+#[debug("KeyPair({})", self.fingerprint)]
 pub struct KeyPair {
     /// The key pair in the form that rustls uses.
     pub certified: Arc<CertifiedKey>,
@@ -92,13 +94,6 @@ impl KeyPair {
             fingerprint: fingerprint_of(&public),
             certified: Arc::new(CertifiedKey::new(vec![public.into()], private)),
         }
-    }
-}
-
-/// Hides the private key.
-impl fmt::Debug for KeyPair {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "KeyPair({})", self.fingerprint)
     }
 }
 

@@ -12,16 +12,11 @@ use crate::socket_table::{STATE_LISTEN, SocketEntry};
 pub(crate) const SCANNED_PROCESSES_MAX: usize = 32_768;
 
 /// A process that has bound a port. It is displayed as `nginx (pid 12)`.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("{} (pid {})", self.name, self.pid)]
 pub struct PortOwner {
     pub name: String,
     pub pid: u32,
-}
-
-impl std::fmt::Display for PortOwner {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} (pid {})", self.name, self.pid)
-    }
 }
 
 /// Returns the process whose socket prevents binding `address` with this protocol.

@@ -1,6 +1,6 @@
 //! The notes and warnings printed with a plan. They never block a deploy. Does no I/O.
 
-use std::{collections::BTreeSet, fmt};
+use std::collections::BTreeSet;
 
 use api_types::Mode;
 use catalog::ProxyMode;
@@ -20,8 +20,10 @@ use crate::{
     project::{mount::DataPersistence, sections::unescape_dollars},
 };
 
+#[derive(derive_more::Display)]
 enum DeployNote {
     Info(String),
+    #[display("Warning: {_0}")]
     Warning(String),
 }
 
@@ -29,15 +31,6 @@ impl DeployNote {
     fn into_text(self) -> String {
         let (Self::Info(text) | Self::Warning(text)) = self;
         text
-    }
-}
-
-impl fmt::Display for DeployNote {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Info(text) => f.write_str(text),
-            Self::Warning(text) => write!(f, "Warning: {text}"),
-        }
     }
 }
 

@@ -11,7 +11,6 @@
 //! `member_meta`, so that the previous release is not asked.
 
 use std::{
-    fmt,
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
@@ -224,14 +223,9 @@ pub(crate) fn timeout_error() -> PeerRequestError {
 type QueryHandler = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
 
 /// Dispatches other agents' queries to the handler for their topic.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("QueryResponder")]
 pub struct QueryResponder(Mutex<Vec<(QueryTopic, Arc<QueryHandler>)>>);
-
-impl fmt::Debug for QueryResponder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("QueryResponder")
-    }
-}
 
 impl QueryResponder {
     /// Registers the handler for queries of type `Q`. `handler` is called on blocking threads, and

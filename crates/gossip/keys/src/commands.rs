@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
-    fmt,
     net::IpAddr,
     sync::Arc,
     time::Duration,
@@ -117,7 +116,9 @@ pub struct ExpulsionReport {
 }
 
 /// A command's request to replace this host's join line (the token with which it joins a cluster).
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, derive_more::Debug)]
+// Redacts the join line.
+#[debug("JoinLineChange(hidden)")]
 pub struct ReplaceJoinLineRequest {
     /// The new join line; `None` to create a cluster.
     pub line: Option<String>,
@@ -126,13 +127,6 @@ pub struct ReplaceJoinLineRequest {
     pub address: Option<IpAddr>,
     /// Whether the host may leave a cluster that has other members.
     pub may_leave: bool,
-}
-
-/// Redacts the join line.
-impl fmt::Debug for ReplaceJoinLineRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JoinLineChange(hidden)")
-    }
 }
 
 /// Parameters for creating a host invitation with `sidecar invite`.

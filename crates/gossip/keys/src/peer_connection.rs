@@ -2,7 +2,7 @@
 //! keys. Each message is a four-byte length followed by JSON, and each side starts with a
 //! [`Hello`].
 
-use std::{fmt, io, net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use catalog::{Fingerprint, TunnelKey};
 use memberlist::{APP_CONNECTION_FIRST_BYTE, KeysInUse};
@@ -36,7 +36,8 @@ const HELLO_BYTES_MAX: usize = 8 << 10;
 const TRUSTED_MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// This host's identity and TLS configuration for peer connections.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("HostIdentity({:?}, {})", self.name, self.fingerprint)]
 pub struct HostIdentity {
     /// Name of this host.
     pub name: String,
@@ -46,12 +47,6 @@ pub struct HostIdentity {
     pub(crate) cluster: (String, String),
     connector: TlsConnector,
     acceptor: TlsAcceptor,
-}
-
-impl fmt::Debug for HostIdentity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "HostIdentity({:?}, {})", self.name, self.fingerprint)
-    }
 }
 
 /// The first message that each side sends. It contains no secret, except for an invitation, which
@@ -116,6 +111,8 @@ impl GossipEncryptionFlags {
 }
 
 /// An established TLS connection to another agent or a guest.
+#[derive(derive_more::Debug)]
+#[debug("PeerConnection({})", self.peer)]
 pub struct PeerConnection {
     tls: TlsStream<HandshakeStream>,
     /// Fingerprint of the key that the peer authenticated with.
@@ -130,12 +127,6 @@ struct PartialMessage {
     json: Zeroizing<Vec<u8>>,
     /// Number of bytes received so far, across `length` and `json`.
     filled: usize,
-}
-
-impl fmt::Debug for PeerConnection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PeerConnection({})", self.peer)
-    }
 }
 
 impl HostIdentity {

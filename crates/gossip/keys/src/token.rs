@@ -12,7 +12,7 @@
 //! In the join line of a [guest](crate::guest_line), the key field holds the guest's secret, and a
 //! flag is set.
 
-use std::{fmt, io};
+use std::io;
 
 use catalog::Fingerprint;
 use data_encoding::BASE64URL_NOPAD;
@@ -60,7 +60,8 @@ pub struct JoinToken {
 }
 
 /// Secret of an invitation.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("InvitationSecret(hidden)")]
 pub struct InvitationSecret(pub [u8; 16]);
 
 impl InvitationSecret {
@@ -70,13 +71,6 @@ impl InvitationSecret {
     /// If the system has no random numbers.
     pub fn new() -> io::Result<Self> {
         crate::random_bytes().map(Self)
-    }
-}
-
-/// Hides the secret.
-impl fmt::Debug for InvitationSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("InvitationSecret(hidden)")
     }
 }
 

@@ -252,11 +252,7 @@ impl From<Status> for InstanceStatus {
 
 impl From<ProxyMode> for Mode {
     fn from(mode: ProxyMode) -> Self {
-        match mode {
-            ProxyMode::Http => Self::Http,
-            ProxyMode::Tcp => Self::Tcp,
-            ProxyMode::Ws => Self::Ws,
-        }
+        mode.as_str().into()
     }
 }
 

@@ -1,9 +1,8 @@
 //! Diagnostics about an instance's configuration, and the edits that fix them. Pure.
 
-use std::fmt;
-
 /// A diagnostic about a likely error in an instance's configuration.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{text}")]
 pub struct Diagnostic {
     /// The error and its effect, as a sentence.
     pub text: String,
@@ -47,12 +46,6 @@ impl Diagnostic {
     #[must_use]
     pub fn with_label_removal_fix(self, label: &str) -> Self {
         self.with_edit(ContainerEdit::Label(label.to_owned(), None))
-    }
-}
-
-impl fmt::Display for Diagnostic {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
     }
 }
 

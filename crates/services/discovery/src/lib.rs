@@ -239,12 +239,13 @@ pub fn describe_last_exit(run: &::docker::LastContainerRun) -> String {
 }
 
 /// A health check as written in labels or in the static file, not interpreted yet.
-#[derive(Clone, PartialEq, Eq, Default)]
+#[derive(Clone, PartialEq, Eq, Default, derive_more::Debug)]
 pub struct CheckSpec {
     /// The type of check, such as `HttpGet`, `External` or `AlwaysSuccessful`; `None` means the
     /// default check.
     pub kind: Option<String>,
     /// Template of the check's argument.
+    #[debug("{:?}", args.as_deref().map(without_credentials))]
     pub args: Option<String>,
     /// Header fields of an HTTP check.
     pub headers: CheckHeaders,
@@ -260,31 +261,11 @@ pub struct CheckSpec {
     pub fall: Option<String>,
 }
 
-/// Redacts credentials in URLs.
-impl fmt::Debug for CheckSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CheckSpec")
-            .field("kind", &self.kind)
-            .field("args", &self.args.as_deref().map(without_credentials))
-            .field("headers", &self.headers)
-            .field("interval", &self.interval)
-            .field("timeout", &self.timeout)
-            .field("rise", &self.rise)
-            .field("fall", &self.fall)
-            .finish()
-    }
-}
-
 /// Header fields of a check's request: values by name. They may hold credentials, so only the names
 /// can be printed.
-#[derive(Clone, PartialEq, Eq, Default)]
+#[derive(Clone, PartialEq, Eq, Default, derive_more::Debug)]
+#[debug("{:?}", self.0.keys())]
 pub struct CheckHeaders(pub BTreeMap<String, String>);
-
-impl fmt::Debug for CheckHeaders {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.0.keys()).finish()
-    }
-}
 
 /// Webhooks of this host's instances: URL by name.
 pub type WebhookUrls = BTreeMap<String, String>;
@@ -292,12 +273,10 @@ pub type WebhookUrls = BTreeMap<String, String>;
 /// Returns the URL of an instance's webhook for cluster changes. It has the same path as in Go
 /// Sidecar.
 pub fn webhook_url(ip: &str, port: u16) -> String {
-    let host = if ip.contains(':') {
-        format!("[{ip}]")
-    } else {
-        ip.to_owned()
-    };
-    format!("http://{host}:{port}/sidecar/update")
+    format!(
+        "http://{}/sidecar/update",
+        catalog::join_host_port(ip, port)
+    )
 }
 
 /// Parses a boolean label value (true/yes/1 or false/no/0), ignoring case; `None` for any other

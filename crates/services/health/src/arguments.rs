@@ -2,7 +2,7 @@
 //! the functions that Go Sidecar defines. The `gotemplate` crate implements the language; this
 //! module provides the instance's data and the functions.
 
-use std::{cell::RefCell, collections::BTreeSet, fmt, net::IpAddr};
+use std::{cell::RefCell, collections::BTreeSet, net::IpAddr};
 
 use catalog::{InstanceRecord, Port, Protocol};
 use gotemplate::{Functions, ParameterType, Template, Value};
@@ -33,16 +33,11 @@ pub(super) struct EvaluatedTemplate {
 
 /// A call of the function `tcp` or `udp` in a health check template. `Display` formats it in
 /// template syntax.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("{{{{ {} {} }}}}", self.protocol.as_str(), self.number)]
 pub(super) struct TemplatePortFunctionCall {
     pub(super) protocol: Protocol,
     pub(super) number: i64,
-}
-
-impl fmt::Display for TemplatePortFunctionCall {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{{{{ {} {} }}}}", self.protocol.as_str(), self.number)
-    }
 }
 
 /// Evaluates the template `source` for one instance.

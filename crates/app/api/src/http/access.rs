@@ -15,7 +15,6 @@ mod client;
 mod rejection;
 
 use std::{
-    fmt,
     mem::discriminant,
     net::SocketAddr,
     sync::{Arc, Mutex},
@@ -57,6 +56,8 @@ pub enum Readers {
 }
 
 /// The settings of an [`AccessPolicy`].
+#[derive(derive_more::Debug)]
+#[debug("AccessRules")]
 pub struct AccessRules {
     /// The valid tokens; `None` if no token is ever accepted.
     pub tokens_rx: Option<watch::Receiver<Arc<ApiTokens>>>,
@@ -80,12 +81,6 @@ impl AccessRules {
             is_closed: false,
             names,
         }
-    }
-}
-
-impl fmt::Debug for AccessRules {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AccessRules").finish_non_exhaustive()
     }
 }
 

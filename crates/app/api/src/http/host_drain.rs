@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::http::{StatusCode, request::Parts};
-use catalog::{InstanceRecord, Status};
+use catalog::InstanceRecord;
 use cluster_state::{
     drains::drains_file::StoredDrains,
     writer::{ConfirmRoutingRequest, DrainOperation, HostDrainRequest},
@@ -171,7 +171,7 @@ fn proxied_local_instances(view: &RoutingView) -> Vec<Arc<InstanceRecord>> {
 /// individually.
 fn are_local_instances_healthy(view: &RoutingView) -> bool {
     let mut instances = proxied_local_instances(view).into_iter();
-    instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
+    instances.all(|record| record.is_alive_or_draining())
 }
 
 /// Returns the names of the services in `instances` that have at least one port which no other host

@@ -65,7 +65,7 @@ mod watch;
 pub(crate) mod tests;
 
 use std::{
-    fmt, io,
+    io,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -117,7 +117,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const CHECK_FAILURES_MAX: usize = 8;
 
 /// Everything that the API serves: its data sources, and the channels that carry out its commands.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Api(awaiting {:?})", *ready_rx.borrow())]
 pub struct Api {
     /// The newest catalog with its routes.
     pub views_rx: channel::Receiver<Arc<RoutingView>>,
@@ -169,7 +170,8 @@ pub enum ProcessRole {
 }
 
 /// Channels and handles to the agent components that carry out API commands.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("AgentCommandChannels")]
 pub struct AgentCommandChannels {
     /// Channel for drain and undrain commands for a single instance.
     pub drain_tx: mpsc::Sender<cluster_state::writer::DrainRequest>,
@@ -254,20 +256,6 @@ impl Api {
         let problems =
             reports.filter_map(|report| Some((report.served?.routes, report.error?.to_string())));
         problems.min().map(|(_, error)| error)
-    }
-}
-
-impl fmt::Debug for Api {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Api")
-            .field("ready", &*self.ready_rx.borrow())
-            .finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for AgentCommandChannels {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemberCommands").finish_non_exhaustive()
     }
 }
 

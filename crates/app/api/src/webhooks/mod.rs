@@ -19,7 +19,6 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    fmt,
     sync::Arc,
 };
 
@@ -66,6 +65,9 @@ impl ListenerStatus {
 }
 
 /// Settings and data sources of the listeners.
+#[derive(derive_more::Debug)]
+// Omits the URLs, which may contain passwords.
+#[debug("Settings({} hidden)", self.urls.len())]
 pub struct WebhookSettings {
     /// URLs of the configured listeners (`LISTENERS_URLS`).
     pub urls: Vec<String>,
@@ -84,6 +86,8 @@ pub struct WebhookSettings {
 }
 
 /// Runs one delivery worker for each active webhook listener.
+#[derive(derive_more::Debug)]
+#[debug("WebhookDispatcher({settings:?})")]
 pub struct WebhookDispatcher {
     settings: Arc<WebhookSettings>,
     configured_urls: WebhookUrls,
@@ -150,18 +154,5 @@ impl WebhookDispatcher {
             let task = AbortOnDropHandle::new(sys::task::spawn(delivery.run()));
             self.workers.insert(listener, (url, task));
         }
-    }
-}
-
-/// Omits the URLs, which may contain passwords.
-impl fmt::Debug for WebhookSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Settings({} hidden)", self.urls.len())
-    }
-}
-
-impl fmt::Debug for WebhookDispatcher {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Dispatcher").field(&self.settings).finish()
     }
 }

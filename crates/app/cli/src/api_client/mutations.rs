@@ -2,7 +2,7 @@
 //! [`KeyCommandProof`]: a single-use file in the agent's state directory, which authorises the
 //! request and holds its details.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use api::schema::{
     DrainResponse, ExpelResponse, ForgetHostResponse, GossipKeyChangeResponse, Guest,
@@ -28,19 +28,11 @@ const FORGET_HOST_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
 const KEY_CHANGE_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether instances are taken out of traffic or returned to it. Displays as the command's name.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, derive_more::Display)]
+#[display(rename_all = "lowercase")]
 pub(crate) enum DrainAction {
     Drain,
     Undrain,
-}
-
-impl fmt::Display for DrainAction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Drain => "drain",
-            Self::Undrain => "undrain",
-        })
-    }
 }
 
 /// The timeouts of a drain or undrain. By default the drain does not expire, and the agent responds

@@ -4,7 +4,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use super::{CatalogState, Moment};
-use crate::{HostDeathGraceStage, InstanceRecord, SILENT_HOST_GRACE_PERIOD, SilentHost, Status};
+use crate::{HostDeathGraceStage, InstanceRecord, SILENT_HOST_GRACE_PERIOD, SilentHost};
 
 impl CatalogState {
     /// Starts the grace period of a member that has stopped responding at `address`; see
@@ -13,9 +13,7 @@ impl CatalogState {
         let Some(host) = self.view.hosts.get(name) else {
             return;
         };
-        let serves = |instance: &&Arc<InstanceRecord>| {
-            matches!(instance.status, Status::Alive | Status::Draining)
-        };
+        let serves = |instance: &&Arc<InstanceRecord>| instance.is_alive_or_draining();
         let instances = Vec::from_iter(host.instances().filter(serves).cloned());
         if instances.is_empty() {
             return;

@@ -30,7 +30,8 @@ const PATH_ENCODE_SET: &AsciiSet = &CONTROLS
 const PORT_DIGITS_MAX: usize = 5;
 
 /// A parsed URL.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("HttpUrl({})", self)]
 pub(super) struct HttpUrl {
     pub(super) scheme: Scheme,
     /// The URL's credentials as `user:password`, still percent-encoded.
@@ -138,12 +139,6 @@ impl fmt::Display for HttpUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let url = format!("{}://{}{}", self.scheme, self.authority, self.path);
         f.write_str(&without_credentials(&url))
-    }
-}
-
-impl fmt::Debug for HttpUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "HttpUrl({self})")
     }
 }
 

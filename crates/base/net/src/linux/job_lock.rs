@@ -46,14 +46,17 @@ pub enum ContainerRequest {
 }
 
 /// Reply of the agent, with a text for the user.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum AgentReply {
     /// The request is granted: the job may start, or the stand-in may exit.
+    #[display("granted {_0}")]
     Granted(String),
     /// The request is denied. For a job, another host holds its lock. For a stand-in that wants to
     /// exit, a client still needs it.
+    #[display("held {_0}")]
     Held(String),
     /// The agent cannot tell whether another host holds the lock.
+    #[display("failed {_0}")]
     Failed(String),
 }
 
@@ -130,16 +133,6 @@ impl AgentReply {
 
     pub async fn send(&self, container: &mut UnixStream) -> io::Result<()> {
         container.write_all(self.to_string().as_bytes()).await
-    }
-}
-
-impl fmt::Display for AgentReply {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Granted(text) => write!(f, "granted {text}"),
-            Self::Held(text) => write!(f, "held {text}"),
-            Self::Failed(text) => write!(f, "failed {text}"),
-        }
     }
 }
 

@@ -26,10 +26,7 @@ impl DraftFile {
     /// umask. `path` must be in the same directory as the file to replace.
     pub fn create(path: PathBuf, mode: u32) -> io::Result<Self> {
         // Remove any leftover file first, because it would keep its old mode.
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        super::ignore_not_found(fs::remove_file(&path))?;
         let mut options = File::options();
         let file = options
             .write(true)

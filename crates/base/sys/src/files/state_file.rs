@@ -34,6 +34,7 @@ use tokio::{sync::Notify, time::sleep_until};
 use tracing::{info, warn};
 use zeroize::Zeroizing;
 
+use super::ignore_not_found;
 use crate::{
     backoff::Backoff,
     files::draft::{DEFAULT_FILE_MODE, DraftFile, sync_parent_directory},
@@ -196,16 +197,11 @@ pub fn was_written_by_other_host(writer: &(String, IpAddr), name: &str, ip: IpAd
     writer.0 != name && writer.1 != ip
 }
 
-fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
 /// The state directory of a running agent. Cheap to clone. The default has no directory, and stores
 /// nothing.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+// Omits the contents of the files from debug output, because they may be secrets.
+#[debug("StateDirectory({:?})", self.path())]
 pub struct StateDirectory(Option<Arc<StateDirectoryInner>>);
 
 struct StateDirectoryInner {
@@ -226,13 +222,6 @@ struct UnwrittenStateFiles {
     reporter: ProblemReporter,
     /// A problem reporter for each file that was written in a newer format.
     newer_format_reporters: BTreeMap<StateFile, ProblemReporter>,
-}
-
-/// Omits the contents of the files from debug output, because they may be secrets.
-impl fmt::Debug for StateDirectory {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "StateDirectory({:?})", self.path())
-    }
 }
 
 impl StateDirectory {

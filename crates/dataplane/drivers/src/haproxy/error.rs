@@ -74,7 +74,7 @@ pub(super) enum HaproxyError {
     #[error(
         "ServicePorts {} cannot be opened, because another program listens there or the file descriptors \
          have run out",
-        format_ports(.0)
+        format_list(.0)
     )]
     PortsUnavailable(Vec<u16>),
     /// These service ports have no pool (pre-allocated backend): all pools are in use, and their
@@ -82,7 +82,7 @@ pub(super) enum HaproxyError {
     #[error(
         "ServicePorts {} are not served: all pools of their mode are in use, and \
          SIDECAR_HAPROXY_POOLS allows no more",
-        format_ports(.0)
+        format_list(.0)
     )]
     PoolsExhausted(Vec<u16>),
     /// The next start or reload has to wait until this time. This is not a failure, so the reported
@@ -144,8 +144,4 @@ pub fn with_binary_remedy(problem: Problem, name: &str) -> Problem {
             .with_remedy("correct the path, or use the system's HAProxy")
             .with_command("SIDECAR_HAPROXY_BINARY=haproxy"),
     }
-}
-
-fn format_ports(ports: &[u16]) -> String {
-    format_list(ports)
 }

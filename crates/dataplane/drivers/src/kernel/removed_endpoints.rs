@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{InstanceRecord, LocalHost, Snapshot, Status};
+use catalog::{InstanceRecord, LocalHost, Snapshot};
 
 use routes::PortKey;
 
@@ -168,10 +168,6 @@ impl RemovedEndpoints {
     }
 }
 
-fn is_alive_or_draining(record: &InstanceRecord) -> bool {
-    matches!(record.status, Status::Alive | Status::Draining)
-}
-
 fn public_socket_addresses(record: &InstanceRecord) -> impl Iterator<Item = SocketAddr> {
     record.public_ports().filter_map(|port| {
         let ip: IpAddr = InstanceRecord::port_ip_address(port)?;
@@ -190,7 +186,7 @@ fn should_keep_connections(
     let record = snapshot.instance_by_host_and_id(hostname, id);
     !host_has_agent(snapshot, hostname)
         || record.is_some_and(|record| {
-            is_alive_or_draining(record)
+            record.is_alive_or_draining()
                 && public_socket_addresses(record).any(|own| own == address)
         })
 }
@@ -203,7 +199,7 @@ fn host_has_agent(snapshot: &Snapshot, hostname: &str) -> bool {
 fn instances_by_address(snapshot: &Snapshot) -> HashMap<SocketAddr, InstanceKey> {
     let records = snapshot.instances();
     let there = records.filter(|record| {
-        is_alive_or_draining(record) || !host_has_agent(snapshot, &record.hostname)
+        record.is_alive_or_draining() || !host_has_agent(snapshot, &record.hostname)
     });
     there
         .flat_map(|record| {

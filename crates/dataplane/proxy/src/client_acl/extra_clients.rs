@@ -1,7 +1,7 @@
 //! Additional clients, such as virtual machines or the network behind a gateway, that the operator
 //! allows on private routes. By default, those routes accept only this host and its containers.
 
-use std::{fmt, net::IpAddr, str::FromStr};
+use std::{net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 const INTERFACE_NAME_BYTES_MAX: usize = 15;
 
 /// One entry of the [list of additional allowed clients](super::PRIVATE_CLIENTS_ENV_VAR).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
 pub enum AllowedClient {
     /// Clients with an address in this network.
@@ -62,15 +62,6 @@ fn is_interface_pattern(text: &str) -> bool {
     let has_letter = name.contains(|char: char| char.is_ascii_alphabetic());
     text == "*"
         || (has_letter && name.len() <= INTERFACE_NAME_BYTES_MAX && name.chars().all(is_allowed))
-}
-
-impl fmt::Display for AllowedClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Network(network) => network.fmt(f),
-            Self::Interface(pattern) => pattern.fmt(f),
-        }
-    }
 }
 
 impl TryFrom<String> for AllowedClient {

@@ -14,7 +14,6 @@ mod pasta_markers;
 
 use std::{
     collections::BTreeSet,
-    fmt,
     fs::File,
     io,
     net::{IpAddr, SocketAddr},
@@ -51,6 +50,8 @@ pub fn can_steer(bind: IpAddr) -> bool {
 }
 
 /// The attached BPF steering program, with its maps.
+#[derive(derive_more::Debug)]
+#[debug("SteeringBpfProgram({address:?})")]
 pub(crate) struct SteeringBpfProgram {
     /// The loaded BPF object. Dropping it detaches the program.
     _program: Ebpf,
@@ -62,14 +63,6 @@ pub(crate) struct SteeringBpfProgram {
     /// A bound socket that keeps `address` reserved while there is no listener.
     _reservation: Socket,
     markers: PastaPortMarkerSockets,
-}
-
-impl fmt::Debug for SteeringBpfProgram {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Steering")
-            .field("address", &self.address)
-            .finish_non_exhaustive()
-    }
 }
 
 impl SteeringBpfProgram {

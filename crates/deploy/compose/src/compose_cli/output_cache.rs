@@ -4,7 +4,7 @@
 //! A query's key is a checksum of everything that its output depends on, so the cache needs no
 //! invalidation.
 
-use std::{collections::BTreeMap, fmt, os::unix::fs::MetadataExt as _, path::Path};
+use std::{collections::BTreeMap, os::unix::fs::MetadataExt as _, path::Path};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
@@ -17,7 +17,8 @@ const CACHE_ENTRIES_MAX: usize = 64;
 
 /// Cached Compose output. It can contain the project's secrets, so most entries stay in memory
 /// only.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize, derive_more::Debug)]
+#[debug("{:?}", self.by_question.keys())]
 pub struct OutputCache {
     by_question: BTreeMap<String, CachedOutput>,
     /// For each kind of output that is stored on disk, the cache key of the latest query.
@@ -40,12 +41,6 @@ pub(super) enum PersistedOutputKind {
 pub(super) struct CacheKey {
     checksum: String,
     topic: Option<PersistedOutputKind>,
-}
-
-impl fmt::Debug for OutputCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.by_question.keys()).finish()
-    }
 }
 
 impl From<String> for CachedOutput {

@@ -65,10 +65,8 @@ impl OverrideFile {
         };
         self.secrets = values.iter().map(spell).collect();
         // A relative link still works after the project directory is renamed or copied.
-        let (mut above, root) = (
-            self.path.with_file_name(".").canonicalize()?,
-            root.canonicalize()?,
-        );
+        let mut above = self.path.with_file_name(".").canonicalize()?;
+        let root = root.canonicalize()?;
         self.state = loop {
             match root.strip_prefix(&above) {
                 Ok(below) => break self.state.join(below).join(STATE_DIRECTORY),
@@ -88,17 +86,11 @@ impl OverrideFile {
     ) -> Result<DraftFile, Error> {
         let write = || -> io::Result<DraftFile> {
             let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.user_files[0]))?;
-            let (path, mode) = match self.secrets.iter().any(|secret| text.contains(secret)) {
-                true => (
-                    self.path
-                        .with_file_name(self.state.join(own_temporary_name())),
-                    0o600,
-                ),
-                false => (
-                    self.path.with_file_name(own_temporary_name()),
-                    model.mode() & DEFAULT_FILE_MODE,
-                ),
+            let (directory, mode) = match self.secrets.iter().any(|secret| text.contains(secret)) {
+                true => (&*self.state, 0o600),
+                false => (Path::new(""), model.mode() & DEFAULT_FILE_MODE),
             };
+            let path = self.temporary_path_in(directory);
             let mut draft = DraftFile::create(path, mode)?;
             // Ignore failure: only root can change the owner, and only root needs to.
             let _ = draft.copy_owner(&model);
@@ -116,7 +108,7 @@ impl OverrideFile {
             let target = self.state.join(self.path.file_name().unwrap_or_default());
             let file = self.path.with_file_name(&target);
             draft.rename_to(&file)?;
-            let link = self.path.with_file_name(own_temporary_name());
+            let link = self.temporary_path_in(Path::new(""));
             symlink(target, &link)?;
             copy_owner(&file, &link);
             fs::rename(link, &self.path)
@@ -137,11 +129,13 @@ impl OverrideFile {
         linked.map_or(Ok(()), fs::remove_file)
     }
 
+    /// `directory` is relative to that of the file.
+    fn temporary_path_in(&self, directory: &Path) -> PathBuf {
+        let name = temporary_override_name(&std::process::id().to_string());
+        self.path.with_file_name(directory.join(name))
+    }
+
     fn error(&self, verb: &str, error: &io::Error) -> Error {
         Error::msg(format!("cannot {verb} {}: {error}", self.path.display()))
     }
-}
-
-fn own_temporary_name() -> String {
-    temporary_override_name(&std::process::id().to_string())
 }

@@ -4,20 +4,15 @@
 use std::{
     collections::BTreeMap,
     env::{self, VarError},
-    fmt, io,
+    io,
 };
 
 use serde::{Deserialize, Serialize};
 
 /// The variables listed in sidecar.yaml. Values may be secrets; `None` means unset.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("{:?}", self.0.keys())]
 pub struct ForwardedVariables(pub BTreeMap<String, Option<String>>);
-
-impl fmt::Debug for ForwardedVariables {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.0.keys()).finish()
-    }
-}
 
 impl ForwardedVariables {
     pub fn from_shell(names: &[String]) -> io::Result<Self> {

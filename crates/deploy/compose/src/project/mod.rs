@@ -312,7 +312,7 @@ impl Project {
     /// Whether two services have the same image or Dockerfile. Tags and build arguments may differ,
     /// as those of a canary do.
     pub(crate) fn have_same_image(&self, one: &str, other: &str) -> bool {
-        let image = |name: &str| image_repository(&self.image_name(name)).to_owned();
+        let image = |name: &str| catalog::image_repository(&self.image_name(name)).to_owned();
         let dockerfile = |name: &str| {
             let build = self.services[name].build.as_ref()?;
             Some((&build.context, &build.dockerfile))
@@ -456,12 +456,4 @@ impl Project {
             |outer: &ServiceMount, inner: &ServiceMount| !outer.is_source && outer.contains(inner);
         !is_remote && (one.source == other.source || contains(one, other) || contains(other, one))
     }
-}
-
-/// An image reference without its tag and digest.
-fn image_repository(image: &str) -> &str {
-    let name = image.split_once('@').map_or(image, |(name, _)| name);
-    // A colon before a slash belongs to the registry's port.
-    let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-    tagged.map_or(name, |(repository, _)| repository)
 }

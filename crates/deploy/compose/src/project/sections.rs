@@ -1,7 +1,7 @@
 //! The nested Compose settings that deploy decisions depend on, in the long form that Compose
 //! prints.
 
-use std::{collections::HashMap, net::IpAddr, ops::Deref};
+use std::{collections::HashMap, net::IpAddr};
 
 use catalog::Protocol;
 use docker::{IpamPool, RestartPolicy};
@@ -19,18 +19,11 @@ pub fn unescape_dollars(text: &str) -> String {
 
 /// Parsed settings together with their raw JSON, so that the override file can repeat all keys,
 /// even those of a newer Compose.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, derive_more::Deref)]
 pub struct WithRawJson<T> {
+    #[deref]
     known: T,
     pub(crate) whole: Value,
-}
-
-impl<T> Deref for WithRawJson<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.known
-    }
 }
 
 impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for WithRawJson<T> {

@@ -1,10 +1,7 @@
 //! The mount sources in which the services of this host keep data, and the results of scanning
 //! them.
 
-use std::{
-    fmt,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use catalog::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -12,15 +9,18 @@ use serde::{Deserialize, Serialize};
 use crate::options::ChangedMount;
 
 /// The source of a mount.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum MountSource {
     /// A named volume, by its name in Docker.
+    #[display("the volume {_0}")]
     Volume(String),
     /// An anonymous volume, by its ID. Compose passes it from one container of a service to the
     /// next, and loses it with `down`.
+    #[display("the anonymous volume {_0}")]
     Anonymous(String),
     /// A directory or file of the host, without symbolic links.
+    #[display("{}", _0.display())]
     Path(PathBuf),
 }
 
@@ -149,15 +149,5 @@ impl MountSource {
 
     pub fn is_anonymous(&self) -> bool {
         matches!(self, Self::Anonymous(_))
-    }
-}
-
-impl fmt::Display for MountSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Volume(name) => write!(f, "the volume {name}"),
-            Self::Anonymous(id) => write!(f, "the anonymous volume {id}"),
-            Self::Path(path) => path.display().fmt(f),
-        }
     }
 }

@@ -12,7 +12,6 @@
 //! A host that no peer reaches is ready only while replies arrive.
 
 use std::{
-    fmt,
     net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex},
     time::Duration,
@@ -69,6 +68,8 @@ const SUSPEND_SAFE_SLEEP_MAX: Duration = Duration::from_millis(500);
 
 /// Keeps this host's catalog up to date by polling a member while other hosts cannot connect to
 /// this host.
+#[derive(derive_more::Debug)]
+#[debug("CatalogFollower")]
 pub struct CatalogFollower {
     /// This host's gossip handle.
     pub gossip: Handle,
@@ -87,12 +88,6 @@ pub struct CatalogFollower {
     pub keys: Option<Box<dyn GossipKeyFetcher>>,
     /// Publishes whether the catalog is current.
     pub is_current_tx: watch::Sender<bool>,
-}
-
-impl fmt::Debug for CatalogFollower {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Follower")
-    }
 }
 
 /// The member that this host currently polls for catalog changes.

@@ -6,7 +6,6 @@ pub mod seeds;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
@@ -70,6 +69,8 @@ pub enum KeyRenewalOutcome {
 }
 
 /// Joins the seeds, and joins them again when one is missing from the cluster.
+#[derive(derive_more::Debug)]
+#[debug("SeedJoiner({seeds:?})")]
 pub struct SeedJoiner {
     seeds: Seeds,
     gossip: memberlist::Handle,
@@ -94,14 +95,6 @@ pub struct SeedJoiner {
     /// arrive in a state exchange.
     has_attempted: bool,
     key_renewal: Option<Box<dyn GossipKeyFetcher>>,
-}
-
-impl fmt::Debug for SeedJoiner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Joiner")
-            .field("seeds", &self.seeds)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Addresses at which members are reachable but which they do not advertise, such as a seed's

@@ -1,7 +1,5 @@
 //! Configured seeds, and the problems of joining them. Pure.
 
-use std::fmt;
-
 use memberlist::{PeerRequestError, PeerRequestErrorKind};
 use problem::{Problem, shell_quote};
 
@@ -95,22 +93,13 @@ impl JoinLineSource {
 }
 
 /// A host to join.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{}", catalog::join_host_port(host, port))]
 pub struct Seed {
     /// Host name or IP address.
     pub host: String,
     /// Gossip port.
     pub port: u16,
-}
-
-impl fmt::Display for Seed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') {
-            write!(f, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{}:{}", self.host, self.port)
-        }
-    }
 }
 
 /// The configured seeds, plus the settings of this host that error messages mention in their

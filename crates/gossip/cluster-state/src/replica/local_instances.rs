@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::Deref,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -108,21 +107,14 @@ enum IfUnchanged {
 
 /// This host's instances, with indexes that keep the cost of one change independent of the number
 /// of instances.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, derive_more::Deref)]
 pub(super) struct LocalInstances {
+    #[deref]
     all: BTreeMap<InstanceKey, LocalInstance>,
     by_service: BTreeSet<(String, InstanceKey)>,
     /// Instances that may have to be kept if their service has no other instance: those that can
     /// serve despite their status, and those that have crashed.
     fallbacks: BTreeSet<InstanceKey>,
-}
-
-impl Deref for LocalInstances {
-    type Target = BTreeMap<InstanceKey, LocalInstance>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.all
-    }
 }
 
 impl LocalInstances {

@@ -36,7 +36,6 @@ mod watches;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    ops::Deref,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -78,9 +77,10 @@ const GO_JOIN_REFRESH_WINDOW: Duration = Duration::from_secs(5);
 const RELAYED_CHANGES_MAX: usize = 64;
 
 /// A record to broadcast to all members.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Deref)]
 pub struct RecordBroadcast {
     /// The whole record.
+    #[deref]
     pub record: Arc<InstanceRecord>,
     /// Whether the short status message is enough: only the status and timestamp have changed, and
     /// no member is a Go Sidecar.
@@ -88,14 +88,6 @@ pub struct RecordBroadcast {
     /// The message in which the record arrived, set only if the record was accepted unchanged. That
     /// message is then relayed as it is.
     pub received: Option<Bytes>,
-}
-
-impl Deref for RecordBroadcast {
-    type Target = InstanceRecord;
-
-    fn deref(&self) -> &InstanceRecord {
-        &self.record
-    }
 }
 
 /// Effects of one input, for the state machine to carry out.

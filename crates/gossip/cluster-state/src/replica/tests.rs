@@ -11,21 +11,8 @@ use crate::test_cluster::{health_checked_update, now, service};
 use health::LocalInstanceUpdate;
 
 /// A replica wrapper whose input methods return their effects.
+#[derive(derive_more::Deref, derive_more::DerefMut)]
 pub(super) struct TestReplica(pub(super) CatalogReplica);
-
-impl Deref for TestReplica {
-    type Target = CatalogReplica;
-
-    fn deref(&self) -> &CatalogReplica {
-        &self.0
-    }
-}
-
-impl std::ops::DerefMut for TestReplica {
-    fn deref_mut(&mut self) -> &mut CatalogReplica {
-        &mut self.0
-    }
-}
 
 impl TestReplica {
     pub(super) fn new(

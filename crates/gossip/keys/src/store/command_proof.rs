@@ -2,7 +2,6 @@
 //! a *proof*: a randomly named file in a directory that only root and the agent's user can read.
 
 use std::{
-    fmt,
     fs::{self, DirBuilder, File},
     io::{self, Read as _, Write as _},
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, fchown, lchown},
@@ -23,6 +22,9 @@ const PROOF_BYTES_MAX: u64 = 64 << 10;
 
 /// Proof that a process may change an agent's keys. It is a randomly named file in the agent's
 /// state directory. It can be used once, and only until this value is dropped.
+#[derive(derive_more::Debug)]
+// Omits `text` and the file name, because either reveals the secret token.
+#[debug("CommandProof(hidden)")]
 pub struct KeyCommandProof {
     file: PathBuf,
     /// The proof file's random name, which the command presents to the agent as a token.
@@ -56,13 +58,6 @@ impl KeyCommandProof {
         fchown(&created, Some(owner), None)?;
         created.write_all(content)?;
         Ok(proof)
-    }
-}
-
-/// Omits `text` and the file name, because either reveals the secret token.
-impl fmt::Debug for KeyCommandProof {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CommandProof(hidden)")
     }
 }
 

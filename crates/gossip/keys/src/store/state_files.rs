@@ -61,10 +61,7 @@ pub fn store_new_cluster_keys(directory: &Path, document: KeyDocument) -> io::Re
     let token = None;
     let content = StoredKeys { document, token }.encode();
     KEYS_STATE_FILE.write(directory, content.as_bytes(), Some(BACKUP_SUFFIX))?;
-    match fs::remove_file(directory.join(ROSTER_STATE_FILE.name)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    sys::files::ignore_not_found(fs::remove_file(directory.join(ROSTER_STATE_FILE.name))).map(drop)
 }
 
 /// Reason why a host cannot create a cluster.

@@ -59,6 +59,8 @@ const WAITING_EXCHANGES_MAX: usize = INBOUND_CONNECTIONS_MAX / 2 - INBOUND_EXCHA
 const OUTBOUND_CONNECTIONS_MAX: usize = 64;
 
 /// Settings, limits and handles that all TCP connection tasks share.
+#[derive(derive_more::Debug)]
+#[debug("TcpConnectionContext")]
 pub(super) struct TcpConnectionContext {
     config: Config,
     delegate: Arc<dyn Delegate>,
@@ -72,12 +74,6 @@ pub(super) struct TcpConnectionContext {
     decode_limiter: DecodeLimiter,
     budget: Arc<Semaphore>,
     connections_by_ip: Mutex<HashMap<IpAddr, usize>>,
-}
-
-impl std::fmt::Debug for TcpConnectionContext {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Streams").finish_non_exhaustive()
-    }
 }
 
 /// Parameters that determine what this node sends in one state exchange.

@@ -1,25 +1,19 @@
 //! The cluster ID that members announce in their metadata. The `identity` module defines how a node
 //! gets one.
 
-use std::fmt;
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
 
 /// Identity of a cluster: a random number, shown as 16 hexadecimal digits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{:016x}", self.0)]
 pub struct ClusterId(pub(super) NonZeroU64);
 
 impl ClusterId {
     /// Parses a cluster ID from its hexadecimal form.
     pub fn parse(text: &str) -> Option<Self> {
         NonZeroU64::new(u64::from_str_radix(text, 16).ok()?).map(Self)
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
     }
 }
 

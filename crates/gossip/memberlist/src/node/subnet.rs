@@ -1,7 +1,6 @@
 //! IP networks for the allow list of peers. This module only parses and compares them; the driver
 //! enforces the list.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -13,7 +12,7 @@ const IPV4_MAPPED_PREFIX_BITS: u8 = 96;
 /// A network such as `10.0.0.0/8` or `fd00::/8`. An address alone is a network of one host.
 ///
 /// IPv4-mapped IPv6 addresses are treated as IPv4 addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub struct Subnet(IpNet);
 
 /// Error for text that cannot be parsed as a [`Subnet`].
@@ -59,12 +58,6 @@ fn unmap_ipv4(network: IpNet) -> IpNet {
             Ipv4Net::new(v4, bits).map_or(network, IpNet::V4)
         }
         _ => network,
-    }
-}
-
-impl fmt::Display for Subnet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

@@ -2,7 +2,6 @@
 //! has the rules for changing an entry.
 
 use std::net::SocketAddr;
-use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -55,8 +54,9 @@ pub(super) struct AliveMessageContent {
 
 /// One row of the member table. Kept small, because a simulated cluster has a row for each pair of
 /// hosts.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub(super) struct MemberEntry {
+    #[deref]
     pub(super) announcement: Arc<AliveMessageContent>,
     /// Time of the last change of `state`. Changes of metadata and incarnation do not affect it.
     pub(super) state_change: Instant,
@@ -77,14 +77,6 @@ pub(super) struct MemberRateLimits {
     pub(super) last_reply: Option<Instant>,
     /// Time of the last report of an address conflict.
     pub(super) last_conflict_event: Option<Instant>,
-}
-
-impl Deref for MemberEntry {
-    type Target = AliveMessageContent;
-
-    fn deref(&self) -> &AliveMessageContent {
-        &self.announcement
-    }
 }
 
 impl MemberEntry {

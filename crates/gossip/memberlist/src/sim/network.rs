@@ -45,6 +45,8 @@ const CONDITION_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 const INBOX_DATAGRAMS_MAX: usize = 4096;
 
 /// Virtual network of hosts. `A` is the application on the hosts.
+#[derive(derive_more::Debug)]
+#[debug("Network({} hosts at {now:?})", hosts.len())]
 pub struct Network<A = VersionedRecordApp> {
     pub(super) now: Duration,
     start: Instant,
@@ -69,16 +71,6 @@ pub struct Network<A = VersionedRecordApp> {
     trace: u64,
     #[cfg(feature = "sim-checker")]
     pub(super) checker: Option<Box<InvariantChecker>>,
-}
-
-impl<A: Application> std::fmt::Debug for Network<A> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Network")
-            .field("elapsed", &self.elapsed())
-            .field("hosts", &self.hosts.len())
-            .field("tally", &self.event_counts())
-            .finish_non_exhaustive()
-    }
 }
 
 impl Network {

@@ -287,26 +287,14 @@ impl<A: Application> Network<A> {
                 join,
                 cut_reply,
             } => {
-                let Some(mut request) = decode_exchange(side, join, filter) else {
+                let is_detached = self.node(id).is_some_and(Node::is_detached);
+                let request = decode_exchange(side, join, filter);
+                let join = request.as_ref().map_or(join, DecodedPushPull::is_join);
+                let Some(mut request) = request.filter(|_| join || !is_detached) else {
                     // Close the connection without a reply, which the requester detects at once.
-                    return self.send_exchange_reply(
-                        id,
-                        from,
-                        generation,
-                        InFlightPushPull::default(),
-                        join,
-                    );
+                    let reply = InFlightPushPull::default();
+                    return self.send_exchange_reply(id, from, generation, reply, join);
                 };
-                let join = request.is_join();
-                if !join && self.node(id).is_some_and(Node::is_detached) {
-                    return self.send_exchange_reply(
-                        id,
-                        from,
-                        generation,
-                        InFlightPushPull::default(),
-                        join,
-                    );
-                }
                 if let DecodedPushPull::Message(table) = &request
                     && let Some(Err(rejection)) =
                         self.run_checked_node_step(id, NodeStepInput::Exchange, |node, now| {

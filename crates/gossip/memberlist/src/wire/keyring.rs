@@ -4,7 +4,6 @@
 //! which the application defines. HashiCorp's memberlist uses AES-GCM with keys of 16, 24 or 32
 //! bytes, too; the rules of the keyring are those of its `keyring.go`.
 
-use std::fmt;
 use std::sync::Arc;
 
 use aes_gcm::aead::consts::U12;
@@ -41,7 +40,8 @@ pub enum KeyringError {
 }
 
 /// A secret key of 16, 24 or 32 bytes. Wiped from memory with its last copy, never printed.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Key({} bytes, hidden)", self.0.bytes.len())]
 pub struct Key(Arc<KeyMaterial>);
 
 struct KeyMaterial {
@@ -124,12 +124,6 @@ impl PartialEq for Key {
 }
 
 impl Eq for Key {}
-
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Key({} bytes, hidden)", self.0.bytes.len())
-    }
-}
 
 /// One to [`KEYRING_KEYS_MAX`] distinct keys. The first key is the primary one, and is used to
 /// encrypt. To decrypt, all keys are tried in order.

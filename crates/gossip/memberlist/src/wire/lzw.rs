@@ -45,7 +45,8 @@ pub(super) fn compress(data: &[u8]) -> Vec<u8> {
 }
 
 /// Compressor that reuses its memory, 10 KiB of tables, for consecutive inputs.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Compressor")]
 pub(super) struct Compressor {
     encoder: Option<Encoder>,
     output: Vec<u8>,
@@ -71,12 +72,6 @@ impl Compressor {
 impl Clone for Compressor {
     fn clone(&self) -> Self {
         Self::default()
-    }
-}
-
-impl std::fmt::Debug for Compressor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Compressor")
     }
 }
 

@@ -61,18 +61,13 @@ const DOCKER_DEFAULT_SETTINGS: &str = "NetworkMode=default NetworkMode=bridge Na
 const SECRET_INDICATING_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "auth", "cred"];
 
 /// Why there is no command that recreates a container.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, derive_more::From)]
 pub(super) enum NoCommand {
     /// The container has `--rm`, so stopping it deletes its files.
     RemovesItself,
     /// The command could not preserve the setting with this name.
+    #[from]
     LostSetting(String),
-}
-
-impl From<String> for NoCommand {
-    fn from(setting: String) -> Self {
-        Self::LostSetting(setting)
-    }
 }
 
 /// Builds the shell command that replaces a container with a corrected one. `old` and `image` are
@@ -206,12 +201,8 @@ impl<'a> DockerRunCommandBuilder<'a> {
                     str_or_empty(&binding["HostIp"]),
                     str_or_empty(&binding["HostPort"]),
                 );
-                let ip = if ip.contains(':') {
-                    format!("[{ip}]")
-                } else {
-                    ip.to_owned()
-                };
-                let option = format!("{ip}:{number}:{}", port.trim_end_matches("/tcp"));
+                let published = catalog::join_host_port(ip, number);
+                let option = format!("{published}:{}", port.trim_end_matches("/tcp"));
                 ports.push(option.trim_start_matches(':').to_owned());
             }
         }

@@ -43,9 +43,5 @@ pub(super) fn build_report(
 }
 
 fn truncate_check_output(text: &str) -> &str {
-    let bounds = text.char_indices().map(|(at, char)| at + char.len_utf8());
-    let end = bounds
-        .take_while(|end| *end <= SHOWN_OUTPUT_BYTES_MAX)
-        .last();
-    &text[..end.unwrap_or(0)]
+    &text[..text.floor_char_boundary(SHOWN_OUTPUT_BYTES_MAX)]
 }

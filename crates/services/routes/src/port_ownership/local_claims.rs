@@ -38,7 +38,7 @@ use std::{
 
 use catalog::{
     CatalogInstanceChange, DepartedHosts, InstanceRecord, LocalHost, Moment, Port,
-    PortReachability, ServicePortClaim, ServicePortOwnership, Status, Timestamp,
+    PortReachability, ServicePortClaim, ServicePortOwnership, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -289,7 +289,7 @@ impl LocalPortClaims {
                     && self
                         .reservations
                         .reserve_after_exit(&claim, claim_state, change, now);
-                let is_proven = is_reserved || !is_own && is_alive_or_draining(record);
+                let is_proven = is_reserved || !is_own && record.is_alive_or_draining();
                 if is_proven
                     && self.local_port_claim_state(&claim) == Some(LocalPortClaimState::Untried)
                 {
@@ -423,9 +423,4 @@ fn service_port_claim_of<'a>(
     let claim = ServicePortClaim::from_port(record, port)?;
     port_target_from_record(record, port, claim.protocol).ok()?;
     Some((claim, port))
-}
-
-/// Whether the status of an instance shows that it serves or has served.
-pub(super) fn is_alive_or_draining(record: &InstanceRecord) -> bool {
-    matches!(record.status, Status::Alive | Status::Draining)
 }

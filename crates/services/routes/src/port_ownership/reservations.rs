@@ -183,15 +183,9 @@ pub(super) fn is_other_service(
     claim: &ServicePortClaim,
 ) -> bool {
     match is_named_after_image {
-        true => image_repository(&earlier.service) != image_repository(&claim.service),
+        true => {
+            catalog::image_repository(&earlier.service) != catalog::image_repository(&claim.service)
+        }
         false => earlier.service != claim.service,
     }
-}
-
-/// Returns an image reference without its tag and digest.
-fn image_repository(image: &str) -> &str {
-    let name = image.split_once('@').map_or(image, |(name, _)| name);
-    // A colon before the last slash belongs to the port of a registry.
-    let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-    tagged.map_or(name, |(repository, _)| repository)
 }

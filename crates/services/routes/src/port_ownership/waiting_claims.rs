@@ -9,7 +9,7 @@ use std::{
 use catalog::{CatalogInstanceChange, InstanceRecord, ServicePortClaim, Status};
 
 use super::{
-    local_claims::{LocalPortClaimState, LocalPortClaims, is_alive_or_draining},
+    local_claims::{LocalPortClaimState, LocalPortClaims},
     reservations::{RESERVATION_TTL, ServicePortReservation},
 };
 
@@ -82,7 +82,7 @@ impl PortClaimWait {
         match (holder, reservation) {
             (Some(holder), _) => Self {
                 holder: Some((holder.hostname.clone(), holder.id.clone())),
-                has_holder_served: is_alive_or_draining(holder)
+                has_holder_served: holder.is_alive_or_draining()
                     || self.has_holder_served && self.is_waiting_for_holder(holder),
                 ..Self::default()
             },

@@ -59,17 +59,16 @@ pub(super) async fn check_running_agent(
     };
     let is_here = agent.endpoint.is_this_host();
     let mut problems = local.problems.clone();
+    let responses = |overview, local, settings| {
+        Some(RunningAgentResponses {
+            overview,
+            local,
+            settings,
+        })
+    };
     if let Some(guest) = &overview.guest {
         let findings = guest_findings(&overview.hostname, guest, problems);
-        let settings = None;
-        return (
-            findings,
-            Some(RunningAgentResponses {
-                overview,
-                local,
-                settings,
-            }),
-        );
+        return (findings, responses(overview, local, None));
     }
     let settings = AgentSettings::fetch(agent).await;
     problems.extend(rejected_client_warnings(agent).await);
@@ -93,14 +92,7 @@ pub(super) async fn check_running_agent(
     let facts = facts.filter(|(step, _)| !has_failed(step));
     findings.extend(facts.map(|(step, what)| DiagnosticStep::ok(step, what)));
     findings.extend(problems.into_iter().map(DiagnosticStep::from));
-    (
-        findings,
-        Some(RunningAgentResponses {
-            overview,
-            local,
-            settings,
-        }),
-    )
+    (findings, responses(overview, local, settings))
 }
 
 /// Returns warnings about clients that the proxy has rejected because the service is closed to

@@ -49,19 +49,13 @@ pub enum NftError {
 }
 
 /// A connection to nf_tables.
+#[derive(derive_more::Debug)]
+#[debug("NftConnection({batch_bytes_max:?})")]
 pub struct NftConnection {
     socket: Socket,
     sequence: u32,
     batch_bytes_max: usize,
     buffer: Vec<u8>,
-}
-
-impl std::fmt::Debug for NftConnection {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Nft")
-            .field("batch_bytes_max", &self.batch_bytes_max)
-            .finish_non_exhaustive()
-    }
 }
 
 impl NftConnection {

@@ -85,12 +85,7 @@ pub(super) fn write(
         fs::set_permissions(&path, mode).map_err(file_error(&path))?;
     }
     let fresh = dir.join("current.new");
-    match fs::remove_file(&fresh) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(file_error(&fresh)(error));
-        }
-        _ => {}
-    }
+    sys::files::ignore_not_found(fs::remove_file(&fresh)).map_err(file_error(&fresh))?;
     symlink(next, &fresh).map_err(file_error(&fresh))?;
     fs::rename(&fresh, &link).map_err(file_error(&link))
 }

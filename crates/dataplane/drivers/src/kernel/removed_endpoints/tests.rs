@@ -1,4 +1,4 @@
-use catalog::Protocol;
+use catalog::{Protocol, Status};
 
 use super::*;
 use proxy::test_data;

@@ -45,7 +45,7 @@ use crate::{
 const RECENT_SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
 /// Reason why an attempt produced no response.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(super) enum AttemptError {
     /// Nothing was sent: the request can be sent elsewhere.
     Unsent,
@@ -62,6 +62,7 @@ pub(super) enum AttemptError {
     /// The request may have been sent, but the endpoint's host has stopped acknowledging data.
     HostLost,
     /// A retry would not help, so the request ends with this error.
+    #[from]
     Final(ProxyError),
 }
 
@@ -89,12 +90,6 @@ impl AttemptError {
             Self::Final(ProxyError::StreamReset(_)) => Some(Outcome::Declined),
             _ => None,
         }
-    }
-}
-
-impl From<ProxyError> for AttemptError {
-    fn from(error: ProxyError) -> Self {
-        Self::Final(error)
     }
 }
 

@@ -31,7 +31,6 @@ mod verify;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
-    fmt,
 };
 
 use futures_util::future::{LocalBoxFuture, join_all};
@@ -49,6 +48,8 @@ use crate::{
 };
 
 /// The state of one deploy on this host, from its first change onwards.
+#[derive(derive_more::Debug)]
+#[debug("Rollout")]
 pub struct Rollout<'a, E, A> {
     pub version: ProjectVersion<'a>,
     pub daemon: &'a E,
@@ -63,12 +64,6 @@ pub struct Rollout<'a, E, A> {
     pub has_unconfirmed_route: Cell<bool>,
     /// Whether the agent has recorded this deploy's desired state. Guests do not.
     pub is_tracked: bool,
-}
-
-impl<E, A> fmt::Debug for Rollout<'_, E, A> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Rollout").finish_non_exhaustive()
-    }
 }
 
 impl<E: DaemonApi, A: AgentApi> Rollout<'_, E, A> {

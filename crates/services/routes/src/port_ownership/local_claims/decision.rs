@@ -6,7 +6,7 @@ use catalog::{InstanceRecord, ServicePortClaim, ServicePortOwnership};
 
 use super::{
     LocalPortClaimState, LocalPortClaimant, LocalPortClaims, PortClaimantHealth,
-    is_alive_or_draining, service_port_claim_of,
+    service_port_claim_of,
 };
 use crate::port_ownership::{
     ClaimRank, highest_ranked_claim,
@@ -167,7 +167,7 @@ impl LocalPortClaims {
             // own host can reach the port. Other hosts have never routed to such an instance, so it
             // must not start to block the service that they route the port to.
             let is_doubtful =
-                |port| self.is_host_local_port(record, port) && !is_alive_or_draining(record);
+                |port| self.is_host_local_port(record, port) && !record.is_alive_or_draining();
             same.map(move |(_, port)| (port.claim_state, is_doubtful(port)))
         });
         let state = match (announced.min(), self.local_port_claim_state(claim)) {
@@ -211,7 +211,7 @@ impl LocalPortClaims {
                 if other == *claim {
                     related.sibling =
                         highest_ranked_claim(related.sibling.into_iter().chain(holding));
-                    if holding.is_some() && !is_own && is_alive_or_draining(record) {
+                    if holding.is_some() && !is_own && record.is_alive_or_draining() {
                         related.proven = related.proven.into_iter().chain([claim_state]).min();
                     }
                 } else if !is_own && other.conflicts_with(claim) {

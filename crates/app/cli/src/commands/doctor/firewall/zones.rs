@@ -6,14 +6,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     net::IpAddr,
 };
 
 use ipnet::IpNet;
 
 /// A port in firewalld's notation, such as `7946/tcp`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("{}/{}", self.number, self.protocol)]
 pub(super) struct Port {
     pub(super) number: u16,
     pub(super) protocol: &'static str,
@@ -55,12 +55,6 @@ pub(super) struct Ingress {
     pub(super) address: IpAddr,
     /// Addresses of the bridges inside this host. Podman makes their subnets trusted sources.
     pub(super) bridge_addresses: Vec<IpAddr>,
-}
-
-impl fmt::Display for Port {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.number, self.protocol)
-    }
 }
 
 impl Port {

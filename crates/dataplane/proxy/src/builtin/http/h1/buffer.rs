@@ -5,7 +5,6 @@
 use std::{
     cell::RefCell,
     io,
-    ops::{Deref, DerefMut},
     task::{Context, Poll},
 };
 
@@ -150,7 +149,7 @@ impl Drop for ReadBuffer {
 }
 
 /// Write buffer from the thread-local pool, to which it returns when dropped.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref, derive_more::DerefMut)]
 pub(super) struct WriteBuffer(Vec<u8>);
 
 impl WriteBuffer {
@@ -159,20 +158,6 @@ impl WriteBuffer {
         let spare = BUFFER_POOL.with_borrow_mut(|spare| spare.outputs.pop());
         adjust_checked_out_count(1);
         Self(spare.unwrap_or_default())
-    }
-}
-
-impl Deref for WriteBuffer {
-    type Target = Vec<u8>;
-
-    fn deref(&self) -> &Vec<u8> {
-        &self.0
-    }
-}
-
-impl DerefMut for WriteBuffer {
-    fn deref_mut(&mut self) -> &mut Vec<u8> {
-        &mut self.0
     }
 }
 
