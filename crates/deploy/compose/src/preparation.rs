@@ -187,7 +187,7 @@ impl ProjectSource {
             .collect();
         if let Some(sent) = &sent {
             project.add_labels_from_upload(sent, |name| variables.get(name));
-            target.keep_out(&project.confidential_values, &sent.root)?;
+            target.keep_out(&project.confidential_values, &sent.root);
         }
         Ok(Self {
             docker: daemon::docker_client(),

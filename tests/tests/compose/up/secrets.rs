@@ -138,10 +138,14 @@ fn service_that_mounts_the_project_cannot_read_a_secret_in_a_label() {
         let released = Release::of("0.9.0").program();
         let leak = "/site/compose.override.yaml";
         assert_eq!(deploy(&released, 1, "a:$KEY"), leak);
-        assert_eq!(deploy(&sidecar(), 2, "a:$KEY"), "");
+        // Nothing but the program has changed.
+        assert_eq!(deploy(&sidecar(), 1, "a:$KEY"), "");
         assert_eq!(deploy(&released, 3, "a:$KEY"), leak);
         assert_eq!(deploy(&sidecar(), 4, "a:$KEY"), "");
         assert_says(&checkout.run(UP), &["up to date"]);
+        let without_link = "cd ../sidecar-projects/shop; mv .sidecar-up link; \
+                            docker compose config api; mv link .sidecar-up";
+        assert_says(&one.run(without_link), &["stand-in"]);
 
         // Without a secret, a container that runs Compose can read the file again.
         deploy(&sidecar(), 5, "none");

@@ -9,11 +9,11 @@ use problem::{Error, Problem};
 use sys::files::user_file;
 
 use crate::{
-    compose_cli::{
-        override_path::{OverrideFile, leads_to_state},
-        variables::ComposeVariables,
+    compose_cli::{override_path::OverrideFile, variables::ComposeVariables},
+    files::{
+        STATE_DIRECTORY,
+        names::{DEFAULT_COMPOSE_FILES, DEFAULT_OVERRIDE_FILES},
     },
-    files::names::{DEFAULT_COMPOSE_FILES, DEFAULT_OVERRIDE_FILES},
     plan::Placement,
 };
 
@@ -104,8 +104,11 @@ impl ComposeFiles {
         } else {
             &paths[1..]
         };
-        let is_free =
-            |path: &&PathBuf| !path.exists() && (!path.is_symlink() || leads_to_state(path));
+        // The link to an earlier override file is broken if the state of `sidecar up` is lost.
+        let is_free = |path: &&PathBuf| match fs::read_link(path) {
+            Ok(target) => !path.exists() && target.to_string_lossy().contains(STATE_DIRECTORY),
+            Err(_) => !path.exists(),
+        };
         match usable.iter().find(is_free) {
             Some(path) => Ok(OverrideFile::new(path.clone(), None)),
             None => Err(Error::msg(format!(

@@ -11,7 +11,10 @@ use std::{
 };
 
 use problem::Error;
-use sys::files::draft::{DEFAULT_FILE_MODE, DraftFile};
+use sys::files::{
+    draft::{DEFAULT_FILE_MODE, DraftFile},
+    ignore_not_found,
+};
 
 use super::files::{CUSTOM_OVERRIDE_PREFIX, ComposeFiles};
 use crate::{
@@ -20,31 +23,22 @@ use crate::{
 };
 
 /// The override file that sidecar writes.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
 pub struct OverrideFile {
     pub path: PathBuf,
     /// The placement (the previous run's decisions) stored in the existing file; `None` if there is
     /// no file yet.
     pub previous: Option<Placement>,
     /// The secrets, as the file would spell them.
+    #[debug(skip)]
     secrets: Vec<String>,
-    /// The way from the file's directory to the state of `sidecar up`, if there are secrets.
-    state: PathBuf,
+    /// The state of `sidecar up`, if that is outside the project directory.
+    state: Option<PathBuf>,
 }
 
 /// The temporary name under which a process writes the new override file.
 pub(crate) fn temporary_override_name(process: &str) -> String {
     format!(".{CUSTOM_OVERRIDE_PREFIX}-{process}.yaml")
-}
-
-/// Whether `path` is a link to an override file in the state of `sidecar up`.
-pub(super) fn leads_to_state(path: &Path) -> bool {
-    fs::read_link(path).is_ok_and(|target| is_in_state(&target))
-}
-
-fn is_in_state(path: &Path) -> bool {
-    path.parent()
-        .is_some_and(|directory| directory.ends_with(STATE_DIRECTORY))
 }
 
 impl OverrideFile {
@@ -53,28 +47,37 @@ impl OverrideFile {
             path,
             previous,
             secrets: Vec::new(),
-            state: PathBuf::new(),
+            state: None,
         }
     }
 
     /// Keeps these `values` out of the project directory `root`.
-    pub(crate) fn keep_out(&mut self, values: &[String], root: &Path) -> io::Result<()> {
+    pub(crate) fn keep_out(&mut self, values: &[String], root: &Path) {
         let spell = |value: &String| {
             let quoted = serde_json::json!(value.replace('$', "$$")).to_string();
             quoted[1..quoted.len() - 1].to_owned()
         };
         self.secrets = values.iter().map(spell).collect();
-        // A relative link still works after the project directory is renamed or copied.
-        let mut above = self.path.with_file_name(".").canonicalize()?;
-        let root = root.canonicalize()?;
-        self.state = loop {
-            match root.strip_prefix(&above) {
-                Ok(below) => break self.state.join(below).join(STATE_DIRECTORY),
-                Err(_) => self.state.push(".."),
-            }
-            above.pop();
-        };
-        Ok(())
+        // Compose ignores a broken link, so ours must not depend on the link to the state.
+        let link = root.join(STATE_DIRECTORY);
+        self.state = link.canonicalize().ok().filter(|_| link.is_symlink());
+    }
+
+    /// Returns the file's text, unless the file has to be written again because it is missing or
+    /// exposes a secret.
+    pub fn installed_text(&self) -> Option<String> {
+        let text = fs::read_to_string(&self.path).ok()?;
+        (!self.has_secret(&text) || self.file_in_state().is_some()).then_some(text)
+    }
+
+    fn has_secret(&self, text: &str) -> bool {
+        self.secrets.iter().any(|secret| text.contains(secret))
+    }
+
+    /// The file to which the path leads, if that lies with the state.
+    fn file_in_state(&self) -> Option<PathBuf> {
+        let file = self.path.canonicalize().ok();
+        file.filter(|file| file.parent() == self.state.as_deref())
     }
 
     /// Writes the override file's `text` to a temporary file. It may have values from the project's
@@ -86,11 +89,10 @@ impl OverrideFile {
     ) -> Result<DraftFile, Error> {
         let write = || -> io::Result<DraftFile> {
             let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.user_files[0]))?;
-            let (directory, mode) = match self.secrets.iter().any(|secret| text.contains(secret)) {
-                true => (&*self.state, 0o600),
-                false => (Path::new(""), model.mode() & DEFAULT_FILE_MODE),
+            let (path, mode) = match self.has_secret(text) {
+                true => (self.temporary_path(self.state.as_deref()), 0o600),
+                false => (self.temporary_path(None), model.mode() & DEFAULT_FILE_MODE),
             };
-            let path = self.temporary_path_in(directory);
             let mut draft = DraftFile::create(path, mode)?;
             // Ignore failure: only root can change the owner, and only root needs to.
             let _ = draft.copy_owner(&model);
@@ -101,38 +103,36 @@ impl OverrideFile {
     }
 
     pub fn replace_with(&self, draft: DraftFile) -> Result<(), Error> {
-        let replace = || {
-            if !is_in_state(draft.path()) {
-                return self.drop_linked_file_after(|| draft.rename_to(&self.path));
-            }
-            let target = self.state.join(self.path.file_name().unwrap_or_default());
-            let file = self.path.with_file_name(&target);
-            draft.rename_to(&file)?;
-            let link = self.temporary_path_in(Path::new(""));
-            symlink(target, &link)?;
-            copy_owner(&file, &link);
-            fs::rename(link, &self.path)
-        };
-        replace().map_err(|error| self.error("write", &error))
+        self.install(draft)
+            .map_err(|error| self.error("write", &error))
+    }
+
+    fn install(&self, draft: DraftFile) -> io::Result<()> {
+        if draft.path().parent() != self.state.as_deref() {
+            let outdated = self.file_in_state();
+            draft.rename_to(&self.path)?;
+            return outdated.map_or(Ok(()), fs::remove_file);
+        }
+        let name = self.path.file_name().unwrap_or_default();
+        let (file, link) = (draft.path().with_file_name(name), self.temporary_path(None));
+        draft.rename_to(&file)?;
+        ignore_not_found(fs::remove_file(&link))?;
+        symlink(&file, &link)?;
+        copy_owner(&file, &link);
+        fs::rename(link, &self.path)
     }
 
     pub fn remove(&self) -> Result<(), Error> {
-        self.drop_linked_file_after(|| fs::remove_file(&self.path))
-            .map_err(|error| self.error("remove", &error))
+        let mut paths = self.file_in_state().into_iter().chain([self.path.clone()]);
+        let removed = paths.try_for_each(fs::remove_file);
+        removed.map_err(|error| self.error("remove", &error))
     }
 
-    /// Runs `unlink`, and then deletes the file in the state to which the path has led.
-    fn drop_linked_file_after(&self, unlink: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let linked = self.path.canonicalize().ok();
-        let linked = linked.filter(|_| leads_to_state(&self.path));
-        unlink()?;
-        linked.map_or(Ok(()), fs::remove_file)
-    }
-
-    /// `directory` is relative to that of the file.
-    fn temporary_path_in(&self, directory: &Path) -> PathBuf {
+    /// A temporary path in `directory`, or else beside the file.
+    fn temporary_path(&self, directory: Option<&Path>) -> PathBuf {
         let name = temporary_override_name(&std::process::id().to_string());
-        self.path.with_file_name(directory.join(name))
+        let beside = || self.path.with_file_name(&name);
+        directory.map_or_else(beside, |above| above.join(&name))
     }
 
     fn error(&self, verb: &str, error: &io::Error) -> Error {

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    io,
     path::Path,
 };
 
@@ -81,7 +81,7 @@ pub async fn run(
         .chain(&source.files.variables);
     let found_files = found.map(|path| path.display().to_string()).collect();
     let unset_variables = source.project.unset_variables.clone();
-    let override_text = fs::read_to_string(&source.target.path).unwrap_or_default();
+    let override_text = source.target.installed_text().unwrap_or_default();
     let (user_files, files_directory) = (
         source.files.user_files.clone(),
         source.files.directory.clone(),

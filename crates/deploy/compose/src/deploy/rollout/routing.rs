@@ -72,10 +72,7 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
         let grace_period = self.version.drain_grace_period(&container.service);
         let is_drained =
             |instance: &Instance| all.iter().any(|container| container.id == instance.id);
-        let instances = self
-            .fetch_cluster_instances(&container.service)
-            .await
-            .unwrap_or_default();
+        let instances = self.fetch_cluster_instances(&container.service).await;
         let has_substitute = instances
             .iter()
             .any(|other| !is_drained(other) && self.can_take_over_traffic(other));
@@ -258,10 +255,7 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
 
     async fn await_route(&self, container: &LocalContainer) -> Result<(), Error> {
         let name = &container.name;
-        let instances = self
-            .fetch_cluster_instances(&container.service)
-            .await
-            .unwrap_or_default();
+        let instances = self.fetch_cluster_instances(&container.service).await;
         let own = instances
             .iter()
             .find(|instance| instance.id == container.id);
@@ -379,10 +373,7 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
     /// Whether the container is a standby of a primary on another host. A standby belongs to a
     /// service whose health check passes only on its primary instance.
     pub(super) async fn is_standby_of_remote(&self, container: &LocalContainer) -> bool {
-        let instances = self
-            .fetch_cluster_instances(&container.service)
-            .await
-            .unwrap_or_default();
+        let instances = self.fetch_cluster_instances(&container.service).await;
         let host = &self.version.plan.cluster.hostname;
         instances
             .iter()
@@ -400,10 +391,10 @@ impl<E: DaemonApi, A: AgentApi> RolloutTask<'_, E, A> {
         instance.is_alive() && (is_here || !(is_stateful || instance.has_untunnelled_port()))
     }
 
-    async fn fetch_cluster_instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
-        self.agent
-            .instances(&self.version.qualified_name(service))
-            .await
+    /// Returns none if the agent does not answer.
+    async fn fetch_cluster_instances(&self, service: &str) -> Vec<Instance> {
+        let name = self.version.qualified_name(service);
+        self.agent.instances(&name).await.unwrap_or_default()
     }
 
     /// Retries a request while the agent is unreachable or busy.
