@@ -125,7 +125,7 @@ impl Node {
     }
 
     /// Whether this address is being pinged to resolve an address conflict.
-    #[cfg(feature = "sim")]
+    #[cfg(feature = "sim-checker")]
     pub(crate) fn is_disputed_addr(&self, addr: SocketAddr) -> bool {
         self.address_conflicts.values().any(|conflict| {
             let new = conflict.new.as_ref();
@@ -134,7 +134,7 @@ impl Node {
     }
 
     /// Number of address conflicts under examination.
-    #[cfg(feature = "sim")]
+    #[cfg(feature = "sim-checker")]
     pub(crate) fn address_conflict_count(&self) -> usize {
         self.address_conflicts.len()
     }

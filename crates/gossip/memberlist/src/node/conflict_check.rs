@@ -74,7 +74,7 @@ pub(super) struct ConflictTracker {
 
 impl ConflictTracker {
     /// Whether any accused member's response is pending.
-    #[cfg(feature = "sim")]
+    #[cfg(feature = "sim-checker")]
     pub(super) fn has_pending_refutations(&self) -> bool {
         !self.pending.is_empty()
     }

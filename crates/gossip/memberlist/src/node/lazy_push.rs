@@ -105,7 +105,7 @@ pub(super) struct LazyPushState {
 
 impl LazyPushState {
     /// Whether requested messages are outstanding.
-    #[cfg(feature = "sim")]
+    #[cfg(feature = "sim-checker")]
     pub(super) fn has_pending_iwants(&self) -> bool {
         !self.requested.is_empty()
     }

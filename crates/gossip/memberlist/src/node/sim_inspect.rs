@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use super::Node;
+#[cfg(feature = "sim-checker")]
 use super::timers::Timer;
 use crate::wire::message::NodeState;
 
@@ -13,11 +14,14 @@ use crate::wire::message::NodeState;
 pub struct TableRow<'a> {
     /// Name of the node.
     pub name: &'a str,
-    pub(crate) addr: SocketAddr,
-    pub(crate) incarnation: u32,
+    /// Its gossip address.
+    pub addr: SocketAddr,
+    /// Its incarnation number.
+    pub incarnation: u32,
     /// The node's state in this member table.
     pub state: NodeState,
-    pub(crate) state_change: Instant,
+    /// When it entered that state.
+    pub state_change: Instant,
     /// Deadline of a running suspicion.
     pub suspected_until: Option<Instant>,
 }
@@ -38,11 +42,6 @@ impl Node {
         })
     }
 
-    /// Number of rows in the table.
-    pub(crate) fn member_table_len(&self) -> usize {
-        self.table.len()
-    }
-
     /// Whether [`Node::leave`] was called.
     pub fn is_leaving(&self) -> bool {
         self.leaving
@@ -51,6 +50,14 @@ impl Node {
     /// Number of outstanding pings relayed for other members.
     pub fn relayed_ping_count(&self) -> usize {
         self.relays.len()
+    }
+}
+
+#[cfg(feature = "sim-checker")]
+impl Node {
+    /// Number of rows in the table.
+    pub(crate) fn member_table_len(&self) -> usize {
+        self.table.len()
     }
 
     /// Armed timers that end a suspicion, with the names of the suspects.
