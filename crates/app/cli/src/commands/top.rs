@@ -345,10 +345,6 @@ mod tests {
             services.push(format!(r#"{{"name":"{name}","condition":"{condition}"}}"#));
             expected.extend((condition == "down").then_some(name));
         }
-        // As from an agent of 0.4.0.
-        services.push(r#"{"name":"older","instances":{"unknown":1},"service_ports":[1]}"#.into());
-        services.push(r#"{"name":"redis:7","instances":{"tombstone":1,"down":1}}"#.into());
-        expected.push("older");
         expected.sort_unstable();
         let traffic = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,
             "hosts":[],"services":[{"name":"called","down":true},{"name":"plain"},{"name":"sick","down":true}]}"#;

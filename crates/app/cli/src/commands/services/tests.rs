@@ -81,6 +81,7 @@ async fn instances_are_listed_with_the_apis_filters() {
 async fn services_that_are_down_are_listed_with_the_reason() {
     let failure = r#"{"failure":"exited with code 1: docker logs web"}"#;
     let services = SERVICES.replace(r#""alive":2,"#, "");
+    let services = services.replace(r#""web","#, r#""web","condition":"down","#);
     let script = script(WEB).with_v2_response("services", &services);
     let script = script.with_v2_response("instances/web-02/b", failure);
     let mut text = printed(script.clone(), &[]).await.unwrap();

@@ -97,7 +97,7 @@ fn maps_name_mode_and_check() {
         a1b2c3d4e5f6 "" http
         ! label ServiceName is empty, so the service has no name
         a1b2c3d4e5f6 "acme/web:1.8.2" ws
-        CheckSpec { kind: Some("HttpGet"), args: Some("http://{{ host }}:{{ tcp 10110 }}/"), headers: {}, interval: None, timeout: None, rise: None, fall: None }
+        CheckSpec { kind: Some("HttpGet"), args: Some("http://{{ host }}:{{ tcp 10110 }}/"), headers: [], interval: None, timeout: None, rise: None, fall: None }
         a1b2c3d4e5f6 "acme/web:1.8.2" http
     "#]].assert_eq(&described.concat());
 }
@@ -277,7 +277,7 @@ fn reads_check_settings_and_ignores_oversized_values() {
         "HealthCheck": "Http\0Get", "HealthCheckHeader_X-Token": "secret"});
     expect![[r#"
         a1b2c3d4e5f6 "acme/web:1.8.2" http
-        CheckSpec { kind: None, args: None, headers: {"X-Token"}, interval: Some("3s"), timeout: Some("500ms"), rise: Some("2"), fall: Some("3") }
+        CheckSpec { kind: None, args: None, headers: ["X-Token"], interval: Some("3s"), timeout: Some("500ms"), rise: Some("2"), fall: Some("3") }
         ! label HealthCheck contains a NUL character and is ignored
         ! label HealthCheckArgs is 16384 bytes long and is ignored; at most 8192 are read
     "#]].assert_eq(&describe(&container(labels, &[])));
