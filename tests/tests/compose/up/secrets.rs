@@ -153,6 +153,8 @@ fn service_that_mounts_the_project_cannot_read_a_secret_in_a_label() {
             &in_web(checkout, "cat /site/compose.override.yaml"),
             &["api"],
         );
+        let mode = one.run("stat -c %a ../sidecar-projects/shop/compose.override.yaml");
+        assert_eq!(mode, "600");
         one.try_run("ls ../sidecar-projects/shop/.sidecar-up/*.yaml")
             .unwrap_err();
     });

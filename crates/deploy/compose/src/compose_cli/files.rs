@@ -32,6 +32,7 @@ pub struct ComposeFiles {
     pub variables: Option<PathBuf>,
     /// The env files that the user passed with `--env-file`.
     env_files: Vec<PathBuf>,
+    pub(super) has_forwarded_variables: bool,
 }
 
 /// How the user selects the Compose files.
@@ -69,6 +70,7 @@ impl ComposeFiles {
             ));
         };
         let env_files = variables.env_files.clone();
+        let has_forwarded_variables = !variables.forwarded.is_empty();
         let variables = env_files
             .last()
             .cloned()
@@ -77,6 +79,7 @@ impl ComposeFiles {
             directory: directory.to_owned(),
             variables: variables.exists().then_some(variables),
             env_files,
+            has_forwarded_variables,
             user_files: of_user,
             selection,
         })
@@ -105,10 +108,12 @@ impl ComposeFiles {
             &paths[1..]
         };
         // The link to an earlier override file is broken if the state of `sidecar up` is lost.
-        let is_free = |path: &&PathBuf| match fs::read_link(path) {
-            Ok(target) => !path.exists() && target.to_string_lossy().contains(STATE_DIRECTORY),
-            Err(_) => !path.exists(),
+        let is_in_state = |target: PathBuf| {
+            let directory = target.parent().and_then(Path::file_prefix);
+            directory.is_some_and(|name| name == STATE_DIRECTORY)
         };
+        let is_free =
+            |path: &&PathBuf| !path.exists() && fs::read_link(path).ok().is_none_or(is_in_state);
         match usable.iter().find(is_free) {
             Some(path) => Ok(OverrideFile::new(path.clone(), None)),
             None => Err(Error::msg(format!(

@@ -6,19 +6,16 @@
 
 use std::{
     fs, io,
-    os::unix::fs::{MetadataExt as _, symlink},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use problem::Error;
-use sys::files::{
-    draft::{DEFAULT_FILE_MODE, DraftFile},
-    ignore_not_found,
-};
+use sys::files::draft::{DEFAULT_FILE_MODE, DraftFile};
 
 use super::files::{CUSTOM_OVERRIDE_PREFIX, ComposeFiles};
 use crate::{
-    files::{STATE_DIRECTORY, content::copy_owner},
+    files::{STATE_DIRECTORY, content::place_link},
     plan::Placement,
 };
 
@@ -81,7 +78,8 @@ impl OverrideFile {
     }
 
     /// Writes the override file's `text` to a temporary file. It may have values from the project's
-    /// env file, so it gets the owner and mode of that.
+    /// env file, so it gets the owner and mode of that. A label's checksum may cover a forwarded
+    /// variable, and then only the owner may read it.
     pub fn write_temporary_copy(
         &self,
         text: &str,
@@ -89,9 +87,11 @@ impl OverrideFile {
     ) -> Result<DraftFile, Error> {
         let write = || -> io::Result<DraftFile> {
             let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.user_files[0]))?;
-            let (path, mode) = match self.has_secret(text) {
-                true => (self.temporary_path(self.state.as_deref()), 0o600),
-                false => (self.temporary_path(None), model.mode() & DEFAULT_FILE_MODE),
+            let has_secret = self.has_secret(text);
+            let path = self.temporary_path(self.state.as_deref().filter(|_| has_secret));
+            let mode = match has_secret || files.has_forwarded_variables {
+                true => 0o600,
+                false => model.mode() & DEFAULT_FILE_MODE,
             };
             let mut draft = DraftFile::create(path, mode)?;
             // Ignore failure: only root can change the owner, and only root needs to.
@@ -116,10 +116,7 @@ impl OverrideFile {
         let name = self.path.file_name().unwrap_or_default();
         let (file, link) = (draft.path().with_file_name(name), self.temporary_path(None));
         draft.rename_to(&file)?;
-        ignore_not_found(fs::remove_file(&link))?;
-        symlink(&file, &link)?;
-        copy_owner(&file, &link);
-        fs::rename(link, &self.path)
+        place_link(&file, &link, &self.path, &file)
     }
 
     pub fn remove(&self) -> Result<(), Error> {

@@ -5,7 +5,7 @@ use std::{
     io::{self, ErrorKind, Read},
     os::unix::{
         ffi::OsStringExt as _,
-        fs::{MetadataExt as _, PermissionsExt as _, lchown},
+        fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink},
     },
     path::Path,
 };
@@ -13,6 +13,7 @@ use std::{
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
+use sys::files::ignore_not_found;
 
 use super::tree::prefix_error_with_path;
 
@@ -104,6 +105,14 @@ pub(crate) fn copy_owner(reference: &Path, path: &Path) {
         // Ignore failure: only root can change the owner, and only root needs to.
         let _ = lchown(path, Some(reference.uid()), Some(reference.gid()));
     }
+}
+
+/// Makes `path` a link to `target` in one step, by way of `draft`. It gets the owner of `owner`.
+pub(crate) fn place_link(target: &Path, draft: &Path, path: &Path, owner: &Path) -> io::Result<()> {
+    ignore_not_found(fs::remove_file(draft))?;
+    symlink(target, draft)?;
+    copy_owner(owner, draft);
+    fs::rename(draft, path)
 }
 
 /// Returns an ID for comparing a file between machines: its blob ID, or just its size if it is

@@ -11,7 +11,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, Permissions},
     io::{self, Read, Write as _},
-    os::unix::fs::{PermissionsExt as _, symlink},
+    os::unix::fs::PermissionsExt as _,
     path::{Component, Path, PathBuf},
 };
 
@@ -193,10 +193,7 @@ fn write_atomically(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result
         let replaces = !is_new && path.is_file();
         let owner = if replaces { path } else { directory };
         if mode == SYMLINK_MODE {
-            remove(&draft)?;
-            symlink(io::read_to_string(source)?, &draft)?;
-            copy_owner(owner, &draft);
-            return fs::rename(&draft, path);
+            return content::place_link(io::read_to_string(source)?.as_ref(), &draft, path, owner);
         }
         let mut draft = DraftFile::create(draft, 0o600)?;
         draft.copy_from(source)?;
