@@ -150,10 +150,7 @@ fn project_directory(options: &SessionOptions, present: Option<&str>) -> Result<
                     options.base
                 ),
             )
-            .with_remedy(
-                "put sidecar.yaml next to the Compose file, or run `sidecar deploy` once in the \
-                 new directory on the host",
-            )
+            .with_remedy("put sidecar.yaml next to the Compose file")
         })?;
     Ok(root.to_owned())
 }
