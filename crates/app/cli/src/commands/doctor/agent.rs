@@ -39,9 +39,9 @@ pub(super) struct RunningAgentResponses {
 pub(super) async fn check_running_agent(
     agent: &AgentClient,
 ) -> (Vec<DiagnosticStep>, Option<RunningAgentResponses>) {
-    let responses = tokio::try_join!(agent.fetch_overview(), agent.fetch_probed_status());
-    let (overview, local): (Overview, LocalStatusResponse) = match responses {
-        Ok(responses) => responses,
+    let mut responses = RunningAgentResponses::default();
+    match tokio::try_join!(agent.fetch_overview(), agent.fetch_probed_status()) {
+        Ok(fetched) => (responses.overview, responses.local) = fetched,
         Err(failure) => {
             // The request failed, so find out whether an agent is running all the same. If one is,
             // `doctor` must not report the agent's ports as taken by another program.
@@ -56,19 +56,13 @@ pub(super) async fn check_running_agent(
                 has_answered.then(RunningAgentResponses::default),
             );
         }
-    };
+    }
+    let (overview, local) = (&responses.overview, &responses.local);
     let is_here = agent.endpoint.is_this_host();
     let mut problems = local.problems.clone();
-    let responses = |overview, local, settings| {
-        Some(RunningAgentResponses {
-            overview,
-            local,
-            settings,
-        })
-    };
     if let Some(guest) = &overview.guest {
         let findings = guest_findings(&overview.hostname, guest, problems);
-        return (findings, responses(overview, local, None));
+        return (findings, Some(responses));
     }
     let settings = AgentSettings::fetch(agent).await;
     problems.extend(rejected_client_warnings(agent).await);
@@ -87,12 +81,13 @@ pub(super) async fn check_running_agent(
             .filter(|problem| problem.severity == Severity::Failed);
         failures.any(|problem| problem.part == step)
     };
-    let mut findings = vec![readiness_finding(agent, &overview)];
-    let facts = component_ok_lines(&overview, &local).into_iter();
+    let mut findings = vec![readiness_finding(agent, overview)];
+    let facts = component_ok_lines(overview, local).into_iter();
     let facts = facts.filter(|(step, _)| !has_failed(step));
     findings.extend(facts.map(|(step, what)| DiagnosticStep::ok(step, what)));
     findings.extend(problems.into_iter().map(DiagnosticStep::from));
-    (findings, responses(overview, local, settings))
+    responses.settings = settings;
+    (findings, Some(responses))
 }
 
 /// Returns warnings about clients that the proxy has rejected because the service is closed to
