@@ -7,7 +7,7 @@ use socket2::SockRef;
 use tokio::{sync::mpsc, time::sleep};
 
 use super::{
-    http::{CHUNKED, GET, ok, upgrade},
+    http::{CHUNKED, GET, named, ok, upgrade},
     *,
 };
 use crate::calls::CallCountsFromClient;
@@ -171,7 +171,16 @@ pub(super) fn grpc_request(timeout: &str) -> Request<()> {
 #[tokio::test]
 async fn grpc_status_counts_in_trailers_and_in_the_head() {
     let (rig, mut calls_rx) = grpc_rig().await;
-    for (status, errors) in [(0, 0), (2, 1), (4, 1), (5, 0), (13, 1), (14, 1), (16, 0)] {
+    for (status, errors) in [
+        (0, 0),
+        (2, 1),
+        (4, 1),
+        (5, 0),
+        (13, 1),
+        (14, 1),
+        (15, 1),
+        (16, 0),
+    ] {
         for is_in_head in [false, true] {
             let (mut sender, connection) = grpc_client(&rig).await;
             let (response, _) = sender.send_request(grpc_request("1H"), true).unwrap();
@@ -194,6 +203,35 @@ async fn grpc_status_counts_in_trailers_and_in_the_head() {
                 .expect(&rig, errors, &format!("{status} {is_in_head}"))
                 .await;
         }
+    }
+}
+
+#[tokio::test]
+async fn burst_of_resets_ends_its_connection_only_if_it_is_a_flood() {
+    let rig = Rig::http(quick(), &[named("well").await]).await;
+    // HEADERS with END_STREAM and END_HEADERS for `GET http://a/`, then RST_STREAM with CANCEL.
+    let cancelled = |stream: u32| {
+        let id = stream.to_be_bytes();
+        let head = [&[0, 0, 6, 1, 5], &id[..], b"\x82\x86\x84\x01\x01a"].concat();
+        [&head, &[0, 0, 4, 3, 0][..], &id, &[0, 0, 0, 8]].concat()
+    };
+    for (resets, is_flood) in [(200, false), (1500, true)] {
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+        bytes.extend((0..=resets).flat_map(|number| cancelled(2 * number + 1)));
+        // The last request is not cancelled.
+        bytes.truncate(bytes.len() - 13);
+        // The proxy runs on this thread, so it finds all of them at once.
+        let mut client = rig.connect().await;
+        succeed("the burst", client.write_all(&bytes)).await;
+        let mut received = Vec::new();
+        let is_served = |received: &[u8]| received.windows(4).any(|bytes| bytes == b"well");
+        while !is_served(&received) {
+            let read = within_timeout("the response", client.read_buf(&mut received)).await;
+            if !matches!(read, Ok(1..)) {
+                break;
+            }
+        }
+        assert_eq!(is_served(&received), !is_flood, "{resets} resets");
     }
 }
 

@@ -63,6 +63,9 @@ const FRAME_OVERHEAD_BYTES_MAX: usize = 128 << 20;
 /// ignore their late frames. A frame for a forgotten stream counts as a peer error, and 1,024 such
 /// errors over a connection's lifetime close it. The limit is high because a client may repeatedly
 /// cancel all of its requests at once.
+///
+/// It also limits the requests that are reset before the proxy has taken them, as when deadlines
+/// pass while it gets no CPU. One more is a flood, and closes the connection.
 const RESET_STREAMS_MAX: usize = 4 * STREAMS_PER_CONNECTION_MAX as usize;
 
 /// Flow-control window of each stream on one connection, in bytes.
@@ -122,6 +125,7 @@ pub(super) async fn serve(
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
         .max_concurrent_reset_streams(RESET_STREAMS_MAX)
+        .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
         .handshake::<_, Bytes>(io);
     let Ok(Ok(mut connection)) = timeout(shared.limits.client_timeout, handshake).await else {
         return;
