@@ -29,14 +29,18 @@ use crate::{
 
 /// A host is suspected when a packet has been unacknowledged for this long.
 const SUSPECTED_AFTER: Duration = Duration::from_millis(800);
-/// A host is lost after this time without an acknowledgement. An outage of 1 s causes a silence of
-/// up to 2 s, since it may begin just before a probe.
-const LOST_AFTER: Duration = Duration::from_millis(2500);
+/// A host is lost after this time without an acknowledgement, in addition to the round trip. By then
+/// it has had four chances to answer a probe. An outage of 1 s causes a silence of up to 2 s, since
+/// it may begin just before a probe.
+const LOST_AFTER: Duration = Duration::from_millis(2700);
 /// Number of unanswered probes or retransmissions that a lost host must have had. The kernel sends
 /// the third retransmission at least 1.4 s after the data, and later on a slow path.
 const UNANSWERED_MIN: u8 = 3;
-/// Time between probes of a silent host, in addition to the round trip.
-const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between probes of a silent host. Linux answers only one in 500 ms (`tcp_invalid_ratelimit`),
+/// so every second one should come just after that.
+const PROBE_INTERVAL: Duration = Duration::from_millis(255);
+/// The kernel's own first probe is late by up to this time, since its timers are coarse.
+const FIRST_PROBE_DELAY_MAX: Duration = Duration::from_millis(80);
 /// Inaccuracy of the times that the kernel reports.
 const KERNEL_CLOCK_ERROR_MAX: Duration = Duration::from_millis(20);
 
@@ -161,7 +165,7 @@ struct Silence {
     /// Whether the previous observation had [`UNANSWERED_MIN`] unanswered packets. The last of them
     /// has then had the time for a round trip.
     was_unanswered: bool,
-    probe_interval: Duration,
+    round_trip: Duration,
     verdict: Verdict,
 }
 
@@ -171,7 +175,7 @@ impl Silence {
             since: sent,
             is_acknowledged: false,
             was_unanswered: false,
-            probe_interval: PROBE_INTERVAL,
+            round_trip: Duration::ZERO,
             verdict: Verdict::Alive,
         }
     }
@@ -189,14 +193,14 @@ impl Silence {
     fn observe(&mut self, acks: TcpAckState, now: Instant) {
         self.hear(now.checked_sub(acks.since_last_ack).unwrap_or(self.since));
         self.is_acknowledged |= acks.in_flight == 0;
-        self.probe_interval = PROBE_INTERVAL + acks.round_trip;
+        self.round_trip = acks.round_trip;
         let silence = now.saturating_duration_since(self.since);
         let idle = match acks.in_flight {
             0 => KEEPALIVE_TIME_MIN,
             _ => Duration::ZERO,
         };
         let is_unanswered = acks.retransmissions >= UNANSWERED_MIN;
-        if is_unanswered && self.was_unanswered && silence >= LOST_AFTER {
+        if is_unanswered && self.was_unanswered && now >= self.lost_at() {
             self.verdict = Verdict::Lost;
         } else if acks.retransmissions > 0 && silence >= idle + SUSPECTED_AFTER {
             self.verdict = Verdict::Suspected;
@@ -210,12 +214,20 @@ impl Silence {
         !self.is_acknowledged || now >= self.since + KEEPALIVE_TIME_MIN
     }
 
+    fn lost_at(&self) -> Instant {
+        self.since + LOST_AFTER + self.round_trip
+    }
+
     fn next_look(&self, now: Instant) -> Instant {
-        let next_probe = match self.is_acknowledged {
-            true => now.max(self.since + KEEPALIVE_TIME_MIN),
-            false => now,
+        let last_probe = match self.is_acknowledged {
+            true => now.max(self.since + KEEPALIVE_TIME_MIN + FIRST_PROBE_DELAY_MAX),
+            false => now + self.round_trip,
         };
-        next_probe + self.probe_interval
+        let next = last_probe + PROBE_INTERVAL;
+        match now < self.lost_at() {
+            true => next.min(self.lost_at()),
+            false => next,
+        }
     }
 }
 
@@ -229,6 +241,18 @@ mod tests {
     /// ms that drops all packets during `outage`. Returns when each verdict was first reached, in
     /// ms after the request.
     fn verdicts(trip: u64, outage: &Range<u64>) -> (Option<u64>, Option<u64>) {
+        verdicts_with_loss(trip, outage, 0, 0)
+    }
+
+    /// The path also drops the first `lost_answers` to probes, and the kernel's keep-alive timer is
+    /// `timer_delay` ms late.
+    fn verdicts_with_loss(
+        trip: u64,
+        outage: &Range<u64>,
+        mut lost_answers: u8,
+        timer_delay: u64,
+    ) -> (Option<u64>, Option<u64>) {
+        let mut next_probe_answer = 0;
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let (mut silence, mut due) = (Silence::since(start), start + SUSPECTED_AFTER);
@@ -238,7 +262,7 @@ mod tests {
         let (mut timer, mut backoff, mut answers) = (0, 200 + trip, Vec::new());
         for now in 0..10_000 {
             if answers.contains(&now) {
-                (last_ack, unanswered, in_flight, timer) = (now, 0, 0, now + 1000);
+                (last_ack, unanswered, in_flight, timer) = (now, 0, 0, now + 1000 + timer_delay);
             }
             if at(now) >= due {
                 let acks = TcpAckState {
@@ -262,7 +286,15 @@ mod tests {
                 unanswered = unanswered.saturating_add(u8::from(now > 0));
                 timer += if in_flight == 0 { 1000 } else { backoff };
                 backoff = 2 * backoff.min(10_000);
-                if !outage.contains(&now) && !outage.contains(&(now + trip)) {
+                if outage.contains(&now) || (in_flight == 0 && now < next_probe_answer) {
+                    continue;
+                }
+                if in_flight == 0 {
+                    next_probe_answer = now + 500;
+                }
+                if in_flight == 0 && lost_answers > 0 {
+                    lost_answers -= 1;
+                } else if !outage.contains(&(now + trip)) {
                     answers.push(now + trip);
                 }
             }
@@ -277,6 +309,16 @@ mod tests {
             for start in (0..3000).step_by(20) {
                 let (_, lost) = verdicts(trip, &(start..start + 1000));
                 assert_eq!(lost, None, "round trip {trip} ms, outage at {start} ms");
+            }
+        }
+    }
+
+    #[test]
+    fn three_lost_answers_lose_no_host() {
+        for trip in [1, 40, 150, 600] {
+            for timer_delay in [0, 30, 80] {
+                let (_, lost) = verdicts_with_loss(trip, &(0..0), 3, timer_delay);
+                assert_eq!(lost, None, "round trip {trip} ms, {timer_delay} ms late");
             }
         }
     }
