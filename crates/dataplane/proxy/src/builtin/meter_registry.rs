@@ -309,7 +309,7 @@ mod tests {
             ([192, 168, 168, 168], 80).into(),
         );
         let port = Arc::new(ServedPort::new(port));
-        port.apply_route(&route("old", ProxyMode::default(), &[]));
+        port.apply_route(&route("old", ProxyMode::default(), &[]), None);
         let meter = meters.meter_for_connection(&port, Protocol::Tcp, ([172, 17, 0, 2], 1).into());
         let take = || {
             let figures = |calls: CallCountsFromClient| (calls.service, calls.total, calls.open);
@@ -323,7 +323,7 @@ mod tests {
         };
         meter.count_call();
         assert_eq!(take(), [("old".to_owned(), 1, 1)]);
-        port.apply_route(&route("new", ProxyMode::default(), &[]));
+        port.apply_route(&route("new", ProxyMode::default(), &[]), None);
         assert_eq!(take(), [("new".to_owned(), 0, 1)]);
         meter.count_call();
         drop((meter, port));
@@ -383,7 +383,7 @@ mod tests {
         let mut route = route("web", ProxyMode::Http, &[([10, 0, 0, 1], 80).into()]);
         for (id, calls) in [("old", 2), ("new", 3)] {
             id.clone_into(&mut route.endpoints[0].id);
-            port.apply_route(&route);
+            port.apply_route(&route, None);
             let meter = meters.instance_meter(&port.pool.upstreams()[0]).unwrap();
             (0..calls).for_each(|_| meter.count_call());
         }

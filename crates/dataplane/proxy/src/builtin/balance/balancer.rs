@@ -20,11 +20,11 @@ use std::{
 };
 
 use super::{
-    comparison::gaps,
+    comparison::{gap, gaps},
     entry::{CallKind, Endpoint, Entry, Role, Ticket},
     overload::OverloadWatch,
     rate::TypicalLatency,
-    standing::{Fault, Mark, Outcome},
+    standing::{Fault, Mark, Outcome, PAUSE_MIN},
 };
 
 /// An endpoint is skipped if its backlog is this many times that of another.
@@ -44,6 +44,8 @@ pub(super) struct Balancer<E> {
     overload: OverloadWatch,
     /// Whether any endpoint may be suspect. Without one, a good call needs no comparison.
     has_suspects: bool,
+    /// Index of the suspect that was last compared with its peers after one of their calls.
+    reviewed: usize,
 }
 
 /// Order of preference; the lowest is best.
@@ -69,6 +71,7 @@ impl<E> Default for Balancer<E> {
             typical: TypicalLatency::default(),
             overload: OverloadWatch::default(),
             has_suspects: false,
+            reviewed: 0,
         }
     }
 }
@@ -84,6 +87,11 @@ impl<E: Endpoint> Balancer<E> {
     /// Gives an entry its role in a new version of the route.
     pub(super) fn assign(&self, entry: &mut Entry<E>, role: Role) {
         entry.assign(role, self.progress);
+    }
+
+    /// Has the entry at this position, counted in circles, go first among those that are due.
+    pub(super) fn start_at(&mut self, position: usize) {
+        self.next = position.checked_rem(self.entries.len()).unwrap_or(0);
     }
 
     /// Does the work that depends on time alone. Call it about once a second.
@@ -133,17 +141,25 @@ impl<E: Endpoint> Balancer<E> {
     /// Applies the outcome of a call to the endpoint at index `at`.
     pub(super) fn record(&mut self, at: usize, ticket: &Ticket, outcome: Outcome, now: Instant) {
         let entry = &mut self.entries[at];
-        let latency = now.saturating_duration_since(ticket.call.began);
+        let latency = match outcome {
+            Outcome::Stalled(waited) => waited,
+            _ => now.saturating_duration_since(ticket.call.began),
+        };
         let pace = self.typical.pace(latency);
         let mark = entry.standing.observe(ticket.call, outcome, pace, now);
         let is_suspect = entry.standing.is_suspect();
-        if outcome == Outcome::Answered && entry.standing.fault() != Some(Fault::Slowness) {
+        // An endpoint that catches up gets all calls, so its queue would become the norm.
+        let is_typical = ticket.extra.is_none() && entry.standing.fault() != Some(Fault::Slowness);
+        if outcome == Outcome::Answered && is_typical {
             self.typical.add(latency);
         }
         let Some(mark) = mark else {
             return;
         };
-        if mark == Mark::Bad(Fault::Errors) && !is_suspect && !entry.is_spared(now) {
+        let declining_since = entry.standing.record().declining_since();
+        let is_bad = mark == Mark::Bad(Fault::Errors)
+            || declining_since.is_some_and(|since| now > since + PAUSE_MIN);
+        if is_bad && !is_suspect && !entry.is_spared(now) {
             // Half a turn is lost. Otherwise a client whose every other request is bad would always
             // send those to the same one of two endpoints.
             let limit = entry.progress.max(self.progress + 2 * entry.stride());
@@ -159,7 +175,7 @@ impl<E: Endpoint> Balancer<E> {
             }
         }
         if self.has_suspects {
-            self.review_other_suspects(at, mark, outcome, now);
+            self.review_next_suspect(at, mark, outcome, now);
         }
     }
 
@@ -226,21 +242,25 @@ impl<E: Endpoint> Balancer<E> {
         if entry.is_reserve() { reserve } else { regular }
     }
 
-    /// Tells the suspects, except the endpoint at `at`, of that endpoint's latest call.
-    fn review_other_suspects(&mut self, at: usize, mark: Mark, outcome: Outcome, now: Instant) {
-        for other in (0..self.entries.len()).filter(|other| *other != at) {
-            if !self.entries[other].standing.is_suspect() {
-                continue;
-            }
-            if mark != Mark::Good || outcome == Outcome::Declined {
-                let gaps = gaps(&self.entries, other);
-                self.entries[other].standing.reconsider(gaps);
-            }
-            if let Some(typical) = self.typical.get() {
-                let was_abandoned = outcome == Outcome::Abandoned;
-                let suspect = &self.entries[other].standing;
-                self.overload.observe(suspect, typical, was_abandoned, now);
-            }
+    /// Tells one suspect of the latest call of its peer at `at`. They take turns, so that a call's
+    /// cost does not grow with their number.
+    fn review_next_suspect(&mut self, at: usize, mark: Mark, outcome: Outcome, now: Instant) {
+        let count = self.entries.len();
+        let others = (1..=count).map(|step| (self.reviewed + step) % count);
+        let Some((other, fault)) = (others.filter(|other| *other != at))
+            .find_map(|other| Some((other, self.entries[other].standing.fault()?)))
+        else {
+            return;
+        };
+        self.reviewed = other;
+        if mark != Mark::Good || outcome == Outcome::Declined {
+            let gap = gap(&self.entries, other, fault);
+            self.entries[other].standing.reconsider(gap);
+        }
+        if let Some(typical) = self.typical.get() {
+            let was_abandoned = outcome == Outcome::Abandoned;
+            let suspect = &self.entries[other].standing;
+            self.overload.observe(suspect, typical, was_abandoned, now);
         }
     }
 

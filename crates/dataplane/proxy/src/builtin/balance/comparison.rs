@@ -23,6 +23,7 @@ pub(super) fn gaps<E: Endpoint>(entries: &[Entry<E>], at: usize) -> Gaps {
         has_reserve: peers(entries, at).any(Entry::is_reserve),
         errors_of_best_peer: peers(entries, at).map(errors).fold(1.0, f64::min),
         errors: gap(entries, at, Fault::Errors),
+        declines: gap(entries, at, Fault::Declines),
         slowness: gap(entries, at, Fault::Slowness),
     }
 }
@@ -34,9 +35,14 @@ fn peers<E>(entries: &[Entry<E>], at: usize) -> impl Iterator<Item = &Entry<E>> 
 }
 
 /// Compares the endpoint at `at` with the peers that could take its calls.
-fn gap<E: Endpoint>(entries: &[Entry<E>], at: usize, fault: Fault) -> Gap {
+pub(super) fn gap<E: Endpoint>(entries: &[Entry<E>], at: usize, fault: Fault) -> Gap {
     let own = &entries[at];
-    let rate = own.standing.record().rate(fault);
+    let record = own.standing.record();
+    // An instance may rightly decline more calls than its peers, as one of another release does.
+    if fault == Fault::Declines && record.declining_since().is_none() {
+        return Gap::None;
+    }
+    let rate = record.rate(fault);
     let mut all = 0;
     // For each gap, the weight of the peers to which the gap is at least that wide.
     let mut better = [Gap::Clear, Gap::Marked, Gap::Slight].map(|gap| (gap, 0));
@@ -64,7 +70,7 @@ fn gap<E: Endpoint>(entries: &[Entry<E>], at: usize, fault: Fault) -> Gap {
     let is_enough = |weight: u32| {
         weight > 0
             && weight * PEERS_PER_BETTER_PEER >= all
-            && (fault == Fault::Errors || weight * WEIGHT_RATIO_MAX >= own.weight().into())
+            && (fault != Fault::Slowness || weight * WEIGHT_RATIO_MAX >= own.weight().into())
     };
     let found = better.into_iter().find(|(_, weight)| is_enough(*weight));
     found.map_or(Gap::None, |(gap, _)| gap)

@@ -2,10 +2,10 @@
 
 use std::{
     sync::atomic::{AtomicI64, Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use super::standing::{Call, Evidence, Fault, Standing};
+use super::standing::{Call, Evidence, Fault, LONG_CALL, Standing};
 use crate::builtin::upstream::load::Load;
 
 /// The `progress` that an endpoint of weight 1 gains per turn. Larger than any weight, so that
@@ -23,8 +23,6 @@ const LONG_POLL_RATE_MIN: f64 = 0.05;
 /// the more turns it takes, up to the maximum.
 const TURNS_PER_EXTRA_CALL_MIN: f64 = 4.0;
 const TURNS_PER_EXTRA_CALL_MAX: f64 = 40.0;
-/// A call that lasts this long is not short.
-const LONG_CALL: Duration = Duration::from_secs(5);
 /// An endpoint takes calls from a slow or full one only if its share of unserved calls is at most
 /// this much higher. One failed call stays below that.
 const UNSERVED_MARGIN: f64 = 0.1;
@@ -67,7 +65,7 @@ pub(super) struct Ticket {
     pub(super) is_last: bool,
     pub(super) call: Call,
     /// If the endpoint has got the call out of turn: its kind, and its cost in turns if it is short.
-    extra: Option<(CallKind, u8)>,
+    pub(super) extra: Option<(CallKind, u8)>,
 }
 
 #[derive(Debug)]
@@ -156,7 +154,7 @@ impl<E: Endpoint> Entry<E> {
         let open = self.open();
         self.held = self.fewest_open.min(open);
         self.fewest_open = open;
-        self.standing.expire(now);
+        self.standing.tick(now);
     }
 
     pub(super) fn is_reserve(&self) -> bool {

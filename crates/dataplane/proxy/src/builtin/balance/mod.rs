@@ -14,6 +14,7 @@ mod entry;
 mod overload;
 mod rate;
 mod standing;
+mod warm_up;
 
 use std::{
     collections::BTreeMap,
@@ -100,19 +101,22 @@ impl EndpointPool {
     /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a reserve
     /// endpoint, which is selected only when the others fail.
     pub(super) fn replace_endpoints(&self, weights: &BTreeMap<Destination, u8>) {
-        self.replace_instances(weights, &|_| InstanceSettings::default());
+        self.replace_instances(weights, &|_| InstanceSettings::default(), 0);
     }
 
     /// Like [`Self::replace_endpoints`], but `settings` also describes the instance behind each
-    /// endpoint.
+    /// endpoint. Hosts that pass different values of `first` begin their round robin at different
+    /// endpoints, so that jobs which they start together do not all reach the same one.
     pub(super) fn replace_instances(
         &self,
         weights: &BTreeMap<Destination, u8>,
         settings: &dyn Fn(Destination) -> InstanceSettings,
+        first: usize,
     ) {
         let now = Instant::now();
         let mut inner = lock(&self.inner);
         let mut old = std::mem::take(&mut inner.balancer.entries);
+        let old_count = old.len();
         old.append(&mut inner.sticky_only);
         inner.balancer.entries.reserve(weights.len());
         for (&destination, &weight) in weights {
@@ -139,6 +143,9 @@ impl EndpointPool {
                 true => inner.sticky_only.push(entry),
                 false => inner.balancer.entries.push(entry),
             }
+        }
+        if inner.balancer.entries.len() > old_count {
+            inner.balancer.start_at(first);
         }
         drop(inner);
         for gone in old {
@@ -216,12 +223,22 @@ impl EndpointPool {
             Outcome::Unreachable => drop(selected.endpoint.failures.fetch_add(1, Relaxed)),
             // The call may stay open for a long time. Counted as backlog, it would divert the calls
             // that reveal a failing endpoint.
-            Outcome::Abandoned => selected.set_idle(true),
+            Outcome::Abandoned | Outcome::Stalled(_) => selected.set_idle(true),
             _ => {}
         }
         let mut inner = lock(&self.inner);
         if let Some(at) = inner.position(selected) {
             inner.balancer.record(at, &selected.ticket, outcome, now);
+        }
+    }
+
+    /// Records that a call has ended. That matters only if it was a trial.
+    pub(super) fn record_end(&self, selected: &SelectedEndpoint) {
+        if selected.ticket.call.is_trial {
+            let mut inner = lock(&self.inner);
+            if let Some(at) = inner.position(selected) {
+                (inner.balancer.entries[at].standing).end_call(selected.ticket.call);
+            }
         }
     }
 
@@ -296,6 +313,7 @@ impl EndpointPool {
                 }
                 Some(Fault::Errors) if entry.is_spared(now) => Some(FaultKind::SparedErrors),
                 Some(Fault::Errors) => Some(FaultKind::Errors),
+                Some(Fault::Declines) => Some(FaultKind::Declines),
                 Some(Fault::Slowness) => Some(FaultKind::Slowness),
                 None => None,
             };

@@ -90,10 +90,10 @@ impl OverloadWatch {
     /// The typical latency up to which clients are better off without `suspect`.
     fn tolerated(&self, suspect: &Standing) -> Duration {
         let calm = self.calm.unwrap_or_default();
-        if suspect.fault() == Some(Fault::Slowness) {
+        let Some(fault) = suspect.fault().filter(|fault| *fault != Fault::Slowness) else {
             return late_after(calm);
-        }
-        let errors = suspect.record().rate(Fault::Errors).recent();
+        };
+        let errors = suspect.record().rate(fault).recent();
         calm * LATENCY_FACTOR + DELAY_WORTH_AN_ERROR.mul_f64(errors.powi(2))
     }
 }

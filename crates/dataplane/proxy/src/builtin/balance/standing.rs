@@ -1,7 +1,7 @@
 //! The standing of one endpoint: a pure state machine that the outcomes of its calls feed.
 //!
 //! ```text
-//!          clearly worse than its peers            a trial goes well
+//!          clearly worse than its peers            a trial ends well
 //!   Good ───────────────────────────────▶ Avoided ───────────────────▶ Recovering
 //!    ▲                                       ▲      a bad call, and it is   │  │
 //!    │                                       └──────  clearly worse again ──┘  │
@@ -12,6 +12,10 @@
 //! it, and each relapse doubles the pause. Only a difference between endpoints counts, so errors
 //! that they all have change nothing.
 //!
+//! A call counts when its answer begins, and again if that breaks off. Counting streams only at
+//! their end would mix old successes among the errors of a new fault, and leave the peers without a
+//! record. A trial does wait for its end, or until it is a [`LONG_CALL`].
+//!
 //! Apart from that, an endpoint that cannot be reached is *ejected*. That needs no comparison, since
 //! the call can go elsewhere. The ejection has its own pause and trial, so a host that drops packets
 //! delays only one client per trial. Its end leaves the record of errors as it is.
@@ -21,23 +25,29 @@
 
 use std::time::{Duration, Instant};
 
-use super::rate::{Gap, Pace, Rate};
+use super::{
+    rate::{Gap, Pace, Rate},
+    warm_up::WarmUp,
+};
 
 /// The first pause before a trial.
 pub(super) const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The longest pause of an ejected endpoint, and of an avoided one. The second has its share back
-/// within 10 s of its recovery.
+/// The longest pause of an ejected endpoint, and of an avoided one.
 const EJECTION_PAUSE_MAX: Duration = Duration::from_secs(10);
 const AVOIDANCE_PAUSE_MAX: Duration = Duration::from_secs(8);
 /// The record of an endpoint that has had no call for this long is dropped. Otherwise one outage
 /// would count against a reserve endpoint for ever.
 const RECORD_LIFETIME: Duration = Duration::from_secs(60);
+/// A call that lasts this long is not short.
+pub(super) const LONG_CALL: Duration = Duration::from_secs(5);
+/// Declining every call is a fault after this time. A rate limit lets some through sooner.
+const DECLINING_TIME: Duration = Duration::from_secs(5);
 
 /// The most calls that one error can [overtake](Record::presume_good_before).
 const PRESUMED_CALLS_MAX: u64 = 16;
 
-/// Something that happened to a call. One call can have several outcomes, as when its response
-/// begins well and is then cut off.
+/// Something that happened to a call. After the connect it has one outcome, and a second if an
+/// answer that began well goes wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::builtin) enum Outcome {
     /// The endpoint accepted a connection, or answered a datagram.
@@ -50,16 +60,20 @@ pub(in crate::builtin) enum Outcome {
     Declined,
     /// It answered with an error, or broke the connection.
     Failed,
-    /// It closed the connection before the client did, without sending a byte.
+    /// It closed the connection without having sent a byte.
     HungUp,
     /// The client or the proxy stopped waiting for it.
     Abandoned,
+    /// The client left after waiting this long for more of a body whose length was announced.
+    Stalled(Duration),
 }
 
-/// A way in which an endpoint can be worse than its peers, the less serious first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// A way in which an endpoint can be worse than its peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     Slowness,
+    /// It declines every call.
+    Declines,
     Errors,
 }
 
@@ -95,6 +109,7 @@ pub(super) struct Standing {
     /// Number of calls that have begun.
     calls: u64,
     record: Record,
+    warm_up: WarmUp,
     /// `None` in the state Good.
     suspicion: Option<Suspicion>,
     ejection: Option<Pause>,
@@ -109,6 +124,8 @@ pub(super) struct Record {
     unserved: Rate,
     /// Answers that were late.
     late: Rate,
+    /// Since when every call has been declined.
+    declining_since: Option<Instant>,
     /// The highest [`Call::number`] that has left a mark, or is stale.
     newest_call: u64,
     updated: Option<Instant>,
@@ -122,6 +139,8 @@ struct Suspicion {
     /// The calls up to this number began before the endpoint was avoided. They may all have failed
     /// for one reason, and say nothing about the present.
     stale_calls: u64,
+    /// The start of the oldest trial that has begun well.
+    open_trial: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,6 +198,7 @@ impl Standing {
         pace: Pace,
         now: Instant,
     ) -> Option<Mark> {
+        let is_late = pace == Pace::Late && call.evidence == Evidence::ErrorsAndSlowness;
         let mark = match outcome {
             Outcome::Unreachable => {
                 self.eject(call.is_trial, now);
@@ -189,35 +209,49 @@ impl Standing {
                 return None;
             }
             Outcome::Answered => {
-                self.ejection = None;
-                match pace == Pace::Late && call.evidence == Evidence::ErrorsAndSlowness {
+                (self.ejection, self.record.declining_since) = (None, None);
+                let is_cold = self.warm_up.explains(now - call.began);
+                match is_late && !is_cold {
                     true => Mark::Bad(Fault::Slowness),
                     false => Mark::Good,
                 }
             }
             Outcome::Declined => {
                 self.ejection = None;
-                Mark::Good
+                match now - *self.record.declining_since.get_or_insert(now) >= DECLINING_TIME {
+                    true => Mark::Bad(Fault::Declines),
+                    false => Mark::Good,
+                }
             }
             // Some services only read.
             Outcome::HungUp if pace == Pace::Unknown => return None,
             // The client was impatient.
             Outcome::Abandoned if pace <= Pace::Prompt => return None,
-            Outcome::Failed | Outcome::HungUp | Outcome::Abandoned => Mark::Bad(Fault::Errors),
+            Outcome::Stalled(_) if pace != Pace::Late => return None,
+            Outcome::Failed | Outcome::HungUp | Outcome::Abandoned | Outcome::Stalled(_) => {
+                Mark::Bad(Fault::Errors)
+            }
         };
-        let stale_calls = self
-            .suspicion
-            .as_ref()
-            .map_or(0, |suspicion| suspicion.stale_calls);
-        if call.evidence == Evidence::None || call.number <= stale_calls {
+        if call.evidence == Evidence::None || self.is_stale(call) {
             return None;
         }
         if mark == Mark::Bad(Fault::Errors) && pace == Pace::Quick {
             self.record.presume_good_before(call);
         }
-        self.record
-            .add(call, mark, outcome == Outcome::Answered, now);
+        let record = &mut self.record;
+        record.errors.add(mark == Mark::Bad(Fault::Errors));
+        record.unserved.add(outcome != Outcome::Answered);
+        if outcome == Outcome::Answered {
+            // Also if it is cold. Otherwise it would seem faster than its peers.
+            record.late.add(is_late);
+        }
+        record.newest_call = record.newest_call.max(call.number);
+        record.updated = Some(now);
         Some(mark)
+    }
+
+    fn is_stale(&self, call: Call) -> bool {
+        (self.suspicion.as_ref()).is_some_and(|suspicion| call.number <= suspicion.stale_calls)
     }
 
     /// Changes the state after a call has left `mark`. `gaps` compares the endpoint with its peers.
@@ -243,6 +277,7 @@ impl Standing {
                     phase: Phase::Avoided,
                     pause,
                     stale_calls: self.calls,
+                    open_trial: None,
                 });
                 self.record.newest_call = self.calls;
             }
@@ -260,25 +295,42 @@ impl Standing {
                     // If the peers fail calls too, a failed trial proves less, and more are needed.
                     let part = (1.0 - gaps.errors_of_best_peer).powi(4);
                     suspicion.pause.until = now + suspicion.pause.length.mul_f64(part);
-                    suspicion.stale_calls = self.calls;
+                    (suspicion.stale_calls, suspicion.open_trial) = (self.calls, None);
                     self.record.newest_call = self.calls;
                 }
             }
             (Some(suspicion), None) => {
-                if call.is_trial && suspicion.phase == Phase::Avoided {
-                    suspicion.phase = Phase::Recovering;
-                    // Otherwise the first error of a kind that all endpoints have is a relapse.
-                    self.record.errors.halve();
+                if call.is_trial {
+                    suspicion.open_trial.get_or_insert(call.began);
                 }
-                self.reconsider(gaps);
+                let fault = suspicion.fault;
+                self.reconsider(gaps.of(fault));
             }
         }
     }
 
-    /// Eases the suspicion if the gap to the peers has narrowed, as when they begin to fail too.
-    pub(super) fn reconsider(&mut self, gaps: Gaps) {
+    /// Passes a trial that has ended, unless it has failed before.
+    pub(super) fn end_call(&mut self, call: Call) {
+        if call.is_trial && !self.is_stale(call) {
+            self.pass_trial_if(|_| true);
+        }
+    }
+
+    fn pass_trial_if(&mut self, is_over: impl FnOnce(Instant) -> bool) {
+        if let Some(suspicion) = &mut self.suspicion
+            && (suspicion.open_trial.take_if(|began| is_over(*began))).is_some()
+            && suspicion.phase == Phase::Avoided
+        {
+            suspicion.phase = Phase::Recovering;
+            // Otherwise the first error of a kind that all endpoints have is a relapse.
+            self.record.errors.halve();
+        }
+    }
+
+    /// Eases the suspicion if the `gap` to the peers has narrowed, as when they begin to fail too.
+    pub(super) fn reconsider(&mut self, gap: Gap) {
         if let Some(suspicion) = &mut self.suspicion {
-            match gaps.of(suspicion.fault) {
+            match gap {
                 Gap::None => self.suspicion = None,
                 Gap::Slight => suspicion.phase = Phase::Recovering,
                 Gap::Marked | Gap::Clear => {}
@@ -297,8 +349,9 @@ impl Standing {
         self.ejections += 1;
     }
 
-    /// Drops the record and the suspicion if the endpoint has had no call for long.
-    pub(super) fn expire(&mut self, now: Instant) {
+    /// Passes a long trial. Drops the record and the suspicion if there has been no call for long.
+    pub(super) fn tick(&mut self, now: Instant) {
+        self.pass_trial_if(|began| now >= began + LONG_CALL);
         if (self.record.updated).is_some_and(|updated| now >= updated + RECORD_LIFETIME) {
             (self.record, self.suspicion) = (Record::default(), None);
         }
@@ -361,6 +414,7 @@ impl Standing {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Gaps {
     pub(super) errors: Gap,
+    pub(super) declines: Gap,
     pub(super) slowness: Gap,
     /// The lowest error rate to expect from a peer.
     pub(super) errors_of_best_peer: f64,
@@ -372,22 +426,13 @@ impl Gaps {
     fn of(self, fault: Fault) -> Gap {
         match fault {
             Fault::Errors => self.errors,
+            Fault::Declines => self.declines,
             Fault::Slowness => self.slowness,
         }
     }
 }
 
 impl Record {
-    fn add(&mut self, call: Call, mark: Mark, is_answered: bool, now: Instant) {
-        self.errors.add(mark == Mark::Bad(Fault::Errors));
-        self.unserved.add(!is_answered);
-        if is_answered {
-            self.late.add(mark != Mark::Good);
-        }
-        self.newest_call = self.newest_call.max(call.number);
-        self.updated = Some(now);
-    }
-
     /// Counts the calls that a quick error has overtaken as good. When an endpoint begins to get
     /// calls, its quick errors all come before its first answer, however few they are.
     fn presume_good_before(&mut self, error: Call) {
@@ -400,12 +445,17 @@ impl Record {
     pub(super) fn rate(&self, fault: Fault) -> Rate {
         match fault {
             Fault::Errors => self.errors,
+            Fault::Declines => self.unserved,
             Fault::Slowness => self.late,
         }
     }
 
     pub(super) fn unserved(&self) -> Rate {
         self.unserved
+    }
+
+    pub(super) fn declining_since(&self) -> Option<Instant> {
+        self.declining_since
     }
 }
 

@@ -74,6 +74,20 @@ fn consecutive_connections_take_turns() {
     assert_eq!(picks(&pool, 7, now), [1, 2, 3, 1, 2, 3, 1]);
 }
 
+#[test]
+fn hosts_begin_at_different_endpoints_also_after_a_service_has_grown() {
+    for earlier in [&[][..], &[1]] {
+        let first_of_host = |host| {
+            let (pool, now) = pool(earlier);
+            picks(&pool, earlier.len(), now);
+            pool.replace_instances(&equal(&[1, 2, 3]), &|_| InstanceSettings::default(), host);
+            picks(&pool, 1, now)[0]
+        };
+        let firsts = std::collections::BTreeSet::from_iter((7..10).map(first_of_host));
+        assert_eq!(firsts.len(), 3 - earlier.len());
+    }
+}
+
 /// A pool whose endpoint 1 holds 60 idle calls, and whose endpoint 2 has just joined.
 fn after_restart() -> (EndpointPool, Vec<SelectedEndpoint>, Instant) {
     let (pool, now) = pool(&[1]);
@@ -233,6 +247,7 @@ fn serve(pool: &EndpointPool, times: usize, outcome: Outcome, now: Instant) -> u
             if is_first { outcome } else { Outcome::Answered },
             now,
         );
+        pool.record_end(&selected);
         is_first
     };
     (0..times).filter(is_first).count()
@@ -271,6 +286,36 @@ fn failing_endpoint_is_reported_from_its_first_failed_trial_until_it_has_recover
 }
 
 #[test]
+fn declining_endpoint_is_reported_until_it_serves_a_call() {
+    let (pool, start) = proven();
+    let state = |second, outcome| {
+        let now = start + Duration::from_secs(second);
+        let calls = serve(&pool, 100, outcome, now);
+        (calls, pool.snapshot(now)[0].fault)
+    };
+    assert_eq!(state(0, Outcome::Declined), (50, None));
+    assert_eq!(state(5, Outcome::Declined), (1, None));
+    assert_eq!(state(6, Outcome::Declined), (1, Some(FaultKind::Declines)));
+    assert_eq!(state(8, Outcome::Answered), (50, None));
+}
+
+#[test]
+fn client_whose_every_other_request_is_declined_gets_no_endpoint_reported() {
+    for millis in [10, 300, 3000] {
+        let (pool, start) = proven();
+        for step in 0..2000 {
+            let now = start + step * Duration::from_millis(millis);
+            let selected = pool.pick(CallKind::Request, &[], now).unwrap();
+            let outcome = [Outcome::Answered, Outcome::Declined][step as usize % 2];
+            pool.record(&selected, outcome, now);
+            pool.record_end(&selected);
+            let is_reported = |one: &EndpointSnapshot| one.fault.is_some();
+            assert!(!pool.snapshot(now).iter().any(is_reported), "{millis} ms");
+        }
+    }
+}
+
+#[test]
 fn record_of_an_endpoint_without_calls_expires() {
     let (pool, start) = proven();
     for now in [start, start + PAUSE_MIN] {
@@ -290,7 +335,7 @@ fn spared_endpoint_keeps_its_share_and_is_still_reported() {
         is_spared: true,
         ..InstanceSettings::default()
     };
-    pool.replace_instances(&equal(&[1, 2]), &|_| spared);
+    pool.replace_instances(&equal(&[1, 2]), &|_| spared, 0);
     for now in [start, start + PAUSE_MIN] {
         assert_eq!(serve(&pool, 100, Outcome::Failed, now), 50);
     }
@@ -318,7 +363,7 @@ fn errors_of_a_sticky_session_do_not_count_and_do_not_move_it() {
         token: destination.address.port().into(),
         ..InstanceSettings::default()
     };
-    pool.replace_instances(&equal(&[1, 2]), &token);
+    pool.replace_instances(&equal(&[1, 2]), &token, 0);
     let sticky = || {
         pool.pick_sticky(Some(Affinity::Instance(1)), &[], now)
             .unwrap()

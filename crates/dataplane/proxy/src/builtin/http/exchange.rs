@@ -149,7 +149,7 @@ impl HttpExchange<'_> {
                     result = client.forward_once(request, self, &attempt) => result,
                 };
                 match result {
-                    Ok(()) => return,
+                    Ok(()) => return attempt.port.pool.record_end(&attempt.selected),
                     // A stale connection says nothing about the endpoint's health.
                     Err(AttemptError::Stale) if connections_tried < CONNECTIONS_TRIED_MAX => {
                         connections_tried += 1;

@@ -31,6 +31,7 @@ mod header_fields;
 mod host_watch;
 mod non_http;
 mod retry;
+mod stall_watch;
 mod upload;
 
 use std::{future::pending, net::Shutdown, pin::Pin, sync::Arc, time::Duration};

@@ -111,6 +111,10 @@ impl Attempt<'_> {
         self.selected.upstream()
     }
 
+    pub(super) fn record(&self, outcome: Outcome) {
+        (self.port.pool).record(&self.selected, outcome, Instant::now());
+    }
+
     /// Opens a connection to the endpoint.
     ///
     /// # Errors
@@ -128,23 +132,12 @@ impl Attempt<'_> {
         self.shared.request_port_confirmation(self.upstream());
     }
 
-    /// Records a failure on an HTTP/1.1 connection. `is_fresh` means that the connection was opened
-    /// for this request. Returns `failure`, or `Stale` if a pooled connection was already closed.
-    pub(super) fn record_failure(&self, failure: AttemptError, is_fresh: bool) -> AttemptError {
-        let pool = &self.port.pool;
-        match failure {
-            // The pooled connection was closed while idle. That is not counted as a failure of the
-            // endpoint.
-            AttemptError::Unsent if !is_fresh => {
-                self.upstream().h1_pool.close_unauthenticated_connections();
-                return AttemptError::Stale;
-            }
-            AttemptError::Lost | AttemptError::Final(ProxyError::MalformedResponse(_))
-                if is_fresh =>
-            {
-                pool.record(&self.selected, Outcome::Unreachable, Instant::now());
-            }
-            _ => {}
+    /// Returns `Stale` in place of `failure` if a pooled HTTP/1.1 connection was closed while idle,
+    /// which is no failure of the endpoint. `is_fresh` means that it was opened for this request.
+    pub(super) fn detect_stale(&self, failure: AttemptError, is_fresh: bool) -> AttemptError {
+        if matches!(failure, AttemptError::Unsent) && !is_fresh {
+            self.upstream().h1_pool.close_unauthenticated_connections();
+            return AttemptError::Stale;
         }
         failure
     }
@@ -172,6 +165,8 @@ pub(super) struct RetryState<'a> {
     now: Instant,
     /// Number of attempts so far.
     pub(super) count: u32,
+    /// Number of retries that the port's counter has.
+    counted_retries: u32,
     /// Endpoints that could not be reached.
     tried: Vec<Destination>,
     /// Endpoints to which the request was sent without getting a response.
@@ -204,6 +199,7 @@ impl<'a> RetryState<'a> {
             is_repeatable,
             now: started,
             count: 0,
+            counted_retries: 0,
             tried: Vec::new(),
             lost: Vec::new(),
             was_repeated: false,
@@ -282,7 +278,8 @@ impl<'a> RetryState<'a> {
         let Some(selected) = selected.filter(|_| !is_late) else {
             return Err(self.final_error());
         };
-        if self.count > 0 {
+        if self.count > self.counted_retries {
+            self.counted_retries = self.count;
             self.port.counts.retries.fetch_add(1, Relaxed);
         }
         self.count += 1;
@@ -381,9 +378,6 @@ impl<'a> RetryState<'a> {
                 // deadline, or as an attempt.
                 self.started += waited;
                 self.count -= 1;
-                if self.count > 0 {
-                    self.port.counts.retries.fetch_sub(1, Relaxed);
-                }
             }
             AttemptError::Lost | AttemptError::HostLost => {
                 upstream.requests.record_failure();
@@ -484,6 +478,22 @@ mod tests {
         hosts.truncate(4);
         hosts.sort_unstable();
         assert_eq!(hosts, [1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn retry_that_waits_for_capacity_is_counted_once() {
+        let port = ServedPort::new(([127, 0, 0, 1], 80).into());
+        let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
+        port.pool.replace_endpoints(&[1, 2].map(endpoint).into());
+        let shared = ProxyState::new(&BuiltinProxyOptions::default(), 1024);
+        let mut attempts = RetryState::new(&port, &shared, Instant::now(), true);
+        let delayed = || AttemptError::Delayed(Duration::ZERO);
+        let retries = [delayed(), AttemptError::Unsent, delayed(), delayed()].map(|failure| {
+            let attempt = attempts.next_attempt().unwrap();
+            (attempts.record_failure(attempt.upstream(), failure)).unwrap();
+            port.counts.retries.load(Relaxed)
+        });
+        assert_eq!(retries, [0, 0, 1, 1]);
     }
 
     #[test]

@@ -21,9 +21,12 @@ use super::{
     listener::{self, Listener, OpenSocket},
     socket_opener::{self, PortTrafficDestination, ServicePortSocketOpener},
 };
-use crate::builtin::{
-    ListenError, ListenState, PortStatus, proxy_state::ProxyState, served_port::ServedPort,
-    udp::ServiceSocket,
+use crate::{
+    builtin::{
+        ListenError, ListenState, PortStatus, proxy_state::ProxyState, served_port::ServedPort,
+        udp::ServiceSocket,
+    },
+    lock,
 };
 
 /// How long the proxy keeps a port after the port's route is removed. Meanwhile the proxy responds
@@ -267,9 +270,9 @@ impl PortTable {
 
     /// Sets the route of a port. Returns whether the port may now need a different socket.
     fn set_route(&mut self, key: PortKey, route: &Route) -> bool {
-        let placement = route.placement;
+        let (placement, host) = (route.placement, *lock(&self.shared.host));
         if let Some(entry) = self.entries.get_mut(&key) {
-            entry.port.apply_route(route);
+            entry.port.apply_route(route, host);
             let previous = std::mem::replace(&mut entry.placement, placement);
             return previous != placement;
         }
@@ -278,7 +281,7 @@ impl PortTable {
         port.spares_failing = self.shared.spares_failing;
         port.is_always_restricted = self.shared.restricts_all_ports;
         let port = Arc::new(port);
-        port.apply_route(route);
+        port.apply_route(route, host);
         let listener = self.adopt_inherited_socket(key, &port);
         let entry = PortListeners {
             port,

@@ -5,7 +5,7 @@ pub(super) mod observed_protocol;
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     fmt::Display,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex,
         atomic::{
@@ -20,6 +20,7 @@ use catalog::ProxyMode;
 use routes::{Destination, Endpoint, Route};
 use sys::log::repeated_failure::FailureStreak;
 use tokio::sync::watch;
+use xxhash_rust::xxh3::xxh3_64;
 
 use self::observed_protocol::ObservedServiceProtocol;
 use super::{
@@ -144,8 +145,8 @@ impl ServedPort {
     }
 
     /// Applies `route` to new connections. Instances that share an address are one endpoint, with
-    /// the largest of their weights.
-    pub(super) fn apply_route(&self, route: &Route) {
+    /// the largest of their weights. The address of this `host` decides which one goes first.
+    pub(super) fn apply_route(&self, route: &Route, host: Option<IpAddr>) {
         let (mut own, mut weights) = (BTreeSet::new(), BTreeMap::<_, u8>::new());
         // Several containers can have the same address, either because they share a network
         // namespace or because one has replaced the other.
@@ -205,8 +206,9 @@ impl ServedPort {
             }
         };
         let is_restricted = route.is_private || self.is_always_restricted;
+        let first = host.map_or(0, |host| xxh3_64(host.to_string().as_bytes()) as usize);
         self.access_control.switch_route(is_restricted, || {
-            self.pool.replace_instances(&weights, &settings);
+            self.pool.replace_instances(&weights, &settings, first);
         });
         let has_roles = balancing.is_some_and(routes::LoadBalancingSettings::may_have_backups);
         for upstream in self.pool.upstreams() {

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     sync::{Arc, Mutex},
     time::Instant,
 };
@@ -25,6 +25,8 @@ pub(super) struct StandInServices {
     scrapes_tx: watch::Sender<Arc<ScrapeTargets>>,
     by_name: Mutex<BTreeMap<String, StandInService>>,
     spares_failing: bool,
+    /// IP address of this host in the cluster.
+    host: Mutex<Option<IpAddr>>,
 }
 
 #[derive(Debug, Default)]
@@ -56,7 +58,8 @@ impl StandInServices {
         }
     }
 
-    pub(super) fn apply_routes(&self, routes: &Arc<ProjectRoutesByService>) {
+    pub(super) fn apply_routes(&self, routes: &Arc<ProjectRoutesByService>, host: Option<IpAddr>) {
+        *lock(&self.host) = host;
         let by_name = lock(&self.by_name);
         let before = self.routes_tx.borrow().clone();
         if before == *routes {
@@ -65,7 +68,7 @@ impl StandInServices {
         for (name, service) in by_name.iter() {
             if before.get(name) != routes.get(name) {
                 for (key, port) in &service.ports {
-                    apply_service_route(routes, name, *key, port);
+                    apply_service_route(routes, name, *key, port, host);
                 }
             }
         }
@@ -191,7 +194,8 @@ impl StandInRegistration {
         let mut port = ServedPort::new((Ipv4Addr::LOCALHOST, key.1).into());
         port.spares_failing = self.services.spares_failing;
         let port = Arc::new(port);
-        apply_service_route(&self.routes_rx.borrow(), &self.name, key, &port);
+        let host = *lock(&self.services.host);
+        apply_service_route(&self.routes_rx.borrow(), &self.name, key, &port, host);
         ports.push((key, port.clone()));
         port
     }
@@ -220,13 +224,15 @@ fn apply_service_route(
     name: &str,
     key: PortKey,
     port: &ServedPort,
+    host: Option<IpAddr>,
 ) {
-    match routes.get(name).and_then(|service| service.route(key)) {
-        Some(route) => port.apply_route(route),
-        None => port.apply_route(&Route {
+    let route = match routes.get(name).and_then(|service| service.route(key)) {
+        Some(route) => route,
+        None => &Route {
             service: name.to_owned(),
             mode: ProxyMode::Tcp,
             ..Route::default()
-        }),
-    }
+        },
+    };
+    port.apply_route(route, host);
 }

@@ -157,6 +157,7 @@ pub(in crate::builtin) async fn relay(
         ended = copy::copy_bidirectional(BorrowedProxyStream::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(call)) => ended,
         () = shared.force_close.cancelled() => Err(io::Error::other("the proxy is stopping")),
     };
+    port.pool.record_end(selected);
     if let Err(error) = ended {
         tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
             "a connection broke");
@@ -192,7 +193,10 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
             return Err(ConnectFailure { last_tried: None });
         }
         let is_unanswered = match dial_endpoint(&selected, port, shared, SocketUse::Relayed).await {
-            Ok(endpoint) => return Ok((endpoint, selected)),
+            Ok(endpoint) => {
+                (port.pool).record(&selected, Outcome::Reached, Instant::now());
+                return Ok((endpoint, selected));
+            }
             Err(error) => is_host_unreachable(&error),
         };
         tried.push(selected.destination());
@@ -211,7 +215,8 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
     Err(ConnectFailure { last_tried })
 }
 
-/// Connects to one endpoint, and records the success or failure in the port's endpoint pool.
+/// Connects to one endpoint, and records a failure in the port's endpoint pool. The caller records
+/// the success, once the protocol's handshake is done.
 ///
 /// # Errors
 /// When the endpoint refuses, or does not accept in time.
@@ -295,7 +300,6 @@ pub(in crate::builtin) async fn dial_endpoint(
     // Check the host's reachability again. During the connect, the routes may have declared the
     // host unresponsive, or the host may have just come back and not be ready for clients yet.
     fail_if_host_unresponsive(reachability, now)?;
-    port.pool.record(selected, Outcome::Reached, now);
     selected.upstream().total.fetch_add(1, Relaxed);
     selected.upstream().record_sign_of_life(now);
     stream.set_options(socket_use);
@@ -312,15 +316,13 @@ fn fail_if_host_unresponsive(
     }
 }
 
-/// Counts a failed connect. Unless the cause is local, also ejects the endpoint from load
-/// balancing, or all endpoints on its host if that host is unreachable.
+/// Counts a failed connect, and ejects the endpoint unless the cause is local. Its neighbours stay:
+/// a full accept queue or a firewall's rule for one port looks just like a lost host.
 fn record_connect_failure(error: &io::Error, selected: &SelectedEndpoint, port: &ServedPort) {
     tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
         "cannot reach an endpoint");
     port.counts.connect_failures.fetch_add(1, Relaxed);
-    if is_host_unreachable(error) {
-        port.pool.record_host_failure(selected, Instant::now());
-    } else if !is_local_error(error) {
+    if !is_local_error(error) {
         port.pool
             .record(selected, Outcome::Unreachable, Instant::now());
     }

@@ -188,7 +188,10 @@ pub(in crate::builtin) async fn copy_bidirectional(
                 Ok(()) => {
                     if call.is_some() && wait.has_waited_longer_than(HARMLESS_HALF_CLOSE_WINDOW) {
                         match Box::pin(timeout(CLIENT_EOF_GRACE, &mut down)).await {
-                            Ok(received) => return received,
+                            Ok(received) => {
+                                call.inspect(|call| call.record_close_after_client());
+                                return received;
+                            }
                             Err(_) => fail_if_abandoned(),
                         }
                     }

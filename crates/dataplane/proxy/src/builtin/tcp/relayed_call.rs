@@ -81,6 +81,14 @@ impl<'a> RelayedCall<'a> {
         }
     }
 
+    /// Records that the endpoint has closed the connection after the client, which had waited. Many
+    /// servers do that when they hang. A probe sends nothing, and expects nothing.
+    pub(super) fn record_close_after_client(&self) {
+        if self.has_request.load(Relaxed) {
+            self.record_close_by_endpoint();
+        }
+    }
+
     /// Counts the call as failed, once.
     pub(super) fn fail(&self, outcome: Outcome) {
         let mut tracker = lock(&self.tracker);

@@ -4,7 +4,7 @@ use hyper::{HeaderMap, Response};
 
 use super::{
     calls::{CallTotals, grpc_client, grpc_request},
-    http::{GET, named, read_head},
+    http::{GET, assert_status, named, read_head},
     *,
 };
 use crate::builtin::FaultKind;
@@ -104,6 +104,63 @@ async fn tcp_endpoint_that_hangs_up_fails_only_beside_one_that_answers() {
         let all = CALLS as u64;
         let sums = CallTotals::default().until(&rig, |sum| sum.total == all && sum.open == 0);
         assert_eq!(sums.await.service.errors > 0, has_errors);
+    }
+}
+
+/// An endpoint that reads the head of a request, sends `part`, and closes once its client has.
+async fn hanging(part: &'static str) -> SocketAddr {
+    serve(move |mut stream| async move {
+        read_head(&mut stream).await;
+        send(&mut stream, part).await;
+        let _ = stream.read_u8().await;
+    })
+    .await
+}
+
+#[tokio::test]
+async fn endpoint_whose_clients_give_up_is_avoided_unless_it_streams() {
+    const PATIENCE: Duration = Duration::from_millis(200);
+    const WELL: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 5\r\n\r\nwell!";
+    let case = async |mode, part, other: SocketAddr, is_avoided: bool| {
+        let sick = hanging(part).await;
+        let rig = Rig::new(quick()).open(mode, &[sick, other]).await;
+        let has_left = async || {
+            let (mut client, mut bytes) = (rig.send(GET).await, Vec::new());
+            let reading = async {
+                while !bytes.ends_with(b"!") {
+                    assert!(client.read_buf(&mut bytes).await.unwrap() > 0);
+                }
+            };
+            tokio::time::timeout(PATIENCE, reading).await.is_err()
+        };
+        // Whether eight calls in a row have been served, as round robin would not allow.
+        let mut served = 0;
+        for _ in 0..50 {
+            served = if has_left().await { 0 } else { served + 1 };
+            if served == 8 {
+                break;
+            }
+        }
+        assert_eq!(served == 8, is_avoided, "{mode:?}: {part:?}");
+    };
+    let well = replying(WELL).await;
+    let unmet = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\npart";
+    let stream = "HTTP/1.1 200 OK\r\n\r\npart";
+    tokio::join!(
+        case(ProxyMode::Tcp, "", well, true),
+        case(ProxyMode::Tcp, "part", well, false),
+        case(ProxyMode::Http, unmet, well, true),
+        case(ProxyMode::Http, stream, well, false),
+    );
+}
+
+#[tokio::test]
+async fn request_that_all_endpoints_close_on_ejects_none() {
+    let mut rig = Rig::http(quick(), &[replying("").await, replying("").await]).await;
+    assert_status(&read_head(&mut rig.send(GET).await).await, 502);
+    let port = rig.port(|port| port.retries_total == 1).await;
+    for endpoint in &port.endpoints {
+        assert_eq!((endpoint.ejections, endpoint.connect_failures), (0, 0));
     }
 }
 

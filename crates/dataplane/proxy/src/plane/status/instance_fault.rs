@@ -30,6 +30,8 @@ pub enum FaultKind {
     SparedErrors,
     /// It responds far later, and is avoided.
     Slowness,
+    /// It declines every call, as with status 404 or 429.
+    Declines,
     /// A kind that a later version has added.
     #[serde(other)]
     Other,
@@ -45,11 +47,15 @@ impl InstanceFault {
             FaultKind::Unreachable => "accepts no connections",
             FaultKind::Errors | FaultKind::SparedErrors => "fails more calls than the others",
             FaultKind::Slowness => "responds far later than the others",
+            FaultKind::Declines => "declines every call, while the others serve theirs",
             FaultKind::Other => "does worse than the others",
         };
         let cause = match self.kind {
             FaultKind::SparedErrors => {
                 "it passes its health check, and is not avoided for its errors"
+            }
+            FaultKind::Declines => {
+                "it passes its health check, but responds with a status such as 404, 429 or UNIMPLEMENTED"
             }
             _ => {
                 "it passes its health check; the proxy avoids it while the others can take its calls"

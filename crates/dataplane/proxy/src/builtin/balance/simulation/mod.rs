@@ -11,7 +11,7 @@ use rand_pcg::Pcg64Mcg;
 use self::world::{Behaviour, Instance, Policy, Seen, World};
 use super::{
     entry::{CallKind, Role},
-    standing::Outcome,
+    standing::{LONG_CALL, Outcome},
 };
 
 const UNLIMITED: usize = usize::MAX;
@@ -20,10 +20,15 @@ const WELL: Behaviour = Behaviour {
     error_rate: 0.0,
     error_latency: 0.0,
     error: Outcome::Failed,
+    fails_late: false,
 };
 const BROKEN: Behaviour = Behaviour {
     error_rate: 1.0,
     ..WELL
+};
+const DECLINING: Behaviour = Behaviour {
+    error: Outcome::Declined,
+    ..BROKEN
 };
 const HANGING: Behaviour = Behaviour {
     latency: 1000.0,
@@ -42,6 +47,7 @@ fn service(sick: &[Behaviour]) -> World {
         workers: UNLIMITED,
         well: WELL,
         sick,
+        cold_delay: 0.0,
     };
     World {
         instances: sick.iter().map(instance).collect(),
@@ -49,7 +55,8 @@ fn service(sick: &[Behaviour]) -> World {
         calls_per_second: 30.0,
         is_random: false,
         patience: 2.0,
-        bad_call_period: None,
+        bad_calls: None,
+        stream_time: 0.0,
         fault: FAULT,
         end: RECOVERED.end,
     }
@@ -177,11 +184,13 @@ fn shares_stay_even_if_calls_fail_everywhere() {
         assert_even(&outage, &outage.run(Policy::Ours, 0), FAULT);
         // With a period that fits the number of instances, round robin sends all to the same one.
         for period in 2..=6 {
-            let world = World {
-                bad_call_period: Some(period),
-                ..service(&vec![WELL; count])
-            };
-            assert_even(&world, &world.run(Policy::Ours, 0), 0.0..world.end);
+            for outcome in [Outcome::Failed, Outcome::Declined] {
+                let world = World {
+                    bad_calls: Some((period, outcome)),
+                    ..service(&vec![WELL; count])
+                };
+                assert_even(&world, &world.run(Policy::Ours, 0), 0.0..world.end);
+            }
         }
     }
 }
@@ -206,11 +215,11 @@ fn quick_errors_of_all_instances_do_not_hold_back_one_that_has_recovered() {
 
 #[test]
 fn quick_refusals_attract_no_calls() {
-    let declines = Behaviour {
-        error: Outcome::Declined,
-        ..BROKEN
+    let declines_half = Behaviour {
+        error_rate: 0.5,
+        ..DECLINING
     };
-    for (sick, is_spared) in [(declines, false), (BROKEN, true)] {
+    for (sick, is_spared) in [(declines_half, false), (DECLINING, true), (BROKEN, true)] {
         for calls_per_second in [3.0, 30.0, 300.0] {
             let mut world = World {
                 calls_per_second,
@@ -221,6 +230,83 @@ fn quick_refusals_attract_no_calls() {
             assert!((0.48..=0.52).contains(&share), "{share}: {world:#?}");
         }
     }
+}
+
+#[test]
+fn instance_that_declines_every_call_is_avoided_unless_all_do() {
+    let world = service(&[DECLINING, WELL, WELL]);
+    let calls = world.run(Policy::Ours, 0);
+    let failed = failed(&calls, FAULT.start + 6.0..FAULT.end);
+    assert!(failed <= 0.02, "{failed}");
+    assert_even(&world, &calls, RECOVERED);
+
+    let world = service(&[DECLINING; 3]);
+    assert_even(&world, &world.run(Policy::Ours, 0), FAULT);
+}
+
+#[test]
+fn error_at_the_end_of_a_stream_counts_like_one_at_its_start() {
+    for (fails_late, calls_per_second) in [(true, 5.0), (true, 100.0), (false, 5.0)] {
+        let sick = Behaviour {
+            fails_late,
+            ..BROKEN
+        };
+        let world = World {
+            calls_per_second,
+            stream_time: 3.0,
+            fault: 5.0..60.0,
+            end: 100.0,
+            ..service(&[sick, WELL, WELL])
+        };
+        let calls = world.run(Policy::Ours, 0);
+        let failed = failed(&calls, 20.0..60.0);
+        assert!(failed <= 0.03, "{failed}: {world:#?}");
+        assert_even(&world, &calls, 75.0..100.0);
+    }
+}
+
+#[test]
+fn trial_that_never_ends_passes() {
+    let world = World {
+        stream_time: 1000.0,
+        end: 50.0,
+        ..service(&[BROKEN, WELL])
+    };
+    let calls = world.run(Policy::Ours, 0);
+    assert!(failed(&calls, FAULT) <= 0.02);
+    assert!(share(&calls, 40.0..50.0, 0) >= 0.5);
+}
+
+#[test]
+fn cold_instance_warms_up_and_one_that_stays_slow_is_avoided() {
+    let well = Behaviour {
+        latency: 0.02,
+        ..WELL
+    };
+    let mut world = service(&[well; 3]);
+    world.instances.iter_mut().for_each(|one| one.well = well);
+    (world.instances[0].cold_delay, world.end) = (0.23, 90.0);
+    assert_even(&world, &world.run(Policy::Ours, 0), 25.0..35.0);
+
+    // One worker cannot carry its share at first.
+    world.instances[0].workers = 1;
+    let calls = world.run(Policy::Ours, 0);
+    assert!(failed(&calls, 0.0..world.end) == 0.0);
+    assert_even(&world, &calls, 80.0..90.0);
+
+    (world.instances[0].workers, world.is_random) = (UNLIMITED, true);
+    let is_warm = |seed: &u64| share(&world.run(Policy::Ours, *seed), 80.0..90.0, 0) > 0.25;
+    let warm = (0..50).filter(is_warm).count();
+    assert!(warm >= 48, "{warm} of 50");
+
+    let slow = Behaviour {
+        latency: 10.0 * WELL.latency,
+        ..WELL
+    };
+    let mut world = service(&[slow, WELL, WELL]);
+    world.fault = 0.0..world.end;
+    let share = share(&world.run(Policy::Ours, 0), 30.0..world.end, 0);
+    assert!(share <= 0.02, "{share}");
 }
 
 #[test]
@@ -302,35 +388,54 @@ fn random_service(random: &mut Pcg64Mcg) -> World {
     }
 }
 
+/// Returns `world`, and a copy whose calls are streams.
+fn without_and_with_streams(world: World, random: &mut Pcg64Mcg) -> [World; 2] {
+    let (mut copy, fails_late) = (world.clone(), random.random_bool(0.4));
+    copy.stream_time = *[0.5, 3.0, 20.0].choose(random).unwrap();
+    for instance in &mut copy.instances {
+        (instance.well.fails_late, instance.sick.fails_late) = (fails_late, fails_late);
+    }
+    [world, copy]
+}
+
 #[test]
 fn alike_instances_get_their_weights() {
     for seed in seeds() {
-        let mut world = random_service(&mut Pcg64Mcg::seed_from_u64(seed));
+        let random = &mut Pcg64Mcg::seed_from_u64(seed);
+        let mut world = random_service(random);
         // With as many workers and twice the weight, an instance has longer queues, and is slower.
         if world.instances.iter().any(|one| one.role.weight != 100) {
             (world.instances.iter_mut()).for_each(|one| one.workers = UNLIMITED);
         }
-        let [ours, plain] =
-            [Policy::Ours, Policy::RoundRobin].map(|policy| world.run(policy, seed));
-        for instance in 0..world.instances.len() {
-            let count = |calls: &[Seen]| {
-                calls
-                    .iter()
-                    .filter(|call| call.instance == instance)
-                    .count() as f64
-            };
-            let (got, due) = (count(&ours), count(&plain));
-            assert!(
-                (got - due).abs() <= 0.1 * due + 3.0 * due.sqrt(),
-                "seed {seed}: instance {instance} gets {got} calls, not {due}, in {world:?}"
-            );
+        for world in without_and_with_streams(world, random) {
+            let [ours, plain] =
+                [Policy::Ours, Policy::RoundRobin].map(|policy| world.run(policy, seed));
+            for instance in 0..world.instances.len() {
+                let count = |calls: &[Seen]| {
+                    calls
+                        .iter()
+                        .filter(|call| call.instance == instance)
+                        .count() as f64
+                };
+                // The first errors of long streams can look like a fault, until a trial has passed.
+                let one_mistake = match world.instances[0].well.fails_late {
+                    true => world.calls_per_second * world.stream_time.min(LONG_CALL.as_secs_f64()),
+                    false => 0.0,
+                };
+                let (got, due) = (count(&ours), count(&plain));
+                assert!(
+                    (got - due).abs() <= 0.1 * due + 3.0 * due.sqrt() + one_mistake,
+                    "seed {seed}: instance {instance} gets {got} calls, not {due}, in {world:?}"
+                );
+            }
         }
     }
 }
 
 #[test]
 fn failures_exceed_those_of_round_robin_only_by_chance() {
-    let (mut all_ours, mut all_plain) = (0.0, 0.0);
+    // The failures of both policies, in worlds without streams and with them.
+    let mut totals = [(0.0, 0.0); 2];
     for seed in seeds() {
         let random = &mut Pcg64Mcg::seed_from_u64(seed);
         let mut world = random_service(random);
@@ -346,18 +451,26 @@ fn failures_exceed_those_of_round_robin_only_by_chance() {
                 _ => sick.error_rate = random.random(),
             }
         }
-        let [ours, plain] = [Policy::Ours, Policy::RoundRobin].map(|policy| {
-            let calls = world.run(policy, seed);
-            calls.iter().filter(|call| call.has_failed).count() as f64
-        });
-        // If round robin fails most calls, the instances drown in abandoned work under any policy,
-        // and each call that has been moved makes that last longer.
-        let has_collapsed = plain > world.calls_per_second * world.end / 2.0;
-        assert!(
-            has_collapsed || ours <= plain + 3.0 * (ours + plain).sqrt(),
-            "seed {seed}: {ours} calls fail, but {plain} with round robin, in {world:?}"
-        );
-        (all_ours, all_plain) = (all_ours + ours, all_plain + plain);
+        for (world, total) in without_and_with_streams(world, random)
+            .iter()
+            .zip(&mut totals)
+        {
+            let [ours, plain] = [Policy::Ours, Policy::RoundRobin].map(|policy| {
+                let calls = world.run(policy, seed);
+                calls.iter().filter(|call| call.has_failed).count() as f64
+            });
+            // If round robin fails most calls, the instances drown in abandoned work under any policy,
+            // and each call that has been moved makes that last longer.
+            let has_collapsed = plain > world.calls_per_second * world.end / 2.0;
+            assert!(
+                has_collapsed || ours <= plain + 3.0 * (ours + plain).sqrt(),
+                "seed {seed}: {ours} calls fail, but {plain} with round robin, in {world:?}"
+            );
+            *total = (total.0 + ours, total.1 + plain);
+        }
     }
-    assert!(all_ours < 0.6 * all_plain, "{all_ours} against {all_plain}");
+    // A stream may show its error only after a third of the fault.
+    for ((ours, plain), share_max) in totals.into_iter().zip([0.6, 0.8]) {
+        assert!(ours < share_max * plain, "{ours} against {plain}");
+    }
 }

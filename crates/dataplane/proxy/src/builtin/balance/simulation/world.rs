@@ -4,6 +4,7 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BinaryHeap},
     ops::Range,
+    sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant},
 };
 
@@ -17,6 +18,8 @@ use super::super::{
 };
 use crate::builtin::upstream::load::Load;
 
+const WARM_UP_CALLS: f64 = 200.0;
+
 /// All times are in seconds.
 #[derive(Debug, Clone)]
 pub(super) struct World {
@@ -27,10 +30,12 @@ pub(super) struct World {
     pub(super) is_random: bool,
     /// Clients give up after this time. The instance still does their work.
     pub(super) patience: f64,
-    /// Every call whose number is a multiple of this fails at once, at any instance.
-    pub(super) bad_call_period: Option<usize>,
+    /// Every call whose number is a multiple of this has this outcome at once, at any instance.
+    pub(super) bad_calls: Option<(usize, Outcome)>,
     /// When the instances behave as [`Instance::sick`].
     pub(super) fault: Range<f64>,
+    /// How long a call goes on after its answer has begun.
+    pub(super) stream_time: f64,
     pub(super) end: f64,
 }
 
@@ -41,6 +46,8 @@ pub(super) struct Instance {
     pub(super) workers: usize,
     pub(super) well: Behaviour,
     pub(super) sick: Behaviour,
+    /// Its first call takes this much longer. That falls evenly over [`WARM_UP_CALLS`].
+    pub(super) cold_delay: f64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -49,6 +56,8 @@ pub(super) struct Behaviour {
     pub(super) error_rate: f64,
     pub(super) error_latency: f64,
     pub(super) error: Outcome,
+    /// Whether an error comes only at the end of a stream that has begun well.
+    pub(super) fails_late: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +87,31 @@ impl Endpoint for Simulated {
     }
 }
 
+/// What the proxy reports of a call.
+#[derive(Clone, Copy)]
+enum Event {
+    Outcome(Outcome),
+    End { is_answered: bool },
+}
+
+impl Event {
+    fn report(self, balancer: &mut Balancer<Simulated>, ticket: &Ticket, now: Instant) {
+        let entry = &mut balancer.entries[ticket.at];
+        let load = &entry.endpoint.0;
+        match self {
+            Self::Outcome(outcome) => {
+                (load.idle).fetch_add((outcome == Outcome::Answered).into(), Relaxed);
+                balancer.record(ticket.at, ticket, outcome, now);
+            }
+            Self::End { is_answered } => {
+                load.idle.fetch_sub(is_answered.into(), Relaxed);
+                ticket.end(load, || now);
+                entry.standing.end_call(ticket.call);
+            }
+        }
+    }
+}
+
 impl World {
     /// Both policies get the same calls from the same `seed`.
     pub(super) fn run(&self, policy: Policy, seed: u64) -> Vec<Seen> {
@@ -93,14 +127,15 @@ impl World {
         let mut turns = vec![0.0_f64; self.instances.len()];
         // For each instance, the times at which its busy workers become free.
         let mut workers = vec![BinaryHeap::<Reverse<Instant>>::new(); self.instances.len()];
-        let mut endings = BTreeMap::<(Instant, usize), (Ticket, Outcome)>::new();
+        // What happens to each call, by time, call and step.
+        let mut events = BTreeMap::<(Instant, usize, u8), (Ticket, Event)>::new();
+        let mut served = vec![0.0; self.instances.len()];
         let (mut seen, mut second, mut next_tick) = (Vec::new(), 0.0, 1.0);
         while second < self.end {
             let now = instant(second);
-            while let Some(ending) = endings.first_entry().filter(|first| first.key().0 <= now) {
-                let ((ended, _), (ticket, outcome)) = ending.remove_entry();
-                balancer.record(ticket.at, &ticket, outcome, ended);
-                ticket.end(&balancer.entries[ticket.at].endpoint.0, || ended);
+            while let Some(event) = events.first_entry().filter(|first| first.key().0 <= now) {
+                let ((time, ..), (ticket, event)) = event.remove_entry();
+                event.report(&mut balancer, &ticket, time);
             }
             if second >= next_tick {
                 balancer.tick(now);
@@ -116,7 +151,10 @@ impl World {
                 true => -(1.0 - draw).ln(),
                 false => 1.0,
             };
-            let (error, latency) = self.response(at, seen.len(), second, luck);
+            let (error, late_error, latency) = self.response(at, seen.len(), second, luck);
+            let coldness = 0.0_f64.max(1.0 - served[at] / WARM_UP_CALLS);
+            let latency = latency + self.instances[at].cold_delay * coldness;
+            served[at] += 1.0;
             let busy = &mut workers[at];
             let free = (busy.len() >= self.instances[at].workers).then(|| busy.pop());
             let free = free.flatten().map_or(now, |Reverse(free)| free.max(now));
@@ -128,31 +166,48 @@ impl World {
                 true => Outcome::Abandoned,
                 false => error.unwrap_or(Outcome::Answered),
             };
-            endings.extend(ticket.map(|ticket| ((now + took, seen.len()), (ticket, outcome))));
+            let is_answered = outcome == Outcome::Answered;
+            let late_error = late_error.filter(|_| is_answered);
+            let stream_time = if is_answered { self.stream_time } else { 0.0 };
+            let end = now + took + Duration::from_secs_f64(stream_time);
+            let steps = [
+                (now + took, Some(Event::Outcome(outcome))),
+                (end, late_error.map(Event::Outcome)),
+                (end, Some(Event::End { is_answered })),
+            ];
+            for (step, (time, event)) in (0..).zip(steps) {
+                let key = (time, seen.len(), step);
+                events.extend(ticket.zip(event).map(|planned| (key, planned)));
+            }
             seen.push(Seen {
                 began: second,
                 instance: at,
                 took: took.as_secs_f64(),
-                has_failed: outcome != Outcome::Answered,
+                has_failed: !is_answered || late_error.is_some(),
             });
             second += spread(gap) / self.calls_per_second;
         }
         seen
     }
 
-    /// Returns the error of a call, if any, and the mean time that the instance works on it.
-    fn response(&self, at: usize, call: usize, second: f64, luck: f64) -> (Option<Outcome>, f64) {
+    /// Returns the errors of a call before and after its answer, and the mean time of its work.
+    fn response(
+        &self,
+        at: usize,
+        call: usize,
+        second: f64,
+        luck: f64,
+    ) -> (Option<Outcome>, Option<Outcome>, f64) {
         let Instance { well, sick, .. } = self.instances[at];
         let behaviour = match self.fault.contains(&second) {
             true => sick,
             false => well,
         };
-        if (self.bad_call_period).is_some_and(|period| call.is_multiple_of(period)) {
-            (Some(Outcome::Failed), 0.0)
-        } else if luck < behaviour.error_rate {
-            (Some(behaviour.error), behaviour.error_latency)
-        } else {
-            (None, behaviour.latency)
+        let error = (luck < behaviour.error_rate).then_some(behaviour.error);
+        match self.bad_calls {
+            Some((period, outcome)) if call.is_multiple_of(period) => (Some(outcome), None, 0.0),
+            _ if error.is_none() || behaviour.fails_late => (None, error, behaviour.latency),
+            _ => (error, None, behaviour.error_latency),
         }
     }
 

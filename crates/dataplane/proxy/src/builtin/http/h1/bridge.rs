@@ -65,7 +65,7 @@ pub(in super::super) async fn forward_over_http1(
     attempt: &Attempt<'_>,
 ) -> Result<(), AttemptError> {
     let mut link = H1Connection::reuse_or_connect(attempt, Instant::now(), None).await?;
-    let failed = move |failure| attempt.record_failure(failure, link.is_fresh);
+    let failed = move |failure| attempt.detect_stale(failure, link.is_fresh);
     // All requests of an HTTP/2 client share the endpoint connections, so connection-based
     // authentication (NTLM, Negotiate) lasts for this request only.
     let _login = has_connection_auth(&request.head.headers)

@@ -20,6 +20,7 @@ use super::{
         head_error::HeadParseResult,
         host_watch::WatchedConnection,
         retry::{Attempt, AttemptError, RetryState},
+        stall_watch::StallWatch,
         upload::{RequestBodyUpload, UploadOutcome, UploadProgress, is_success, stall_timeout},
     },
     ClientConnection, ClientConnectionOutcome, NextStepAfterResponse, PendingRequest,
@@ -167,7 +168,7 @@ impl<'a> ClientSide for H1Responder<'a> {
             // The response was cut off after its head, so no retry is possible. `next` keeps its
             // initial value, which resets the client's connection.
             Ok(None) => return Ok(()),
-            Err(failure) => return Err(attempt.record_failure(failure, link.is_fresh)),
+            Err(failure) => return Err(attempt.detect_stale(failure, link.is_fresh)),
         };
         if response.head.status == 101 {
             attempt.selected.set_idle(true);
@@ -318,13 +319,25 @@ impl H1Responder<'_> {
         }
         if !body.is_finished() || !progress.is_complete() {
             // A body of unknown length may be a stream of events.
-            attempt
-                .selected
-                .set_idle(!matches!(head.framing, Framing::Length(_)));
-            let mut download =
-                Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out, drop));
-            let relayed = upload.run_alongside(download.as_mut()).await;
-            drop(download);
+            let has_length = matches!(head.framing, Framing::Length(_));
+            attempt.selected.set_idle(!has_length);
+            let relaying = async {
+                let stall = StallWatch::new(has_length && !exchange.call.is_finished(), at);
+                let on_sent = |_| stall.record_part();
+                let download =
+                    pin!(body.relay(&mut endpoint.from, &self.to, endpoint.out, on_sent));
+                let mut both = pin!(upload.run_alongside(download));
+                poll_fn(|cx| {
+                    let polled = both.as_mut().poll(cx);
+                    // A client that closes with unread data sends a reset instead.
+                    if polled.is_pending() && progress.has_given_up.load(Relaxed) {
+                        stall.record_client_left(attempt);
+                    }
+                    polled
+                })
+                .await
+            };
+            let relayed = Box::pin(relaying).await;
             if let Err(error) = relayed {
                 tracing::debug!(port = attempt.port.address.port(), client = %self.address,
                     endpoint = %attempt.selected.destination(), %error, "incomplete response body");

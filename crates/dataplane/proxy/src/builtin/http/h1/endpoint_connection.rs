@@ -19,6 +19,7 @@ use super::{
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
+    balance::Outcome,
     link::ProxyStream,
     socket_options::set_user_timeout,
     upstream::{
@@ -68,9 +69,9 @@ impl H1Connection {
             return Ok(link);
         }
         let stream = box_cold_future(attempt.dial()).await;
-        stream
-            .map(Self::from_new_stream)
-            .map_err(|error| AttemptError::from_dial_error(&error))
+        let stream = stream.map_err(|error| AttemptError::from_dial_error(&error))?;
+        attempt.record(Outcome::Reached);
+        Ok(Self::from_new_stream(stream))
     }
 
     /// Takes an idle connection from the endpoint's pool: see `H1Pool::take`.

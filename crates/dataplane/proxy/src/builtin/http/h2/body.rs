@@ -158,7 +158,8 @@ pub(in super::super) async fn run_while_coalescing_frames<T>(
 /// Sends the whole body from `source`, and calls `inspect` with each part.
 ///
 /// # Errors
-/// When reading from `source` or writing to `to` fails.
+/// When reading from `source` or writing to `to` fails. The kind is `ConnectionReset` if the
+/// receiver leaves while `source` is awaited.
 pub(super) async fn send_body(
     source: &mut impl BodySource,
     to: &mut SendStream<Bytes>,

@@ -27,6 +27,7 @@ use super::{
         h1::bridge,
         head_error::HeadParseResult,
         retry::{Attempt, AttemptError, RetryState},
+        stall_watch::StallWatch,
         upload::{RequestBodyUpload, UploadOutcome, UploadProgress, stall_timeout},
     },
     body::{self, BodyPart, BodySource, H2Body},
@@ -252,7 +253,7 @@ impl H2Responder<'_> {
         let outcome = of_grpc
             .flatten()
             .unwrap_or_else(|| Outcome::of_status(status));
-        exchange.record_response_head(attempt, status, outcome);
+        let arrived = exchange.record_response_head(attempt, status, outcome);
         for (name, value) in exchange
             .retry
             .sticky_cookie_headers(attempt)
@@ -264,9 +265,9 @@ impl H2Responder<'_> {
             }
         }
         // A body of unknown length may be a stream of messages.
-        attempt
-            .selected
-            .set_idle(!head.headers.contains_key(header::CONTENT_LENGTH));
+        let has_length = head.headers.contains_key(header::CONTENT_LENGTH);
+        attempt.selected.set_idle(!has_length);
+        let stall = StallWatch::new(has_length && !exchange.call.is_finished(), arrived);
         // A gRPC call is over once its response has ended, so its upload is not continued.
         let keeps_uploading = !upload.progress.is_complete() && !self.is_grpc;
         if keeps_uploading && !self.is_head {
@@ -282,6 +283,7 @@ impl H2Responder<'_> {
             return false;
         };
         let sending = body::send_body(body, &mut to, |part| {
+            stall.record_part();
             if let (true, BodyPart::Trailers(trailers)) = (self.is_grpc, part) {
                 match grpc::bad_outcome(trailers) {
                     Some(Outcome::Failed) => exchange.fail(attempt, Outcome::Failed),
@@ -312,6 +314,10 @@ impl H2Responder<'_> {
         {
             // Some gRPC servers send the head before they begin to work.
             exchange.fail(attempt, Outcome::Abandoned);
+        } else if let Err(CopyError::To(error)) = &outcome
+            && error.kind() == ErrorKind::ConnectionReset
+        {
+            stall.record_client_left(attempt);
         }
         outcome.is_ok() && is_uploaded
     }

@@ -87,6 +87,8 @@ pub(super) async fn get_or_open_connection(
         return Err(AttemptError::Unsent);
     }
     let opened = connect(attempt, needs_http2, may_move, &mut last_pause, given_up).await?;
+    // Not at the connect: the kernel of a paused endpoint accepts too.
+    attempt.record(Outcome::Reached);
     let opened = opened.inspect_err(|reason| pool.fall_back_to_http1(*reason));
     let add = |(sender, shared)| pool.add_and_reserve_stream(sender, shared, client, upstream);
     Ok(opened.ok().map(add))
@@ -114,8 +116,8 @@ async fn connect(
         }
     }
     if may_move {
-        let now = *last_pause.insert(Instant::now());
-        (attempt.port.pool).record(&attempt.selected, Outcome::Unreachable, now);
+        *last_pause = Some(Instant::now());
+        attempt.record(Outcome::Unreachable);
         return Err(AttemptError::Unsent);
     }
     tokio::select! {

@@ -41,7 +41,7 @@ fn choices(
         )
     }));
     let port = ServedPort::new(([127, 0, 0, 1], 9000).into());
-    port.apply_route(&sticky(kind, &endpoints, &[]));
+    port.apply_route(&sticky(kind, &endpoints, &[]), None);
     let choose = |head: String| {
         let affinity = port
             .stickiness()?
