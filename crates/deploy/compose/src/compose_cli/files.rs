@@ -9,11 +9,11 @@ use problem::{Error, Problem};
 use sys::files::user_file;
 
 use crate::{
-    compose_cli::{override_path::OverrideFile, variables::ComposeVariables},
-    files::{
-        STATE_DIRECTORY,
-        names::{DEFAULT_COMPOSE_FILES, DEFAULT_OVERRIDE_FILES},
+    compose_cli::{
+        override_path::{OverrideFile, is_in_state},
+        variables::ComposeVariables,
     },
+    files::names::{DEFAULT_COMPOSE_FILES, DEFAULT_OVERRIDE_FILES},
     plan::Placement,
 };
 
@@ -108,12 +108,10 @@ impl ComposeFiles {
             &paths[1..]
         };
         // The link to an earlier override file is broken if the state of `sidecar up` is lost.
-        let is_in_state = |target: PathBuf| {
-            let directory = target.parent().and_then(Path::file_prefix);
-            directory.is_some_and(|name| name == STATE_DIRECTORY)
+        let is_free = |path: &&PathBuf| match fs::read_link(path) {
+            Ok(target) => !path.exists() && is_in_state(&target),
+            Err(_) => !path.exists(),
         };
-        let is_free =
-            |path: &&PathBuf| !path.exists() && fs::read_link(path).ok().is_none_or(is_in_state);
         match usable.iter().find(is_free) {
             Some(path) => Ok(OverrideFile::new(path.clone(), None)),
             None => Err(Error::msg(format!(

@@ -38,6 +38,12 @@ pub(crate) fn temporary_override_name(process: &str) -> String {
     format!(".{CUSTOM_OVERRIDE_PREFIX}-{process}.yaml")
 }
 
+/// Whether `file` lies directly in the state of `sidecar up`.
+pub(super) fn is_in_state(file: &Path) -> bool {
+    let directory = file.parent().and_then(Path::file_prefix);
+    directory.is_some_and(|name| name == STATE_DIRECTORY)
+}
+
 impl OverrideFile {
     pub fn new(path: PathBuf, previous: Option<Placement>) -> Self {
         Self {
@@ -74,7 +80,7 @@ impl OverrideFile {
     /// The file to which the path leads, if that lies with the state.
     fn file_in_state(&self) -> Option<PathBuf> {
         let file = self.path.canonicalize().ok();
-        file.filter(|file| file.parent() == self.state.as_deref())
+        file.filter(|file| is_in_state(file))
     }
 
     /// Writes the override file's `text` to a temporary file. It may have values from the project's

@@ -82,6 +82,7 @@ pub async fn run(
     let found_files = found.map(|path| path.display().to_string()).collect();
     let unset_variables = source.project.unset_variables.clone();
     let override_text = source.target.installed_text().unwrap_or_default();
+    let exposes_secret = source.target.previous.is_some() && override_text.is_empty();
     let (user_files, files_directory) = (
         source.files.user_files.clone(),
         source.files.directory.clone(),
@@ -186,6 +187,7 @@ pub async fn run(
     let notes = notes::notes_for_up_command(&plan, is_named);
     work.warnings.extend(notes.warnings);
     work.notes = notes.routine;
+    work.is_override_outdated |= exposes_secret;
     let prepared = PrepareResponse {
         work,
         desired_state,
