@@ -10,8 +10,9 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use catalog::NetworkNamespace;
+use futures_util::future::join_all;
 
-use tokio::{net::TcpStream, task::JoinSet, time::timeout};
+use tokio::{net::TcpStream, time::timeout};
 
 use crate::namespace::tcp_socket;
 
@@ -61,14 +62,11 @@ pub async fn listening_addresses_among(
     addresses: &[SocketAddr],
     limit: Duration,
 ) -> Vec<SocketAddr> {
-    let mut tests = JoinSet::new();
-    for address in addresses.iter().copied() {
-        tests.spawn(async move {
-            let tested = timeout(limit, probe(address)).await;
-            matches!(tested, Ok(Ok(()))).then_some(address)
-        });
-    }
-    let mut open: Vec<SocketAddr> = tests.join_all().await.into_iter().flatten().collect();
+    let tests = addresses.iter().map(|&address| async move {
+        let tested = timeout(limit, probe(address)).await;
+        matches!(tested, Ok(Ok(()))).then_some(address)
+    });
+    let mut open = Vec::from_iter(join_all(tests).await.into_iter().flatten());
     open.sort_unstable();
     open
 }

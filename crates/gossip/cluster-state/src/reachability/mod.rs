@@ -24,6 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{InstanceRecord, Protocol, Snapshot};
+use futures_util::future::join_all;
 use memberlist::Member;
 use problem::Problem;
 use rand::seq::IndexedRandom as _;
@@ -31,7 +32,6 @@ use serde::{Deserialize, Serialize};
 use tokio::{
     net::TcpStream,
     sync::{Semaphore, mpsc, watch},
-    task::JoinSet,
     time::timeout,
 };
 
@@ -265,23 +265,20 @@ async fn test_reachability(
     address: SocketAddr,
     endpoints: Vec<AnnouncedEndpoint>,
 ) -> ReachabilityTestReport {
-    let mut tests = JoinSet::new();
-    for endpoint in endpoints {
-        tests.spawn(async move {
-            let reason = connect_error(half_open::probe(endpoint.address)).await?;
-            Some(UnreachableEndpoint {
-                id: endpoint.id,
-                service: endpoint.service,
-                endpoint: endpoint.address,
-                reason,
-            })
-        });
-    }
+    let tests = endpoints.into_iter().map(|endpoint| async move {
+        let reason = connect_error(half_open::probe(endpoint.address)).await?;
+        Some(UnreachableEndpoint {
+            id: endpoint.id,
+            service: endpoint.service,
+            endpoint: endpoint.address,
+            reason,
+        })
+    });
     // Test the gossip port with a normal connection that is closed cleanly. Members log a reset as
     // an error, but recognise a connection without a message as a test.
-    let gossip = connect_error(TcpStream::connect(address)).await;
-    let mut instances: Vec<UnreachableEndpoint> =
-        tests.join_all().await.into_iter().flatten().collect();
+    let gossip = connect_error(TcpStream::connect(address));
+    let (gossip, tested) = tokio::join!(gossip, join_all(tests));
+    let mut instances = Vec::from_iter(tested.into_iter().flatten());
     instances.sort_by_key(|instance| instance.endpoint);
     ReachabilityTestReport {
         instances,

@@ -14,8 +14,9 @@ use std::{
 };
 
 use catalog::NetworkNamespace;
+use futures_util::future::join_all;
 use ipnet::IpNet;
-use tokio::{task::JoinSet, time::timeout};
+use tokio::time::timeout;
 
 use net::{
     half_open,
@@ -234,24 +235,19 @@ impl ReachabilityTarget {
         netns: Option<NetworkNamespace>,
         limit: Duration,
     ) -> Vec<ConnectOutcome> {
-        let mut tests = JoinSet::new();
-        for port in self.ports.iter().copied().take(TESTED_PORTS_MAX) {
-            tests.spawn(async move {
-                let test = |port| test_port(SocketAddr::new(ip, port), netns, limit);
-                let outcome = match test(port).await {
-                    ConnectOutcome::Silent
-                        if test(ALWAYS_REFUSED_PORT).await != ConnectOutcome::Silent =>
-                    {
-                        ConnectOutcome::Busy
-                    }
-                    outcome => outcome,
-                };
-                (port, outcome)
-            });
-        }
-        let mut outcomes = tests.join_all().await;
-        outcomes.sort_unstable();
-        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+        let test = |port| test_port(SocketAddr::new(ip, port), netns, limit);
+        let ports = self.ports.iter().copied().take(TESTED_PORTS_MAX);
+        join_all(ports.map(|port| async move {
+            match test(port).await {
+                ConnectOutcome::Silent
+                    if test(ALWAYS_REFUSED_PORT).await != ConnectOutcome::Silent =>
+                {
+                    ConnectOutcome::Busy
+                }
+                outcome => outcome,
+            }
+        }))
+        .await
     }
 
     /// Finds the container's network namespace, and verifies that it can be entered and has the
