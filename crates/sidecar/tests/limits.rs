@@ -49,6 +49,7 @@ fn limits() -> BTreeMap<&'static str, Vec<String>> {
         ("HTTP header size", bytes(proxy::limits::MESSAGE_HEAD_BYTES_MAX)),
         ("HTTP header fields", count(proxy::limits::HEADER_FIELDS_MAX)),
         ("streams of an HTTP/2 connection", count(proxy::limits::STREAMS_PER_CONNECTION_MAX)),
+        ("HTTP/2 requests that are cancelled before the proxy has taken them", count(proxy::limits::RESET_STREAMS_MAX)),
         ("data of an HTTP/2 stream in one round trip", bytes(proxy::limits::STREAM_WINDOW_BYTES)),
         ("time to send request headers", time(proxy_defaults.client_timeout)),
         ("idle time between requests", time(proxy_defaults.idle_timeout)),

@@ -22,7 +22,7 @@ pub mod limits {
     pub use crate::{
         builtin::access_log::QUEUED_LINES_MAX,
         builtin::http::h2::client::FAILED_UPLOAD_GRACE,
-        builtin::http::h2::{STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX},
+        builtin::http::h2::{RESET_STREAMS_MAX, STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX},
         builtin::http::head_error::HEADER_FIELDS_MAX,
         builtin::http::{LINGER_TOTAL_TIMEOUT, MESSAGE_HEAD_BYTES_MAX},
         builtin::udp::socket_options::SOCKET_BUFFER_BYTES,

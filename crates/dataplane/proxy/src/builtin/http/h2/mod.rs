@@ -66,7 +66,7 @@ const FRAME_OVERHEAD_BYTES_MAX: usize = 128 << 20;
 ///
 /// It also limits the requests that are reset before the proxy has taken them, as when deadlines
 /// pass while it gets no CPU. One more is a flood, and closes the connection.
-const RESET_STREAMS_MAX: usize = 4 * STREAMS_PER_CONNECTION_MAX as usize;
+pub const RESET_STREAMS_MAX: usize = 4 * STREAMS_PER_CONNECTION_MAX as usize;
 
 /// Flow-control window of each stream on one connection, in bytes.
 #[derive(Debug)]
