@@ -118,6 +118,8 @@ async fn routed_instance_that_keeps_failing_more_than_the_others_is_listed_once(
     for (id, errors_of_other, latest_errors, reported, expected) in [
         ("a", 10, 1, json!([]), 1),
         ("a", 10, 1, of_proxy, 1),
+        // With so many errors, the service is failing too.
+        ("a", 10, 5, json!([]), 1),
         ("a", 40, 1, json!([]), 0),
         ("replaced", 10, 1, json!([]), 0),
         // One burst, recent or not.
@@ -130,7 +132,7 @@ async fn routed_instance_that_keeps_failing_more_than_the_others_is_listed_once(
                 {"host": "web-02", "id": id, "total": 100, "errors": errors, "error_share": 0.06, "failing": true},
             ]);
             json!({"at": "2026-02-03T12:00:00Z", "window_seconds": 60, "refresh_ms": 2000,
-                "curve_step_seconds": 20, "hosts": [], "services": [{"name": "shop0/api", "instances": instances}]})
+                "curve_step_seconds": 20, "hosts": [], "services": [{"name": "shop0/api", "failing": latest_errors == 5, "instances": instances}]})
         };
         let script = script(1)
             .with_v2_response("traffic", &traffic(6).to_string())

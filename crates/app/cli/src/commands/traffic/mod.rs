@@ -159,7 +159,7 @@ impl RecentCallFailures {
         instance.failing.then(|| format!("{share} of calls fail"))
     }
 
-    /// Reports an instance that [stands out](outlier_problems) in a service that is not failing.
+    /// Reports an instance that [stands out](outlier_problems).
     pub(super) fn outlier(&self, host: &str, id: &str) -> Option<&Problem> {
         let mut outliers = self.outliers.iter();
         let found = outliers.find(|(instance, _)| instance.host == host && instance.id == id);
@@ -193,9 +193,8 @@ pub(super) fn down_service_names(
     names.into_iter().cloned().collect()
 }
 
-/// Reports the instances that keep failing far more calls than the others, in services that do not
-/// count as failing themselves. A proxy that avoids such an instance keeps its service's error rate
-/// low, and so does a small weight.
+/// Reports the instances that keep failing far more calls than the others. That needs only the
+/// counts of calls, which HAProxy and Envoy have too.
 ///
 /// The errors must be both in the `latest` 10 s and earlier in the `minute`. One burst is no such
 /// fault, as when a new instance fails its first calls, or a restart cuts off its streams.
@@ -204,7 +203,7 @@ pub(super) fn outlier_problems(
     latest: &[ServiceTraffic],
 ) -> Vec<(InstanceFault, Problem)> {
     let mut found = Vec::new();
-    for service in minute.iter().filter(|service| !service.failing) {
+    for service in minute {
         let sum = |count: fn(&InstanceTraffic) -> u64| service.instances.iter().map(count).sum();
         let (total, errors): (u64, u64) = (sum(|one| one.total), sum(|one| one.errors));
         let latest = latest.iter().filter(|other| other.name == service.name);
