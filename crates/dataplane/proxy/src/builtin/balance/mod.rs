@@ -232,7 +232,7 @@ impl EndpointPool {
         }
     }
 
-    /// Records that a call has ended. That matters only if it was a trial.
+    /// Records that a call has finished. That matters only if it was a trial.
     pub(super) fn record_end(&self, selected: &SelectedEndpoint) {
         if selected.ticket.call.is_trial {
             let mut inner = lock(&self.inner);

@@ -309,7 +309,7 @@ impl Standing {
         }
     }
 
-    /// Passes a trial that has ended, unless it has failed before.
+    /// Passes a trial that has finished, unless it has failed before.
     pub(super) fn end_call(&mut self, call: Call) {
         if call.is_trial && !self.is_stale(call) {
             self.pass_trial_if(|_| true);

@@ -3,7 +3,7 @@
 
 use std::{sync::Mutex, time::Instant};
 
-use super::retry::Attempt;
+use super::{exchange::HttpExchange, retry::Attempt};
 use crate::{builtin::balance::Outcome, lock};
 
 /// When the latest part arrived; `None` if the body is not watched, or no longer. Only one task uses
@@ -23,10 +23,11 @@ impl StallWatch {
     }
 
     /// Records that the client has left after it had taken all parts so far. Later calls do nothing.
-    pub(super) fn record_client_left(&self, attempt: &Attempt<'_>) {
+    pub(super) fn record_client_left(&self, exchange: &HttpExchange<'_>, attempt: &Attempt<'_>) {
         let latest = lock(&self.0).take();
         if let Some(latest) = latest {
-            attempt.record(Outcome::Stalled(latest.elapsed()));
+            let now = Instant::now();
+            exchange.record_outcome(attempt, Outcome::Stalled(now - latest), now);
         }
     }
 }

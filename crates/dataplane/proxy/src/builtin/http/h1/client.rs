@@ -322,7 +322,7 @@ impl H1Responder<'_> {
             let has_length = matches!(head.framing, Framing::Length(_));
             attempt.selected.set_idle(!has_length);
             let relaying = async {
-                let stall = StallWatch::new(has_length && !exchange.call.is_finished(), at);
+                let stall = StallWatch::new(has_length, at);
                 let on_sent = |_| stall.record_part();
                 let download =
                     pin!(body.relay(&mut endpoint.from, &self.to, endpoint.out, on_sent));
@@ -331,7 +331,7 @@ impl H1Responder<'_> {
                     let polled = both.as_mut().poll(cx);
                     // A client that closes with unread data sends a reset instead.
                     if polled.is_pending() && progress.has_given_up.load(Relaxed) {
-                        stall.record_client_left(attempt);
+                        stall.record_client_left(exchange, attempt);
                     }
                     polled
                 })

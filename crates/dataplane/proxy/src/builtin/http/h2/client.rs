@@ -267,7 +267,7 @@ impl H2Responder<'_> {
         // A body of unknown length may be a stream of messages.
         let has_length = head.headers.contains_key(header::CONTENT_LENGTH);
         attempt.selected.set_idle(!has_length);
-        let stall = StallWatch::new(has_length && !exchange.call.is_finished(), arrived);
+        let stall = StallWatch::new(has_length, arrived);
         // A gRPC call is over once its response has ended, so its upload is not continued.
         let keeps_uploading = !upload.progress.is_complete() && !self.is_grpc;
         if keeps_uploading && !self.is_head {
@@ -317,7 +317,7 @@ impl H2Responder<'_> {
         } else if let Err(CopyError::To(error)) = &outcome
             && error.kind() == ErrorKind::ConnectionReset
         {
-            stall.record_client_left(attempt);
+            stall.record_client_left(exchange, attempt);
         }
         outcome.is_ok() && is_uploaded
     }
