@@ -67,10 +67,19 @@ impl OverrideFile {
     }
 
     /// Returns the file's text, unless the file has to be written again because it is missing or
-    /// exposes a secret.
+    /// [exposes a secret](Self::exposes_secret).
     pub fn installed_text(&self) -> Option<String> {
         let text = fs::read_to_string(&self.path).ok()?;
-        (!self.has_secret(&text) || self.file_in_state().is_some()).then_some(text)
+        (!self.is_exposed(&text)).then_some(text)
+    }
+
+    /// Returns whether the installed file has a secret, and lies where a container may serve it.
+    pub fn exposes_secret(&self) -> bool {
+        fs::read_to_string(&self.path).is_ok_and(|text| self.is_exposed(&text))
+    }
+
+    fn is_exposed(&self, text: &str) -> bool {
+        self.has_secret(text) && self.file_in_state().is_none()
     }
 
     fn has_secret(&self, text: &str) -> bool {

@@ -82,7 +82,7 @@ pub async fn run(
     let found_files = found.map(|path| path.display().to_string()).collect();
     let unset_variables = source.project.unset_variables.clone();
     let override_text = source.target.installed_text().unwrap_or_default();
-    let exposes_secret = source.target.previous.is_some() && override_text.is_empty();
+    let exposes_secret = source.target.exposes_secret();
     let (user_files, files_directory) = (
         source.files.user_files.clone(),
         source.files.directory.clone(),
