@@ -7,6 +7,7 @@ mod glitches;
 mod grpc;
 mod kernel_plane;
 mod like_haproxy;
+mod lost_hosts;
 mod near_instances;
 mod open_connections;
 mod planes_agree;

@@ -387,6 +387,12 @@ impl fmt::Display for ExclusionReason {
     }
 }
 
+/// Returns the position, counted in circles, at which the host with this name or address begins each
+/// round robin. Jobs that all hosts start together then do not all reach the same instance.
+pub fn first_turn(host: &str) -> usize {
+    xxhash_rust::xxh3::xxh3_64(host.as_bytes()) as usize
+}
+
 impl Routes {
     /// Returns the TCP routes that have an endpoint, by service port.
     pub fn tcp_routes_with_endpoints(&self) -> impl Iterator<Item = (u16, &Arc<Route>)> {

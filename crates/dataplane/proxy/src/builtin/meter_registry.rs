@@ -308,8 +308,8 @@ mod tests {
             CallMeterRegistry::default(),
             ([192, 168, 168, 168], 80).into(),
         );
-        let port = Arc::new(ServedPort::new(port));
-        port.apply_route(&route("old", ProxyMode::default(), &[]), None);
+        let port = Arc::new(ServedPort::new(port, Arc::default()));
+        port.apply_route(&route("old", ProxyMode::default(), &[]));
         let meter = meters.meter_for_connection(&port, Protocol::Tcp, ([172, 17, 0, 2], 1).into());
         let take = || {
             let figures = |calls: CallCountsFromClient| (calls.service, calls.total, calls.open);
@@ -323,7 +323,7 @@ mod tests {
         };
         meter.count_call();
         assert_eq!(take(), [("old".to_owned(), 1, 1)]);
-        port.apply_route(&route("new", ProxyMode::default(), &[]), None);
+        port.apply_route(&route("new", ProxyMode::default(), &[]));
         assert_eq!(take(), [("new".to_owned(), 0, 1)]);
         meter.count_call();
         drop((meter, port));
@@ -334,7 +334,7 @@ mod tests {
     #[test]
     fn clients_beyond_the_limit_count_as_the_host() {
         let (meters, port) = (CallMeterRegistry::default(), ([0, 0, 0, 0], 80).into());
-        let port = Arc::new(ServedPort::new(port));
+        let port = Arc::new(ServedPort::new(port, Arc::default()));
         for number in 0..10_000_u32 {
             let client = ((0x0a00_0000 + number).to_be_bytes(), 1).into();
             meters
@@ -348,7 +348,10 @@ mod tests {
 
     #[test]
     fn connections_of_one_address_keep_their_times_after_a_pause() {
-        let port = Arc::new(ServedPort::new(([192, 168, 168, 168], 80).into()));
+        let port = Arc::new(ServedPort::new(
+            ([192, 168, 168, 168], 80).into(),
+            Arc::default(),
+        ));
         let (mut meters, ip) = (PerClientCallMeterTable::default(), [172, 17, 0, 2].into());
         let at = |millis| SystemTime::UNIX_EPOCH + Duration::from_millis(millis);
         let mut call = |millis| {
@@ -378,12 +381,12 @@ mod tests {
     fn successor_at_an_address_has_its_own_calls() {
         let (meters, port) = (
             CallMeterRegistry::default(),
-            ServedPort::new(([0, 0, 0, 0], 80).into()),
+            ServedPort::new(([0, 0, 0, 0], 80).into(), Arc::default()),
         );
         let mut route = route("web", ProxyMode::Http, &[([10, 0, 0, 1], 80).into()]);
         for (id, calls) in [("old", 2), ("new", 3)] {
             id.clone_into(&mut route.endpoints[0].id);
-            port.apply_route(&route, None);
+            port.apply_route(&route);
             let meter = meters.instance_meter(&port.pool.upstreams()[0]).unwrap();
             (0..calls).for_each(|_| meter.count_call());
         }

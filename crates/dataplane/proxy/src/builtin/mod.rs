@@ -29,23 +29,25 @@
 //!
 //! 1. `listen::listener` accepts the client.
 //! 2. In tcp mode, `tcp::connection` takes the connection. In http mode, `http` reads each request,
-//!    and `http::exchange` runs its attempts. Both ask `balance` for an endpoint, and report each
-//!    outcome to it.
+//!    and `http::exchange` runs its attempts. Both follow the plan of `attempts`, which asks
+//!    `balance` for an endpoint. They report each outcome to `balance`, and each sign of life to
+//!    `host_path`.
 //! 3. `tcp::connection` connects to the endpoint, directly or through `tunnel::outbound`.
 //! 4. The other host accepts the tunnel at its gossip port (`drivers::worker::gossip_port`). There
 //!    `tunnel_server` connects to the instance.
 //! 5. The proxy on the client's host counts the call (`metrics::call`).
 
 pub(crate) mod access_log;
+mod attempts;
 mod balance;
 mod cancel_flag;
-mod client_wait;
 mod close_on_failure;
 mod dial_in_namespace;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 #[cfg(any(test, feature = "fuzz"))]
 mod fuzz_support;
+mod host_path;
 pub(crate) mod http;
 mod limits;
 mod link;

@@ -91,6 +91,7 @@ impl DataPlane for BuiltinPlane {
     async fn apply_routing_view(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         let before = std::mem::replace(&mut self.routes, view.routes.clone());
         *lock(&self.shared.host) = view.routes.host;
+        self.shared.pools.prepare_for(&view.routes);
         let tunnels = &view.routes.tunnels;
         self.shared.namespaces.update(&tunnels.namespaces);
         if !self.shared.tunnels.is_same_settings_arc(tunnels) {

@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{
     access_log::AccessLog,
-    balance::affinity::Affinity,
+    balance::{PoolContext, affinity::Affinity},
     cancel_flag::CancelFlag,
     close_on_failure::ConnectionCloseSignals,
     dial_in_namespace::ContainerNamespaces,
@@ -44,8 +44,7 @@ pub(super) const FD_SHORTAGE_BACKOFF: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(super) struct ProxyState {
     pub(super) limits: ProxyLimits,
-    /// See [`BuiltinProxyOptions::spares_failing`].
-    pub(super) spares_failing: bool,
+    pub(super) pools: Arc<PoolContext>,
     pub(super) client_acl: ClientAcl,
     /// See [`BuiltinProxyOptions::restricts_all_ports`].
     pub(super) restricts_all_ports: bool,
@@ -98,7 +97,7 @@ impl ProxyState {
         };
         Self {
             limits,
-            spares_failing: options.spares_failing,
+            pools: Arc::new(PoolContext::new(options.spares_failing)),
             client_acl: ClientAcl::new(&options.private_clients),
             restricts_all_ports: options.restricts_all_ports,
             explained_refusals: Arc::new(Semaphore::new(EXPLAINED_REFUSALS_MAX)),

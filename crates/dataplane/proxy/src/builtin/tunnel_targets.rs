@@ -55,7 +55,12 @@ impl TunnelUpstreamsByTag {
             gone.mark_removed_from_routes();
         }
         for (tag, (protocol, destination)) in wanted {
-            let new = || (protocol, Arc::new(Upstream::new(destination)));
+            let new = || {
+                (
+                    protocol,
+                    Arc::new(Upstream::new(destination, Arc::default())),
+                )
+            };
             targets.entry(tag).or_insert_with(new);
         }
     }

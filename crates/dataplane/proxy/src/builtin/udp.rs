@@ -31,7 +31,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::socket_options::{allow_fragments, enlarge_socket_buffers};
 use super::{
-    balance::{Outcome, SelectedEndpoint},
+    attempts::{Attempts, Failure, Step},
+    balance::{CallKind, Outcome, SelectedEndpoint},
     limits::udp_sessions::UdpSessionPermit,
     metrics::call_meter::CallMeter,
     nonblocking::is_would_block,
@@ -289,7 +290,7 @@ impl UdpRelay {
                 client,
                 &self.port,
                 &self.shared,
-                &mut Vec::new(),
+                &mut new_attempts(),
             )?),
             latest: Vec::new(),
             batch: self.batch,
@@ -401,12 +402,12 @@ impl UdpSession {
         &self,
         port: &ServedPort,
         shared: &Arc<ProxyState>,
-        tried: &mut Vec<Destination>,
+        attempts: &mut Attempts,
     ) -> bool {
         let mut target = lock(&self.target);
         let (Some(target), Some(link)) = (
             target.as_mut(),
-            SessionEndpointLink::open(self.client, port, shared, tried),
+            SessionEndpointLink::open(self.client, port, shared, attempts),
         ) else {
             return false;
         };
@@ -441,17 +442,19 @@ enum DatagramTransport {
 }
 
 impl SessionEndpointLink {
-    /// Connects a session to the next endpoint that is not in `tried`. Endpoints that turn out to
-    /// be unreachable are added to `tried`.
+    /// Connects a session to the next endpoint. Datagrams cannot wait for one.
     fn open(
         client: UdpClient,
         port: &ServedPort,
         shared: &Arc<ProxyState>,
-        tried: &mut Vec<Destination>,
+        attempts: &mut Attempts,
     ) -> Option<Self> {
-        let affinity = shared.sticky_session_affinity(client.address.ip(), port);
+        attempts.affinity = shared.sticky_session_affinity(client.address.ip(), port);
         loop {
-            let endpoint = port.pick_endpoint(affinity, tried)?;
+            let time_limit = shared.limits.connect_deadline;
+            let Step::Try(endpoint) = attempts.next(&port.pool, time_limit, Instant::now()) else {
+                return None;
+            };
             let destination = endpoint.destination();
             let refused = CancellationToken::new();
             let transport = match destination.tunnel {
@@ -481,7 +484,7 @@ impl SessionEndpointLink {
                     });
                 }
                 Err(error) if is_out_of_sockets(&error) => return None,
-                Err(_) => record_unreachable(port, &endpoint, tried),
+                Err(_) => record_unreachable(port, &endpoint, attempts),
             }
         }
     }
@@ -584,15 +587,15 @@ pub(super) fn connect_udp_socket(
 }
 
 /// Records that an endpoint cannot be reached.
-fn record_unreachable(
-    port: &ServedPort,
-    endpoint: &SelectedEndpoint,
-    tried: &mut Vec<Destination>,
-) {
+fn record_unreachable(port: &ServedPort, endpoint: &SelectedEndpoint, attempts: &mut Attempts) {
     port.counts.connect_failures.fetch_add(1, Relaxed);
-    port.pool
-        .record(endpoint, Outcome::Unreachable, Instant::now());
-    tried.push(endpoint.destination());
+    let now = Instant::now();
+    port.pool.record(endpoint, Outcome::Unreachable, now);
+    attempts.record(endpoint, Failure::Unsent, now);
+}
+
+fn new_attempts() -> Attempts {
+    Attempts::new(CallKind::Connection, false, Instant::now())
 }
 
 /// Relays the replies of one session.
@@ -611,8 +614,8 @@ impl ReplyRelay {
     async fn relay(self) {
         let port = &self.guard.port;
         let permit = &self.session.permit;
-        // Endpoints that have refused the latest datagrams.
-        let mut tried = Vec::new();
+        // Set while endpoints refuse the latest datagrams.
+        let mut retries = None;
         let mut has_reply = false;
         while let Some(link) = self.session.endpoint_link() {
             let left = self
@@ -625,7 +628,7 @@ impl ReplyRelay {
             // Normally, sleep until the idle timeout. Wake up periodically in two cases: to notice
             // that the socket has closed once the port's relay has stopped, and to clear the list
             // of failed endpoints.
-            let delay = match has_relay && tried.is_empty() {
+            let delay = match has_relay && retries.is_none() {
                 true => left,
                 false => left.min(PRUNE_INTERVAL),
             };
@@ -633,7 +636,7 @@ impl ReplyRelay {
                 passed = self.relay_one_reply(&link) => passed,
                 () = link.refused.cancelled() => Err(io::ErrorKind::ConnectionRefused.into()),
                 () = tokio::time::sleep(delay) => {
-                    tried.clear();
+                    retries = None;
                     continue;
                 }
                 () = self.relay_stop.cancelled(), if has_relay => continue,
@@ -645,7 +648,7 @@ impl ReplyRelay {
                 Ok(()) if has_reply => {}
                 Ok(()) => {
                     has_reply = true;
-                    tried.clear();
+                    retries = None;
                     port.pool
                         .record(&link.endpoint, Outcome::Reached, Instant::now());
                 }
@@ -655,11 +658,12 @@ impl ReplyRelay {
                         "an endpoint does not accept datagrams");
                     let has_only_lost_its_stream = error.kind() == io::ErrorKind::ConnectionAborted
                         && !link.refused.is_cancelled();
+                    let attempts = retries.get_or_insert_with(new_attempts);
                     if !has_only_lost_its_stream {
-                        record_unreachable(port, &link.endpoint, &mut tried);
+                        record_unreachable(port, &link.endpoint, attempts);
                     }
                     has_reply = false;
-                    if !self.session.fail_over(port, &self.shared, &mut tried) {
+                    if !self.session.fail_over(port, &self.shared, attempts) {
                         self.guard.meter.count_failed_call();
                         if let Some(instance) =
                             self.shared.meters.instance_meter(link.endpoint.upstream())

@@ -16,16 +16,20 @@
 
 use std::{
     cmp::Reverse,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use routes::Destination;
+
 use super::{
-    comparison::{gap, gaps},
-    entry::{CallKind, Endpoint, Entry, Role, Ticket},
+    comparison::{compare, gap},
+    entry::{CallKind, Entry, Ticket},
     overload::OverloadWatch,
-    rate::TypicalLatency,
+    rate::{Gap, TypicalLatency},
     standing::{Fault, Mark, Outcome, PAUSE_MIN},
 };
+use crate::builtin::upstream::Upstream;
 
 /// An endpoint is skipped if its backlog is this many times that of another.
 const BACKLOG_RATIO: f64 = 2.0;
@@ -33,13 +37,13 @@ const BACKLOG_RATIO: f64 = 2.0;
 /// up, or be part of a deploy on a host whose agent is too old to say so.
 const WARM_UP_TIME: Duration = Duration::from_secs(5);
 
-#[derive(Debug)]
-pub(super) struct Balancer<E> {
-    pub(super) entries: Vec<Entry<E>>,
+#[derive(Debug, Default)]
+pub(super) struct Balancer {
+    pub(super) entries: Vec<Entry>,
     /// Index in `entries` at which the next search starts: the one after the last turn.
-    next: usize,
+    pub(super) next: usize,
     /// The `progress` of the last turn. New and returning endpoints start at this value.
-    progress: u64,
+    pub(super) progress: u64,
     typical: TypicalLatency,
     overload: OverloadWatch,
     /// Whether any endpoint may be suspect. Without one, a good call needs no comparison.
@@ -62,36 +66,12 @@ enum Rank {
     ReserveEjected,
 }
 
-impl<E> Default for Balancer<E> {
-    fn default() -> Self {
-        Self {
-            entries: Vec::new(),
-            next: 0,
-            progress: 0,
-            typical: TypicalLatency::default(),
-            overload: OverloadWatch::default(),
-            has_suspects: false,
-            reviewed: 0,
-        }
-    }
-}
-
-impl<E: Endpoint> Balancer<E> {
-    /// Creates the entry of a new endpoint, which then needs its [role](Self::assign).
-    pub(super) fn new_entry(&self, endpoint: E, now: Instant) -> Entry<E> {
+impl Balancer {
+    /// Creates the entry of a new endpoint, which then needs its [role](Entry::assign).
+    pub(super) fn new_entry(&self, upstream: Arc<Upstream>, now: Instant) -> Entry {
         let is_busy = self.progress > 0;
         let warm_at = if is_busy { now + WARM_UP_TIME } else { now };
-        Entry::new(endpoint, self.progress, warm_at)
-    }
-
-    /// Gives an entry its role in a new version of the route.
-    pub(super) fn assign(&self, entry: &mut Entry<E>, role: Role) {
-        entry.assign(role, self.progress);
-    }
-
-    /// Has the entry at this position, counted in circles, go first among those that are due.
-    pub(super) fn start_at(&mut self, position: usize) {
-        self.next = position.checked_rem(self.entries.len()).unwrap_or(0);
+        Entry::new(upstream, self.progress, warm_at)
     }
 
     /// Does the work that depends on time alone. Call it about once a second.
@@ -102,15 +82,15 @@ impl<E: Endpoint> Balancer<E> {
 
     /// Selects an endpoint for the first attempt of a call; `None` if there is none.
     pub(super) fn pick(&mut self, kind: CallKind, now: Instant) -> Option<Ticket> {
-        let key = |entry: &Entry<E>| Some((self.rank(entry, now), entry.progress));
+        let key = |entry: &Entry| Some((self.rank(entry, now), entry.progress));
         let ((rank, _), mut at) = self.first_in_turn(key)?;
         if rank >= Rank::Ejected {
             (_, at) = self.first_in_turn(|entry| Some(self.last_resort_key(entry, now)))?;
         } else {
             if let Some(emptier) = self.emptier_than(at, kind, now) {
-                let full = &self.entries[at];
-                let load = full.per_weight(full.open());
-                return Some(self.entries[emptier].begin_extra_call(emptier, kind, load, now));
+                let mut ticket = self.entries[emptier].begin_call(emptier, kind, false, now);
+                ticket.extra = Some(kind);
+                return Some(ticket);
             }
             let round = self.entries.len();
             match self.less_backed_up_than(at, now) {
@@ -126,15 +106,16 @@ impl<E: Endpoint> Balancer<E> {
     pub(super) fn pick_again(
         &mut self,
         kind: CallKind,
-        tried: impl Fn(&E) -> bool,
+        tried: &[Destination],
         now: Instant,
     ) -> Option<Ticket> {
+        let is_untried = |entry: &&Entry| !tried.contains(&entry.upstream.destination);
         let (_, at) = self.first_in_turn(|entry| {
-            let contact = Reverse(entry.endpoint.last_contact());
+            let contact = Reverse(entry.upstream.path.last_heard());
             let key = (self.last_resort_key(entry, now), contact, entry.progress);
-            (!tried(&entry.endpoint)).then_some(key)
+            is_untried(&entry).then_some(key)
         })?;
-        let untried = self.entries.iter().filter(|entry| !tried(&entry.endpoint));
+        let untried = self.entries.iter().filter(is_untried);
         Some(self.take_turn(at, kind, untried.count() == 1, now))
     }
 
@@ -165,14 +146,17 @@ impl<E: Endpoint> Balancer<E> {
             let limit = entry.progress.max(self.progress + 2 * entry.stride());
             entry.progress = limit.min(entry.progress + entry.stride() / 2);
         }
-        if mark != Mark::Good || is_suspect {
-            let gaps = gaps(&self.entries, at);
-            let standing = &mut self.entries[at].standing;
-            standing.judge(ticket.call, mark, gaps, now);
-            if standing.is_suspect() && !self.has_suspects {
-                self.has_suspects = true;
+        if let Mark::Bad(fault) = mark
+            && gap(&self.entries, at, fault) == Gap::Clear
+        {
+            let peers = compare(&self.entries, at);
+            (self.entries[at].standing).suspect(ticket.call, fault, peers, now);
+            if !std::mem::replace(&mut self.has_suspects, true) {
                 self.overload.begin(self.typical.high(), now);
             }
+        } else if let Some(fault) = self.entries[at].standing.fault() {
+            let gap = gap(&self.entries, at, fault);
+            self.entries[at].standing.reconsider(gap, Some(ticket.call));
         }
         if self.has_suspects {
             self.review_next_suspect(at, mark, outcome, now);
@@ -186,14 +170,14 @@ impl<E: Endpoint> Balancer<E> {
     }
 
     /// The fault for which `entry` is selected only after the others now.
-    pub(super) fn avoided_for(&self, entry: &Entry<E>, now: Instant) -> Option<Fault> {
+    pub(super) fn avoided_for(&self, entry: &Entry, now: Instant) -> Option<Fault> {
         let is_needed = || self.overload.yielded_share(&entry.standing, now).is_some();
         entry.avoided_for(now).filter(|_| !is_needed())
     }
 
     /// Returns the lowest `key` and the index of its entry. On a tie the one after the last turn
     /// wins, so that equal endpoints take turns.
-    fn first_in_turn<K: Ord>(&self, key: impl Fn(&Entry<E>) -> Option<K>) -> Option<(K, usize)> {
+    fn first_in_turn<K: Ord>(&self, key: impl Fn(&Entry) -> Option<K>) -> Option<(K, usize)> {
         let mut first: Option<(K, usize)> = None;
         for (at, entry) in self.entries.iter().enumerate() {
             let Some(key) = key(entry) else { continue };
@@ -208,7 +192,7 @@ impl<E: Endpoint> Balancer<E> {
     }
 
     /// Among ejected endpoints, the one whose pause ends soonest comes first.
-    fn last_resort_key(&self, entry: &Entry<E>, now: Instant) -> (Rank, Option<Instant>) {
+    fn last_resort_key(&self, entry: &Entry, now: Instant) -> (Rank, Option<Instant>) {
         (self.rank(entry, now), entry.standing.ejected_until(now))
     }
 
@@ -230,7 +214,7 @@ impl<E: Endpoint> Balancer<E> {
     }
 
     #[inline]
-    fn rank(&self, entry: &Entry<E>, now: Instant) -> Rank {
+    fn rank(&self, entry: &Entry, now: Instant) -> Rank {
         let [regular, reserve] = match self.avoided_for(entry, now) {
             _ if entry.standing.ejected_until(now).is_some() => {
                 [Rank::Ejected, Rank::ReserveEjected]
@@ -255,7 +239,7 @@ impl<E: Endpoint> Balancer<E> {
         self.reviewed = other;
         if mark != Mark::Good || outcome == Outcome::Declined {
             let gap = gap(&self.entries, other, fault);
-            self.entries[other].standing.reconsider(gap);
+            self.entries[other].standing.reconsider(gap, None);
         }
         if let Some(typical) = self.typical.get() {
             let was_abandoned = outcome == Outcome::Abandoned;
@@ -271,7 +255,8 @@ impl<E: Endpoint> Balancer<E> {
             CallKind::Upgrade => full.open(),
             CallKind::Request | CallKind::Connection => full.held(),
         };
-        if held == 0 {
+        // A suspect has its turn as a trial, or because its peers are overloaded.
+        if held == 0 || full.standing.is_suspect() {
             return None;
         }
         let (held, rank) = (full.per_weight(held), self.rank(full, now));

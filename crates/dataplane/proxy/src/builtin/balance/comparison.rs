@@ -1,9 +1,9 @@
 //! Compares the record of one endpoint with those of its peers.
 
 use super::{
-    entry::{Endpoint, Entry},
+    entry::Entry,
     rate::Gap,
-    standing::{Fault, Gaps},
+    standing::{Fault, Peers},
 };
 
 /// An endpoint is worse than its peers if it is worse than one in this many of them, by weight. The
@@ -16,26 +16,23 @@ const WEIGHT_RATIO_MAX: u32 = 4;
 const SHEDDING_FACTOR: f64 = 1.5;
 const SHEDDING_MARGIN: f64 = 0.01;
 
-/// Compares the endpoint at index `at` with the others.
-pub(super) fn gaps<E: Endpoint>(entries: &[Entry<E>], at: usize) -> Gaps {
-    let errors = |peer: &Entry<E>| peer.standing.record().rate(Fault::Errors).expected();
-    Gaps {
+/// Describes the peers of the endpoint at index `at`.
+pub(super) fn compare(entries: &[Entry], at: usize) -> Peers {
+    let errors = |peer: &Entry| peer.standing.record().rate(Fault::Errors).expected();
+    Peers {
         has_reserve: peers(entries, at).any(Entry::is_reserve),
-        errors_of_best_peer: peers(entries, at).map(errors).fold(1.0, f64::min),
-        errors: gap(entries, at, Fault::Errors),
-        declines: gap(entries, at, Fault::Declines),
-        slowness: gap(entries, at, Fault::Slowness),
+        lowest_errors: peers(entries, at).map(errors).fold(1.0, f64::min),
     }
 }
 
 /// The endpoints that can be reached, except the one at `at`.
-fn peers<E>(entries: &[Entry<E>], at: usize) -> impl Iterator<Item = &Entry<E>> {
+fn peers(entries: &[Entry], at: usize) -> impl Iterator<Item = &Entry> {
     let others = entries[..at].iter().chain(&entries[at + 1..]);
     others.filter(|peer| !peer.standing.is_unreachable())
 }
 
 /// Compares the endpoint at `at` with the peers that could take its calls.
-pub(super) fn gap<E: Endpoint>(entries: &[Entry<E>], at: usize, fault: Fault) -> Gap {
+pub(super) fn gap(entries: &[Entry], at: usize, fault: Fault) -> Gap {
     let own = &entries[at];
     let record = own.standing.record();
     // An instance may rightly decline more calls than its peers, as one of another release does.
@@ -78,7 +75,7 @@ pub(super) fn gap<E: Endpoint>(entries: &[Entry<E>], at: usize, fault: Fault) ->
 
 /// Whether the faster `peer` leaves even a few more calls unserved than `own`. It may be turning
 /// down the very calls that it has taken over, and a late answer is better than none.
-fn sheds_load<E>(peer: &Entry<E>, own: &Entry<E>) -> bool {
-    let unserved = |entry: &Entry<E>| entry.standing.record().unserved().usual();
+fn sheds_load(peer: &Entry, own: &Entry) -> bool {
+    let unserved = |entry: &Entry| entry.standing.record().unserved().usual();
     unserved(peer) > SHEDDING_FACTOR * unserved(own) + SHEDDING_MARGIN
 }

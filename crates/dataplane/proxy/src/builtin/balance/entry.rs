@@ -1,38 +1,31 @@
 //! One endpoint in a [balancer](super::balancer): its role, its turn and its open calls.
 
 use std::{
-    sync::atomic::{AtomicI64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering::Relaxed},
+    },
     time::Instant,
 };
 
 use super::standing::{Call, Evidence, Fault, LONG_CALL, Standing};
-use crate::builtin::upstream::load::Load;
+use crate::builtin::upstream::{Upstream, load::Load};
 
 /// The `progress` that an endpoint of weight 1 gains per turn. Larger than any weight, so that
 /// shares are exact.
 const STRIDE: u64 = 1 << 20;
 /// A skipped endpoint still gets a *probe* call now and then, in case its backlog is only long
-/// polls. The first comes after this many rounds, and the interval grows by the factor. Without any
+/// polls. The first comes after this many rounds, and the interval grows by this factor. Without any
 /// sign of long polls it is the maximum at once, since a probe that hangs may block its client.
-const SKIPPED_ROUNDS_MIN: u32 = 2;
-const SKIPPED_ROUNDS_FACTOR: u32 = 4;
+const SKIPPED_ROUNDS: u32 = 3;
 const SKIPPED_ROUNDS_MAX: u32 = 512;
 /// An endpoint that gives this share of its answers late may be serving long polls.
 const LONG_POLL_RATE_MIN: f64 = 0.05;
-/// An empty endpoint gets one short extra call for this many turns. The less it has to catch up,
-/// the more turns it takes, up to the maximum.
-const TURNS_PER_EXTRA_CALL_MIN: f64 = 4.0;
-const TURNS_PER_EXTRA_CALL_MAX: f64 = 40.0;
+/// An emptier endpoint gets one short extra call for this many turns.
+const TURNS_PER_EXTRA_CALL: i64 = 8;
 /// An endpoint takes calls from a slow or full one only if its share of unserved calls is at most
 /// this much higher. One failed call stays below that.
 const UNSERVED_MARGIN: f64 = 0.1;
-
-/// The proxy's state of an endpoint, apart from its standing.
-pub(super) trait Endpoint {
-    fn load(&self) -> &Load;
-    /// When the endpoint last accepted a connection or responded.
-    fn last_contact(&self) -> Instant;
-}
 
 /// The kind of a call that needs an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,16 +54,16 @@ pub(super) struct Role {
 pub(super) struct Ticket {
     /// Position of the endpoint among those of its route at that time.
     pub(super) at: usize,
-    /// Whether no other endpoint was eligible.
+    /// Whether the call has nowhere else to go, so that the longer connect timeout applies.
     pub(super) is_last: bool,
     pub(super) call: Call,
-    /// If the endpoint has got the call out of turn: its kind, and its cost in turns if it is short.
-    pub(super) extra: Option<(CallKind, u8)>,
+    /// The kind of the call, if the endpoint has got it out of turn.
+    pub(super) extra: Option<CallKind>,
 }
 
 #[derive(Debug)]
-pub(super) struct Entry<E> {
-    pub(super) endpoint: E,
+pub(super) struct Entry {
+    pub(super) upstream: Arc<Upstream>,
     pub(super) standing: Standing,
     pub(super) role: Role,
     /// Position in the weighted round robin; the endpoint with the lowest value is next.
@@ -115,24 +108,25 @@ impl Ticket {
     pub(super) fn end(&self, load: &Load, now: impl FnOnce() -> Instant) {
         load.open.fetch_sub(1, Relaxed);
         load.newest_ended.fetch_max(self.call.number, Relaxed);
-        if let Some((kind, turns)) = self.extra
+        if let Some(kind) = self.extra
             && now() < self.call.began + LONG_CALL
         {
-            kind.turns_owed(load).fetch_add(turns.into(), Relaxed);
+            kind.turns_owed(load)
+                .fetch_add(TURNS_PER_EXTRA_CALL, Relaxed);
         }
     }
 }
 
-impl<E: Endpoint> Entry<E> {
+impl Entry {
     /// Creates an entry that joins the round robin at `progress`, and is spared until `warm_at`.
-    pub(super) fn new(endpoint: E, progress: u64, warm_at: Instant) -> Self {
+    pub(super) fn new(upstream: Arc<Upstream>, progress: u64, warm_at: Instant) -> Self {
         Self {
-            endpoint,
+            upstream,
             standing: Standing::default(),
             role: Role::default(),
             progress,
             skips: 0,
-            rounds_to_skip: SKIPPED_ROUNDS_MIN,
+            rounds_to_skip: SKIPPED_ROUNDS,
             warm_at,
             held: 0,
             fewest_open: 0,
@@ -176,22 +170,6 @@ impl<E: Endpoint> Entry<E> {
         self.role.is_spared || now < self.warm_at
     }
 
-    /// Begins a call out of turn, in place of a peer that holds `peers_load` calls per weight.
-    pub(super) fn begin_extra_call(
-        &mut self,
-        at: usize,
-        kind: CallKind,
-        peers_load: f64,
-        now: Instant,
-    ) -> Ticket {
-        let shortfall = 1.0 - self.per_weight(self.open()) / peers_load;
-        let turns = TURNS_PER_EXTRA_CALL_MAX.min(TURNS_PER_EXTRA_CALL_MIN / shortfall.max(0.0));
-        Ticket {
-            extra: Some((kind, turns as u8)),
-            ..self.begin_call(at, kind, false, now)
-        }
-    }
-
     pub(super) fn begin_call(
         &mut self,
         at: usize,
@@ -199,7 +177,7 @@ impl<E: Endpoint> Entry<E> {
         is_last: bool,
         now: Instant,
     ) -> Ticket {
-        let open = self.endpoint.load().open.fetch_add(1, Relaxed);
+        let open = self.upstream.load.open.fetch_add(1, Relaxed);
         self.fewest_open = self.fewest_open.min(open);
         let evidence = match kind {
             CallKind::Request | CallKind::Upgrade => Evidence::ErrorsAndSlowness,
@@ -227,24 +205,24 @@ impl<E: Endpoint> Entry<E> {
             return true;
         }
         self.skips = 0;
-        self.rounds_to_skip = SKIPPED_ROUNDS_MAX.min(self.rounds_to_skip * SKIPPED_ROUNDS_FACTOR);
+        self.rounds_to_skip = SKIPPED_ROUNDS_MAX.min(self.rounds_to_skip * SKIPPED_ROUNDS);
         false
     }
 
     /// Records that the endpoint is not backed up at its turn.
     pub(super) fn stop_skipping(&mut self) {
-        (self.skips, self.rounds_to_skip) = (0, SKIPPED_ROUNDS_MIN);
+        (self.skips, self.rounds_to_skip) = (0, SKIPPED_ROUNDS);
     }
 
     /// The number of calls that wait for the endpoint, and that no later call has overtaken. A long
     /// poll is not load once the endpoint has finished a newer call.
     pub(super) fn backlog(&self) -> u64 {
-        let newest_ended = self.endpoint.load().newest_ended.load(Relaxed);
+        let newest_ended = self.upstream.load.newest_ended.load(Relaxed);
         self.waiting().min(self.standing.calls() - newest_ended)
     }
 
     fn waiting(&self) -> u64 {
-        let idle = self.endpoint.load().idle.load(Relaxed);
+        let idle = self.upstream.load.idle.load(Relaxed);
         self.open().saturating_sub(idle)
     }
 
@@ -261,18 +239,18 @@ impl<E: Endpoint> Entry<E> {
     }
 
     pub(super) fn may_take_extra_call(&self, kind: CallKind) -> bool {
-        kind.turns_owed(self.endpoint.load()).load(Relaxed) <= 0
+        kind.turns_owed(&self.upstream.load).load(Relaxed) <= 0
     }
 
     /// Counts a regular turn against the short extra calls that the endpoint has had.
     pub(super) fn repay_turn(&self, kind: CallKind) {
         if !self.may_take_extra_call(kind) {
-            kind.turns_owed(self.endpoint.load()).fetch_sub(1, Relaxed);
+            kind.turns_owed(&self.upstream.load).fetch_sub(1, Relaxed);
         }
     }
 
     pub(super) fn open(&self) -> u64 {
-        self.endpoint.load().open()
+        self.upstream.load.open()
     }
 
     pub(super) fn per_weight(&self, calls: u64) -> f64 {

@@ -20,45 +20,45 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
-use routes::Destination;
+use routes::{Destination, Routes};
 
 use self::{
     affinity::{Affinity, RendezvousScore},
     balancer::Balancer,
     entry::{Entry, Role, Ticket},
-    standing::Fault,
+    standing::{Fault, Standing},
 };
 pub(super) use self::{entry::CallKind, standing::Outcome};
-use super::{
-    FaultKind,
-    limits::ProxyLimits,
-    upstream::{Upstream, load::Load},
-};
+use super::{FaultKind, host_path::HostPaths, limits::ProxyLimits, upstream::Upstream};
 use crate::lock;
+
+/// What the pools of all routes share.
+#[derive(Debug, Default)]
+pub(super) struct PoolContext {
+    /// See [`BuiltinProxyOptions::spares_failing`](super::BuiltinProxyOptions::spares_failing).
+    spares_failing: bool,
+    /// See [`routes::first_turn`].
+    first_turn: AtomicUsize,
+    hosts: HostPaths,
+}
 
 /// Endpoints of one route, with their state.
 #[derive(Debug, Default)]
 pub(super) struct EndpointPool {
+    context: Arc<PoolContext>,
     inner: Mutex<PoolState>,
 }
 
 #[derive(Debug, Default)]
 struct PoolState {
-    balancer: Balancer<PooledEndpoint>,
+    balancer: Balancer,
     /// Draining endpoints and those on unresponsive hosts. They serve only existing sessions.
-    sticky_only: Vec<Entry<PooledEndpoint>>,
-}
-
-#[derive(Debug)]
-struct PooledEndpoint {
-    upstream: Arc<Upstream>,
-    /// Copy of [`Upstream::instance_hash`], which saves a dereference in the search for a session.
-    token: u64,
+    sticky_only: Vec<Entry>,
 }
 
 /// The route's view of the instance behind an endpoint.
@@ -88,68 +88,77 @@ pub(super) struct EndpointSnapshot {
 pub(super) struct SelectedEndpoint {
     endpoint: Arc<Upstream>,
     ticket: Ticket,
-    /// Whether the longer connect timeout applies: no other endpoint is left, or this one holds the
-    /// client's sticky session and is not unreachable.
-    uses_long_timeout: bool,
     /// Whether the endpoint was selected because it holds the client's sticky session.
     is_sticky: bool,
-    /// Whether the call counts in [`Load::idle`].
+    /// Whether the call counts in [`Load::idle`](super::upstream::load::Load::idle).
     is_idle: AtomicBool,
 }
 
-impl EndpointPool {
-    /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a reserve
-    /// endpoint, which is selected only when the others fail.
-    pub(super) fn replace_endpoints(&self, weights: &BTreeMap<Destination, u8>) {
-        self.replace_instances(weights, &|_| InstanceSettings::default(), 0);
+impl PoolContext {
+    pub(super) fn new(spares_failing: bool) -> Self {
+        Self {
+            spares_failing,
+            ..Self::default()
+        }
     }
 
-    /// Like [`Self::replace_endpoints`], but `settings` also describes the instance behind each
-    /// endpoint. Hosts that pass different values of `first` begin their round robin at different
-    /// endpoints, so that jobs which they start together do not all reach the same one.
+    /// Call it before `routes` are applied to the pools.
+    pub(super) fn prepare_for(&self, routes: &Routes) {
+        let first_turn = routes
+            .host
+            .map(|host| routes::first_turn(&host.to_string()));
+        self.first_turn.store(first_turn.unwrap_or(0), Relaxed);
+        self.hosts.forget_unused();
+    }
+}
+
+impl EndpointPool {
+    pub(super) fn new(context: Arc<PoolContext>) -> Self {
+        let inner = Mutex::default();
+        Self { context, inner }
+    }
+
+    /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a reserve
+    /// endpoint, which is selected only when the others fail.
     pub(super) fn replace_instances(
         &self,
         weights: &BTreeMap<Destination, u8>,
         settings: &dyn Fn(Destination) -> InstanceSettings,
-        first: usize,
+        now: Instant,
     ) {
-        let now = Instant::now();
         let mut inner = lock(&self.inner);
-        let mut old = std::mem::take(&mut inner.balancer.entries);
-        let old_count = old.len();
-        old.append(&mut inner.sticky_only);
-        inner.balancer.entries.reserve(weights.len());
+        let PoolState {
+            balancer,
+            sticky_only,
+        } = &mut *inner;
+        let old_count = balancer.entries.len();
+        let old = balancer.entries.drain(..).chain(sticky_only.drain(..));
+        let mut old = BTreeMap::from_iter(old.map(|entry| (entry.upstream.destination, entry)));
         for (&destination, &weight) in weights {
-            let existing = old
-                .iter()
-                .position(|entry| entry.endpoint.upstream.destination == destination);
-            let mut entry = match existing {
-                Some(at) => old.swap_remove(at),
-                None => {
-                    let upstream = Arc::new(Upstream::new(destination));
-                    (inner.balancer).new_entry(PooledEndpoint { upstream, token: 0 }, now)
-                }
-            };
+            let ip = destination.address.ip();
+            let mut entry = old.remove(&destination).unwrap_or_else(|| {
+                let upstream = Upstream::new(destination, self.context.hosts.get(ip));
+                balancer.new_entry(Arc::new(upstream), now)
+            });
             let settings = settings(destination);
             let role = Role {
                 weight,
-                is_loopback: destination.tunnel.is_none() && destination.address.ip().is_loopback(),
-                is_spared: settings.is_spared,
+                is_loopback: destination.tunnel.is_none() && ip.is_loopback(),
+                is_spared: settings.is_spared || self.context.spares_failing,
             };
-            inner.balancer.assign(&mut entry, role);
-            entry.endpoint.token = settings.token;
-            (entry.endpoint.upstream).set_instance_keys(settings.token, settings.close_key);
+            entry.assign(role, balancer.progress);
+            (entry.upstream).set_instance_keys(settings.token, settings.close_key);
             match settings.is_sticky_only {
-                true => inner.sticky_only.push(entry),
-                false => inner.balancer.entries.push(entry),
+                true => sticky_only.push(entry),
+                false => balancer.entries.push(entry),
             }
         }
-        if inner.balancer.entries.len() > old_count {
-            inner.balancer.start_at(first);
+        if balancer.entries.len() > old_count {
+            balancer.next = self.context.first_turn.load(Relaxed) % balancer.entries.len();
         }
         drop(inner);
-        for gone in old {
-            gone.endpoint.upstream.mark_removed_from_routes();
+        for gone in old.values() {
+            gone.upstream.mark_removed_from_routes();
         }
     }
 
@@ -163,17 +172,19 @@ impl EndpointPool {
     ) -> Option<SelectedEndpoint> {
         let affinity = affinity?;
         let inner = lock(&self.inner);
-        let is_untried =
-            |entry: &&Entry<PooledEndpoint>| !tried.contains(&entry.endpoint.upstream.destination);
+        let is_untried = |entry: &&Entry| !tried.contains(&entry.upstream.destination);
         let entry = match affinity {
             Affinity::Instance(token) => {
-                let holder = inner.entries().find(|entry| entry.endpoint.token == token);
+                let holder = inner
+                    .entries()
+                    .find(|entry| entry.upstream.instance_hash() == token);
                 holder.filter(is_untried)?
             }
             Affinity::Key(key) => {
                 let candidates = inner.entries().filter(|entry| !entry.is_reserve());
                 let scored = candidates.filter(is_untried).map(|entry| {
-                    let score = RendezvousScore::new(key, entry.endpoint.token, entry.weight());
+                    let score =
+                        RendezvousScore::new(key, entry.upstream.instance_hash(), entry.weight());
                     (entry, score)
                 });
                 let (winner, _) = scored.reduce(|best, next| {
@@ -183,16 +194,13 @@ impl EndpointPool {
                 winner
             }
         };
-        let endpoint = entry.endpoint.upstream.clone();
-        Some(SelectedEndpoint {
-            ticket: Ticket::bound(&endpoint.load, now),
-            endpoint,
-            // One lost packet must not move the session to another instance.
-            uses_long_timeout: !entry.standing.is_unreachable()
-                || inner.balancer.entries.len() == 1,
-            is_sticky: true,
-            is_idle: AtomicBool::new(false),
-        })
+        let ticket = Ticket::bound(&entry.upstream.load, now);
+        let mut selected = SelectedEndpoint::new(entry.upstream.clone(), ticket);
+        selected.is_sticky = true;
+        // One lost packet must not move the session to another instance.
+        selected.ticket.is_last =
+            !entry.standing.is_unreachable() || inner.balancer.entries.len() == 1;
+        Some(selected)
     }
 
     /// Selects an endpoint for a call, except those in `tried`; `None` when there is no other.
@@ -202,19 +210,13 @@ impl EndpointPool {
         tried: &[Destination],
         now: Instant,
     ) -> Option<SelectedEndpoint> {
-        let was_tried = |endpoint: &PooledEndpoint| tried.contains(&endpoint.upstream.destination);
         let balancer = &mut lock(&self.inner).balancer;
         let ticket = match tried {
             [] => balancer.pick(kind, now)?,
-            _ => balancer.pick_again(kind, was_tried, now)?,
+            _ => balancer.pick_again(kind, tried, now)?,
         };
-        Some(SelectedEndpoint {
-            endpoint: balancer.entries[ticket.at].endpoint.upstream.clone(),
-            ticket,
-            uses_long_timeout: ticket.is_last,
-            is_sticky: false,
-            is_idle: AtomicBool::new(false),
-        })
+        let upstream = balancer.entries[ticket.at].upstream.clone();
+        Some(SelectedEndpoint::new(upstream, ticket))
     }
 
     /// Records the outcome of a call in the endpoint's standing.
@@ -235,34 +237,34 @@ impl EndpointPool {
     /// Records that a call has finished. That matters only if it was a trial.
     pub(super) fn record_end(&self, selected: &SelectedEndpoint) {
         if selected.ticket.call.is_trial {
-            let mut inner = lock(&self.inner);
-            if let Some(at) = inner.position(selected) {
-                (inner.balancer.entries[at].standing).end_call(selected.ticket.call);
-            }
+            self.with_standing(selected, |standing| standing.end_call(selected.ticket.call));
         }
     }
 
-    /// Records that the endpoint's host does not respond, which ejects all endpoints on that host.
-    pub(super) fn record_host_failure(&self, selected: &SelectedEndpoint, now: Instant) {
-        self.record(selected, Outcome::Unreachable, now);
-        let host = selected.destination().address.ip();
-        for entry in &mut lock(&self.inner).balancer.entries {
-            if entry.endpoint.upstream.destination.address.ip() == host {
-                entry.standing.eject(false, now);
-            }
-        }
+    /// Ejects an endpoint without an attempt, because its host is suspected.
+    pub(super) fn eject(&self, selected: &SelectedEndpoint, now: Instant) {
+        self.with_standing(selected, |standing| standing.eject(false, now));
+        selected.endpoint.drop_pooled_connections();
     }
 
     /// Returns whether the endpoint fails more calls than its peers.
     pub(super) fn is_failing(&self, selected: &SelectedEndpoint) -> bool {
-        let inner = lock(&self.inner);
-        let fault = |at: usize| inner.balancer.entries[at].standing.fault();
-        inner.position(selected).and_then(fault) == Some(Fault::Errors)
+        self.with_standing(selected, |standing| standing.fault()) == Some(Some(Fault::Errors))
+    }
+
+    fn with_standing<T>(
+        &self,
+        selected: &SelectedEndpoint,
+        action: impl FnOnce(&mut Standing) -> T,
+    ) -> Option<T> {
+        let mut inner = lock(&self.inner);
+        let at = inner.position(selected)?;
+        Some(action(&mut inner.balancer.entries[at].standing))
     }
 
     pub(super) fn upstreams(&self) -> Vec<Arc<Upstream>> {
         let inner = lock(&self.inner);
-        Vec::from_iter(inner.entries().map(|entry| entry.endpoint.upstream.clone()))
+        Vec::from_iter(inner.entries().map(|entry| entry.upstream.clone()))
     }
 
     /// Returns the reserve endpoints if a regular endpoint is available, and otherwise none.
@@ -272,7 +274,7 @@ impl EndpointPool {
             return Vec::new();
         }
         let reserve = balancer.entries.iter().filter(|entry| entry.is_reserve());
-        Vec::from_iter(reserve.map(|entry| entry.endpoint.upstream.destination))
+        Vec::from_iter(reserve.map(|entry| entry.upstream.destination))
     }
 
     /// Marks all endpoints as removed from the routes and closes their idle connections. The
@@ -305,7 +307,7 @@ impl EndpointPool {
         let balancer = &lock(&self.inner).balancer;
         // If none can be reached, the clients get errors, and the whole service counts as failing.
         let has_reachable = (balancer.entries.iter()).any(|one| !one.standing.is_unreachable());
-        let snapshot = |entry: &Entry<PooledEndpoint>| {
+        let snapshot = |entry: &Entry| {
             let standing = &entry.standing;
             let fault = match standing.confirmed_fault() {
                 _ if has_reachable && standing.stays_unreachable(now) => {
@@ -320,7 +322,7 @@ impl EndpointPool {
             let is_avoided_for_errors =
                 fault == Some(FaultKind::Errors) && balancer.avoided_for(entry, now).is_some();
             EndpointSnapshot {
-                endpoint: entry.endpoint.upstream.clone(),
+                endpoint: entry.upstream.clone(),
                 avoided: is_avoided_for_errors || standing.ejected_until(now).is_some(),
                 fault,
                 ejections: standing.ejections(),
@@ -331,16 +333,14 @@ impl EndpointPool {
 }
 
 impl PoolState {
-    fn entries(&self) -> impl Iterator<Item = &Entry<PooledEndpoint>> {
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.balancer.entries.iter().chain(&self.sticky_only)
     }
 
     /// Returns the index of a selected endpoint in the balancer. Returns `None` if the endpoint has
     /// been removed since it was selected, even if it was added again later.
     fn position(&self, selected: &SelectedEndpoint) -> Option<usize> {
-        let is_selected = |entry: &Entry<PooledEndpoint>| {
-            Arc::ptr_eq(&entry.endpoint.upstream, &selected.endpoint)
-        };
+        let is_selected = |entry: &Entry| Arc::ptr_eq(&entry.upstream, &selected.endpoint);
         let entries = &self.balancer.entries;
         match entries.get(selected.ticket.at) {
             Some(entry) if is_selected(entry) => Some(selected.ticket.at),
@@ -349,27 +349,22 @@ impl PoolState {
     }
 }
 
-impl entry::Endpoint for PooledEndpoint {
-    fn load(&self) -> &Load {
-        &self.upstream.load
-    }
-
-    fn last_contact(&self) -> Instant {
-        self.upstream.last_sign_of_life()
-    }
-}
-
 impl SelectedEndpoint {
+    fn new(endpoint: Arc<Upstream>, ticket: Ticket) -> Self {
+        Self {
+            endpoint,
+            ticket,
+            is_sticky: false,
+            is_idle: AtomicBool::new(false),
+        }
+    }
+
     /// Selects `endpoint` again, for a client that must keep using it. Returns `None` if the
     /// endpoint has left the route.
     pub(super) fn reselect(endpoint: Arc<Upstream>, now: Instant) -> Option<Self> {
-        (!endpoint.is_removed_from_routes()).then(|| Self {
-            ticket: Ticket::bound(&endpoint.load, now),
-            endpoint,
-            uses_long_timeout: false,
-            is_sticky: false,
-            is_idle: AtomicBool::new(false),
-        })
+        let ticket =
+            (!endpoint.is_removed_from_routes()).then(|| Ticket::bound(&endpoint.load, now))?;
+        Some(Self::new(endpoint, ticket))
     }
 
     pub(super) fn upstream(&self) -> &Arc<Upstream> {
@@ -400,11 +395,11 @@ impl SelectedEndpoint {
 
     /// Returns whether the client could use another endpoint instead of this one.
     pub(super) fn has_alternative(&self) -> bool {
-        !self.uses_long_timeout && !self.is_sticky
+        !self.ticket.is_last && !self.is_sticky
     }
 
     pub(super) fn connect_timeout(&self, limits: &ProxyLimits) -> Duration {
-        match self.uses_long_timeout {
+        match self.ticket.is_last {
             true => limits.connect_timeout_last,
             false => limits.connect_timeout,
         }

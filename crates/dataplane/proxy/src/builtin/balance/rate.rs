@@ -1,14 +1,11 @@
 //! Running statistics of calls, in constant space and time.
 
-use std::{
-    ops::{Add, Div},
-    time::Duration,
-};
+use std::time::Duration;
 
 /// Fixed-point 100%. Floats would decay into subnormal numbers, which processors handle slowly.
 const WHOLE: u32 = 1 << 24;
 /// Each call has this inverse weight in the recent rate, and in the usual rate.
-const RECENT_CALLS: u32 = 16;
+pub(super) const RECENT_CALLS: u32 = 16;
 const USUAL_CALLS: u32 = 128;
 /// A record begins as if it had this many good calls, so that its first call does not define it.
 const ASSUMED_GOOD_CALLS: u32 = 4;
@@ -102,9 +99,9 @@ impl Rate {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct TypicalLatency {
     /// 0 until the first answer.
-    micros: u32,
+    micros: u64,
     /// The highest value of `micros` in the last few hundred calls.
-    high_micros: u32,
+    high_micros: u64,
 }
 
 /// How a call's latency compares with the typical one.
@@ -112,7 +109,7 @@ pub(super) struct TypicalLatency {
 pub(super) enum Pace {
     /// Under half of it.
     Quick,
-    /// Up to the typical latency.
+    /// Under the typical latency.
     Prompt,
     Longer,
     /// Over [`late_after`].
@@ -122,28 +119,26 @@ pub(super) enum Pace {
 }
 
 /// The time after which an answer is late: two and a half times the `typical` one.
-pub(super) fn late_after<T: Copy + Add<Output = T> + Div<u32, Output = T>>(typical: T) -> T {
-    typical + typical + typical / 2
+pub(super) fn late_after(typical: Duration) -> Duration {
+    typical * 5 / 2
 }
 
 impl TypicalLatency {
     /// Shorter times count as this one, since a busy machine alone delays a response so long.
-    const FLOOR_MICROS: u32 = 20_000;
-    /// Longer times count as this one, which leaves room for multiples.
-    const CEILING_SECS: u64 = 1000;
+    const FLOOR_MICROS: u64 = 20_000;
 
     pub(super) fn pace(self, latency: Duration) -> Pace {
         match Self::to_micros(latency) {
             _ if self.micros == 0 => Pace::Unknown,
             micros if micros < self.micros / 2 => Pace::Quick,
-            micros if micros <= self.micros => Pace::Prompt,
-            micros if micros <= late_after(self.micros) => Pace::Longer,
+            micros if micros < self.micros => Pace::Prompt,
+            _ if latency <= late_after(Duration::from_micros(self.micros)) => Pace::Longer,
             _ => Pace::Late,
         }
     }
 
-    fn to_micros(latency: Duration) -> u32 {
-        latency.as_secs().min(Self::CEILING_SECS) as u32 * 1_000_000 + latency.subsec_micros()
+    fn to_micros(latency: Duration) -> u64 {
+        latency.as_secs() * 1_000_000 + u64::from(latency.subsec_micros())
     }
 
     pub(super) fn add(&mut self, latency: Duration) {
@@ -161,12 +156,12 @@ impl TypicalLatency {
 
     /// The upper end of its recent range, which is wide if the calls differ much.
     pub(super) fn high(self) -> Option<Duration> {
-        (self.micros > 0).then(|| Duration::from_micros(self.high_micros.into()))
+        (self.micros > 0).then(|| Duration::from_micros(self.high_micros))
     }
 
     /// `None` if no call has been answered yet.
     pub(super) fn get(self) -> Option<Duration> {
-        (self.micros > 0).then(|| Duration::from_micros(self.micros.into()))
+        (self.micros > 0).then(|| Duration::from_micros(self.micros))
     }
 }
 

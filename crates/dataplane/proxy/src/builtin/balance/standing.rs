@@ -26,7 +26,7 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    rate::{Gap, Pace, Rate},
+    rate::{Gap, Pace, RECENT_CALLS, Rate},
     warm_up::WarmUp,
 };
 
@@ -42,9 +42,6 @@ const RECORD_LIFETIME: Duration = Duration::from_secs(60);
 pub(super) const LONG_CALL: Duration = Duration::from_secs(5);
 /// Declining every call is a fault after this time. A rate limit lets some through sooner.
 const DECLINING_TIME: Duration = Duration::from_secs(5);
-
-/// The most calls that one error can [overtake](Record::presume_good_before).
-const PRESUMED_CALLS_MAX: u64 = 16;
 
 /// Something that happened to a call. After the connect it has one outcome, and a second if an
 /// answer that began well goes wrong.
@@ -190,7 +187,7 @@ impl Standing {
     }
 
     /// Applies an outcome that came at this `pace`. Returns the mark that it has left in the record,
-    /// which the caller passes to [`Self::judge`].
+    /// by which the caller compares the endpoint with its peers.
     pub(super) fn observe(
         &mut self,
         call: Call,
@@ -254,59 +251,34 @@ impl Standing {
         (self.suspicion.as_ref()).is_some_and(|suspicion| call.number <= suspicion.stale_calls)
     }
 
-    /// Changes the state after a call has left `mark`. `gaps` compares the endpoint with its peers.
-    pub(super) fn judge(&mut self, call: Call, mark: Mark, gaps: Gaps, now: Instant) {
-        let fault = match mark {
-            Mark::Bad(fault) if gaps.of(fault) == Gap::Clear => Some(fault),
-            _ => None,
-        };
-        match (&mut self.suspicion, fault) {
-            (None, None) => {}
-            (None, Some(fault)) => {
-                // Calls to the reserve cost more, and it has had none of the same bad requests. So
-                // they move there only if the next call shows that this was more than a burst.
-                let pause = match gaps.has_reserve {
-                    true => Pause {
-                        until: now,
-                        length: PAUSE_MIN / 2,
-                    },
-                    false => Pause::new(PAUSE_MIN, now),
-                };
-                self.suspicion = Some(Suspicion {
-                    fault,
-                    phase: Phase::Avoided,
-                    pause,
-                    stale_calls: self.calls,
-                    open_trial: None,
-                });
-                self.record.newest_call = self.calls;
+    /// Avoids the endpoint, because `call` has shown a `fault` in which it is clearly worse than
+    /// its `peers`.
+    pub(super) fn suspect(&mut self, call: Call, fault: Fault, peers: Peers, now: Instant) {
+        let mut pause = Pause::new(PAUSE_MIN, now);
+        if let Some(old) = &mut self.suspicion {
+            old.fault = fault;
+            if !call.is_trial && old.phase == Phase::Avoided {
+                return;
             }
-            (Some(suspicion), Some(fault)) => {
-                if fault == Fault::Errors || gaps.errors == Gap::None {
-                    suspicion.fault = fault;
-                }
-                if call.is_trial || suspicion.phase == Phase::Recovering {
-                    suspicion.phase = Phase::Avoided;
-                    suspicion.pause = match (suspicion.fault, call.is_trial) {
-                        // It was fast when idle, so it only has to work off a queue.
-                        (Fault::Slowness, false) => Pause::new(PAUSE_MIN, now),
-                        _ => suspicion.pause.doubled(AVOIDANCE_PAUSE_MAX, now),
-                    };
-                    // If the peers fail calls too, a failed trial proves less, and more are needed.
-                    let part = (1.0 - gaps.errors_of_best_peer).powi(4);
-                    suspicion.pause.until = now + suspicion.pause.length.mul_f64(part);
-                    (suspicion.stale_calls, suspicion.open_trial) = (self.calls, None);
-                    self.record.newest_call = self.calls;
-                }
+            // One that was fast when idle only has to work off a queue.
+            if fault != Fault::Slowness || call.is_trial {
+                pause = old.pause.doubled(AVOIDANCE_PAUSE_MAX, now);
             }
-            (Some(suspicion), None) => {
-                if call.is_trial {
-                    suspicion.open_trial.get_or_insert(call.began);
-                }
-                let fault = suspicion.fault;
-                self.reconsider(gaps.of(fault));
-            }
+            // If the peers fail calls too, a failed trial proves less, and more are needed.
+            pause.until = now + pause.length.mul_f64((1.0 - peers.lowest_errors).powi(4));
+        } else if peers.has_reserve {
+            // Calls to the reserve cost more, and it has had none of the same bad requests. So they
+            // move there only if the next call shows that this was more than a burst.
+            (pause.until, pause.length) = (now, PAUSE_MIN / 2);
         }
+        self.suspicion = Some(Suspicion {
+            fault,
+            phase: Phase::Avoided,
+            pause,
+            stale_calls: self.calls,
+            open_trial: None,
+        });
+        self.record.newest_call = self.calls;
     }
 
     /// Passes a trial that has finished, unless it has failed before.
@@ -328,8 +300,12 @@ impl Standing {
     }
 
     /// Eases the suspicion if the `gap` to the peers has narrowed, as when they begin to fail too.
-    pub(super) fn reconsider(&mut self, gap: Gap) {
+    /// `own_call` is the endpoint's latest, if that has led to the comparison.
+    pub(super) fn reconsider(&mut self, gap: Gap, own_call: Option<Call>) {
         if let Some(suspicion) = &mut self.suspicion {
+            if let Some(trial) = own_call.filter(|call| call.is_trial) {
+                suspicion.open_trial.get_or_insert(trial.began);
+            }
             match gap {
                 Gap::None => self.suspicion = None,
                 Gap::Slight => suspicion.phase = Phase::Recovering,
@@ -410,26 +386,13 @@ impl Standing {
     }
 }
 
-/// How much worse an endpoint is than its peers, for each fault.
+/// The peers of an endpoint.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Gaps {
-    pub(super) errors: Gap,
-    pub(super) declines: Gap,
-    pub(super) slowness: Gap,
-    /// The lowest error rate to expect from a peer.
-    pub(super) errors_of_best_peer: f64,
-    /// Whether any peer is a reserve endpoint.
+pub(super) struct Peers {
+    /// The lowest error rate to expect from one of them.
+    pub(super) lowest_errors: f64,
+    /// Whether any of them is a reserve endpoint.
     pub(super) has_reserve: bool,
-}
-
-impl Gaps {
-    fn of(self, fault: Fault) -> Gap {
-        match fault {
-            Fault::Errors => self.errors,
-            Fault::Declines => self.declines,
-            Fault::Slowness => self.slowness,
-        }
-    }
 }
 
 impl Record {
@@ -437,7 +400,7 @@ impl Record {
     /// calls, its quick errors all come before its first answer, however few they are.
     fn presume_good_before(&mut self, error: Call) {
         let overtaken = error.number.saturating_sub(self.newest_call + 1);
-        for _ in 0..overtaken.min(PRESUMED_CALLS_MAX) {
+        for _ in 0..overtaken.min(RECENT_CALLS.into()) {
             self.errors.add(false);
         }
     }

@@ -4,6 +4,12 @@ use std::net::SocketAddr;
 
 use super::{standing::PAUSE_MIN, *};
 
+impl EndpointPool {
+    pub(in crate::builtin) fn replace_endpoints(&self, weights: &BTreeMap<Destination, u8>) {
+        self.replace_instances(weights, &|_| InstanceSettings::default(), Instant::now());
+    }
+}
+
 fn address(port: u16) -> Destination {
     SocketAddr::from(([10, 0, 0, 1], port)).into()
 }
@@ -50,25 +56,6 @@ fn count(ports: &[u16], wanted: u16) -> usize {
 }
 
 #[test]
-fn all_endpoints_of_a_silent_host_are_selected_last() {
-    let pool = EndpointPool::default();
-    let other = SocketAddr::from(([10, 0, 0, 2], 1)).into();
-    let mut weights = equal(&[1, 2, 3]);
-    weights.insert(other, 100);
-    pool.replace_endpoints(&weights);
-    let now = Instant::now();
-    pool.record_host_failure(
-        &pool.pick(CallKind::Connection, &[other], now).unwrap(),
-        now,
-    );
-    for _ in 0..3 {
-        let selected = pool.pick(CallKind::Request, &[], now).unwrap();
-        assert_eq!(selected.destination(), other);
-    }
-    assert!(pool.pick(CallKind::Request, &[other], now).is_some());
-}
-
-#[test]
 fn consecutive_connections_take_turns() {
     let (pool, now) = pool(&[1, 2, 3]);
     assert_eq!(picks(&pool, 7, now), [1, 2, 3, 1, 2, 3, 1]);
@@ -80,7 +67,8 @@ fn hosts_begin_at_different_endpoints_also_after_a_service_has_grown() {
         let first_of_host = |host| {
             let (pool, now) = pool(earlier);
             picks(&pool, earlier.len(), now);
-            pool.replace_instances(&equal(&[1, 2, 3]), &|_| InstanceSettings::default(), host);
+            pool.context.first_turn.store(host, Relaxed);
+            pool.replace_endpoints(&equal(&[1, 2, 3]));
             picks(&pool, 1, now)[0]
         };
         let firsts = std::collections::BTreeSet::from_iter((7..10).map(first_of_host));
@@ -112,7 +100,7 @@ fn long_calls_fill_the_emptier_endpoint() {
 fn short_calls_are_shared_beside_idle_ones_and_upgrades_still_fill() {
     let (pool, _idle, now) = after_restart();
     let to_emptier = count(&picks(&pool, 900, now), 2);
-    assert!((495..=505).contains(&to_emptier), "{to_emptier}");
+    assert!((470..=480).contains(&to_emptier), "{to_emptier}");
     let upgrades = [(); 30].map(|()| {
         picks_of_requests(&pool, 3, now);
         pool.pick(CallKind::Upgrade, &[], now).unwrap()
@@ -127,7 +115,7 @@ fn one_idle_call_more_hardly_changes_the_shares() {
     idle.iter().for_each(|selected| selected.set_idle(true));
     (0..2).for_each(|_| pool.tick(now));
     let to_emptier = count(&picks(&pool, 1000, now), 2);
-    assert!((500..=510).contains(&to_emptier), "{to_emptier}");
+    assert!((500..=530).contains(&to_emptier), "{to_emptier}");
 }
 
 #[test]
@@ -335,7 +323,7 @@ fn spared_endpoint_keeps_its_share_and_is_still_reported() {
         is_spared: true,
         ..InstanceSettings::default()
     };
-    pool.replace_instances(&equal(&[1, 2]), &|_| spared, 0);
+    pool.replace_instances(&equal(&[1, 2]), &|_| spared, start);
     for now in [start, start + PAUSE_MIN] {
         assert_eq!(serve(&pool, 100, Outcome::Failed, now), 50);
     }
@@ -363,7 +351,7 @@ fn errors_of_a_sticky_session_do_not_count_and_do_not_move_it() {
         token: destination.address.port().into(),
         ..InstanceSettings::default()
     };
-    pool.replace_instances(&equal(&[1, 2]), &token, 0);
+    pool.replace_instances(&equal(&[1, 2]), &token, now);
     let sticky = || {
         pool.pick_sticky(Some(Affinity::Instance(1)), &[], now)
             .unwrap()
@@ -421,7 +409,7 @@ fn failed_endpoint_gets_no_request_while_another_is_available() {
     assert_eq!(picks_of_requests(&pool, 3, now), [2; 3]);
     assert_eq!(picks_of_requests(&pool, 2, now + PAUSE_MIN), [1, 2]);
     let last = pool.pick(CallKind::Request, &[address(2)], now).unwrap();
-    assert!(last.uses_long_timeout && port_of(&last) == 1);
+    assert!(last.ticket.is_last && port_of(&last) == 1);
     let all = [address(1), address(2)];
     assert!(pool.pick(CallKind::Request, &all, now).is_none());
 }
@@ -465,10 +453,11 @@ fn each_endpoint_is_offered_once_per_connection() {
         !pool
             .pick(CallKind::Connection, &[], now)
             .unwrap()
-            .uses_long_timeout
+            .ticket
+            .is_last
     );
     let last = pool.pick(CallKind::Connection, &[address(1)], now).unwrap();
-    assert!(last.uses_long_timeout && port_of(&last) == 2);
+    assert!(last.ticket.is_last && port_of(&last) == 2);
 }
 
 #[test]
@@ -493,7 +482,7 @@ fn retry_goes_to_the_endpoint_with_the_latest_contact() {
     for (secs, selected) in (1..).zip(&all) {
         let is_lost = (3..=5).contains(&selected.destination().address.port());
         let contact = Duration::from_secs(if is_lost { 0 } else { secs });
-        selected.upstream().record_sign_of_life(start + contact);
+        selected.upstream().path.hear(start + contact);
     }
     drop(all);
     let now = start + Duration::from_secs(10);

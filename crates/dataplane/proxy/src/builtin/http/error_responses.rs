@@ -18,7 +18,7 @@ const RETRY_AFTER_SECS: &str = "1";
 
 /// Reason why there is no response from an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ProxyError {
+pub(in crate::builtin) enum ProxyError {
     /// The head of the request is not valid HTTP.
     Malformed(HeadError),
     /// The head of the request did not arrive in time.

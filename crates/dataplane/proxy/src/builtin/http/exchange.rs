@@ -12,8 +12,9 @@
 //! endpoint use the same HTTP version.
 
 use std::{
+    borrow::Cow,
     future::poll_fn,
-    sync::atomic::Ordering::Relaxed,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
     time::{Duration, Instant},
 };
@@ -21,18 +22,24 @@ use std::{
 use tokio::time::Sleep;
 
 use super::{
+    attempt::{Attempt, AttemptError},
     box_cold_future,
     deadline_timer::DeadlineTimer,
     error_responses::ProxyError,
     head_error::HeadParseResult,
     host_watch::{HostWatch, WatchedConnection},
-    retry::{Attempt, AttemptError, RetryState},
     upload::{RequestBodyUpload, UploadProgress},
 };
 use crate::builtin::{
     access_log::PendingAccessLogEntry,
-    balance::Outcome,
+    attempts::{Attempts, Failure, Step},
+    balance::{
+        Outcome,
+        affinity::{Affinity, RequestHeaders, StickySessionConfig},
+    },
     metrics::call::{CallTracker, ClientDeadline},
+    proxy_state::ProxyState,
+    served_port::ServedPort,
     tcp::connection::ConnectedClient,
 };
 
@@ -100,7 +107,12 @@ pub(super) trait EndpointSide<C> {
 /// State of one HTTP request, shared by all attempts to forward it.
 #[derive(Debug)]
 pub(super) struct HttpExchange<'a> {
-    pub(super) retry: RetryState<'a>,
+    pub(super) port: &'a ServedPort,
+    pub(super) shared: &'a ProxyState,
+    pub(super) attempts: Attempts,
+    pub(super) attempt_count: u32,
+    /// The settings and attributes of the proxy's sticky-session cookie, if the route sets one.
+    pub(super) sticky_cookie: Option<(Arc<StickySessionConfig>, &'static str)>,
     pub(super) caller: ConnectedClient,
     pub(super) call: CallTracker<'a>,
     /// Error to respond with instead of forwarding the request.
@@ -114,42 +126,55 @@ pub(super) struct HttpExchange<'a> {
 impl HttpExchange<'_> {
     /// Responds to a request, with an endpoint's response or an error.
     pub(super) async fn run<C: ClientSide>(&mut self, client: &mut C, request: &mut C::Request) {
-        self.retry.port.counts.requests.fetch_add(1, Relaxed);
+        let (port, shared) = (self.port, self.shared);
+        port.counts.requests.fetch_add(1, Relaxed);
+        let (mut now, mut was_delayed) = (self.attempts.since, false);
         let error = loop {
             if let Some(rejection) = self.rejection.take() {
                 break rejection;
             }
-            let attempt = match self.retry.next_attempt() {
-                Ok(attempt) => attempt,
-                Err(error) if box_cold_future(self.retry.wait_for_instance(&error)).await => {
-                    continue;
-                }
-                Err(error) => break error,
+            let selecting = (self.attempts).select(port, shared.limits.connect_deadline, now);
+            let Some(selected) = selecting.await else {
+                break match self.attempts.unreached.len() {
+                    _ if self.attempts.was_sent => ProxyError::ConnectionTerminated,
+                    0 => ProxyError::NoEndpoint,
+                    tried => ProxyError::Unreachable { tried },
+                };
             };
-            if !self
-                .caller
-                .may_use_selected_endpoint(attempt.port, attempt.shared)
-            {
+            self.attempt_count += u32::from(!was_delayed);
+            if self.attempt_count > 1 && !was_delayed {
+                port.counts.retries.fetch_add(1, Relaxed);
+            }
+            // If this host is lost too, a connect finds that out much sooner than a request does.
+            if self.attempts.was_sent && selected.upstream().path.is_host_quiet(now) {
+                selected.upstream().drop_pooled_connections();
+            }
+            let attempt = Attempt {
+                port,
+                shared,
+                selected,
+                is_repeatable: self.attempts.is_repeatable,
+            };
+            if !self.caller.may_use_selected_endpoint(port, shared) {
                 // A route update has revoked this client's access. It gets a TCP reset and no
                 // response, as it would on a new connection.
                 return self.call.finish();
             }
-            let instance = attempt.shared.meters.instance_meter(attempt.upstream());
+            let instance = shared.meters.instance_meter(attempt.upstream());
             self.call.set_target_instance(instance);
             let mut connections_tried = 1;
             let failure = loop {
-                let signals = &attempt.shared.close_signals;
                 let result = tokio::select! {
                     biased;
                     // Connections to the instance must close. Part of the response may have been
                     // sent, so the client gets a reset instead of an error response.
-                    () = signals.abort_signal_for_request(attempt.upstream()) => {
+                    () = shared.close_signals.abort_signal_for_request(attempt.upstream()) => {
                         return self.call.fail();
                     }
                     result = client.forward_once(request, self, &attempt) => result,
                 };
                 match result {
-                    Ok(()) => return attempt.port.pool.record_end(&attempt.selected),
+                    Ok(()) => return port.pool.record_end(&attempt.selected),
                     // A stale connection says nothing about the endpoint's health.
                     Err(AttemptError::Stale) if connections_tried < CONNECTIONS_TRIED_MAX => {
                         connections_tried += 1;
@@ -157,17 +182,21 @@ impl HttpExchange<'_> {
                     Err(failure) => break failure,
                 }
             };
+            (now, was_delayed) = (Instant::now(), matches!(failure, AttemptError::Delayed));
             if let Some(outcome) = failure.outcome() {
-                self.record_outcome(&attempt, outcome, Instant::now());
+                self.record_outcome(&attempt, outcome, now);
             }
-            if matches!(failure, AttemptError::HostLost) {
-                attempt.avoid_host();
+            attempt.report(&failure, now);
+            let selected = &attempt.selected;
+            match failure {
+                AttemptError::Failed(failure) => self.attempts.record(selected, failure, now),
+                AttemptError::Stale => self.attempts.record(selected, Failure::Unsent, now),
+                AttemptError::Delayed => self.attempts.since = now,
+                AttemptError::Final(error) => break error,
             }
-            if box_cold_future(self.retry.wait_for_host(&attempt, &failure)).await {
-                continue;
-            }
-            if let Err(error) = self.retry.record_failure(attempt.upstream(), failure) {
-                break error;
+            // Only a connect shows without risk whether the awaited host is back.
+            if matches!(self.attempts.planned, Some(Step::Wait(_))) {
+                selected.upstream().drop_pooled_connections();
             }
         };
         match error {
@@ -178,10 +207,9 @@ impl HttpExchange<'_> {
                 .call
                 .record_response(error.status().as_u16(), Instant::now()),
         }
-        let port = self.retry.port;
         port.counts.count_generated_response(error.status());
         if let Some(entry) = &mut self.log_entry {
-            entry.record_response(error.status().as_u16(), None, self.retry.count);
+            entry.record_response(error.status().as_u16(), None, self.attempt_count);
         }
         let message = error.body_text(&port.service_name());
         if let Some(bytes) =
@@ -189,6 +217,31 @@ impl HttpExchange<'_> {
         {
             self.record_body_end(bytes as u64, true);
         }
+    }
+
+    /// Reads the sticky-session cookie or header from the request, if the route is sticky.
+    pub(super) fn read_sticky_key(&mut self, fields: &(impl RequestHeaders + ?Sized)) {
+        if let Some(config) = self.port.stickiness() {
+            self.attempts.affinity = config.request_affinity(fields);
+            let attributes = config.cookie_attributes(fields);
+            self.sticky_cookie = attributes.map(|attributes| (config, attributes));
+        }
+    }
+
+    /// Returns the response headers that set the sticky-session cookie for this attempt's endpoint,
+    /// if the client needs that cookie.
+    pub(super) fn sticky_cookie_headers(
+        &self,
+        attempt: &Attempt<'_>,
+    ) -> Option<[(&'static str, Cow<'static, str>); 2]> {
+        let (config, attributes) = self.sticky_cookie.as_ref()?;
+        let token = attempt.upstream().instance_hash();
+        // Keep shared caches from storing the cookie, which would pin all their users to one
+        // instance.
+        let private = ("cache-control", r#"private="set-cookie""#.into());
+        let cookie = || config.format_set_cookie_header(token, attributes).into();
+        (self.attempts.affinity != Some(Affinity::Instance(token)))
+            .then(|| [private, ("set-cookie", cookie())])
     }
 
     /// Sends a request, with timeouts counted from `now`, and waits for the head of its final
@@ -269,8 +322,9 @@ impl HttpExchange<'_> {
     ) -> Instant {
         attempt.port.protocol.record_http();
         let now = Instant::now();
-        let latency = now.saturating_duration_since(attempt.begun);
-        attempt.upstream().record_response(status, latency, now);
+        let latency = now.saturating_duration_since(attempt.selected.began());
+        attempt.upstream().path.hear(now);
+        attempt.upstream().requests.record_response(status, latency);
         self.record_outcome(attempt, outcome, now);
         self.call.record_response(status, now);
         if outcome == Outcome::Failed {
@@ -278,7 +332,7 @@ impl HttpExchange<'_> {
         }
         if let Some(entry) = &mut self.log_entry {
             let destination = attempt.selected.destination();
-            entry.record_response(status, Some(destination), self.retry.count);
+            entry.record_response(status, Some(destination), self.attempt_count);
         }
         now
     }

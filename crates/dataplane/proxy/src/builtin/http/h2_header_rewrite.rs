@@ -29,7 +29,7 @@ const TE_TRAILERS_VALUE: HeaderValue = HeaderValue::from_static("trailers");
 
 /// Reason why a request is not forwarded at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum RequestRejection {
+pub(in crate::builtin) enum RequestRejection {
     /// The request has no Host field, which HTTP/1.1 requires.
     #[error("the request has no Host")]
     NoHost,

@@ -13,7 +13,7 @@ pub(super) type HeadParseResult<T> = Result<Option<(usize, T)>, HeadError>;
 
 /// Reason for rejecting a head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum HeadError {
+pub(in crate::builtin) enum HeadError {
     #[error("the head is malformed: {0}")]
     Malformed(httparse::Error),
     #[error("the length of the body is not a number, or there are several")]

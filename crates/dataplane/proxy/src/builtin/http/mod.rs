@@ -18,10 +18,11 @@
 //!
 //! A truncated response never looks complete to the client.
 
+pub(super) mod attempt;
 mod counted_stream;
 mod date;
 mod deadline_timer;
-mod error_responses;
+pub(super) mod error_responses;
 mod exchange;
 pub(super) mod h1;
 pub(crate) mod h2;
@@ -30,7 +31,6 @@ pub(crate) mod head_error;
 mod header_fields;
 mod host_watch;
 mod non_http;
-mod retry;
 mod stall_watch;
 mod upload;
 

@@ -11,7 +11,6 @@ use tokio::{net::TcpStream, time::timeout};
 
 use crate::builtin::{
     balance::SelectedEndpoint,
-    client_wait::ClientWait,
     link::{BorrowedProxyStream, ProxyStream},
     metrics::call_meter::CallMeter,
     proxy_state::ProxyState,
@@ -86,8 +85,7 @@ async fn read_server_banner(
     port: &ServedPort,
     shared: &ProxyState,
 ) -> Option<(ProxyStream, SelectedEndpoint, Vec<u8>)> {
-    let mut wait = ClientWait::for_connection();
-    let (endpoint, selected) = connection::connect_to_any_endpoint(caller, &mut wait, port, shared)
+    let (endpoint, selected) = connection::connect_to_any_endpoint(caller, port, shared)
         .await
         .ok()?;
     let mut beginning = [0; HTTP_RESPONSE_PREFIX.len()];

@@ -3,7 +3,7 @@
 
 use std::{sync::Mutex, time::Instant};
 
-use super::{exchange::HttpExchange, retry::Attempt};
+use super::{attempt::Attempt, exchange::HttpExchange};
 use crate::{builtin::balance::Outcome, lock};
 
 /// When the latest part arrived; `None` if the body is not watched, or no longer. Only one task uses
@@ -23,11 +23,19 @@ impl StallWatch {
     }
 
     /// Records that the client has left after it had taken all parts so far. Later calls do nothing.
-    pub(super) fn record_client_left(&self, exchange: &HttpExchange<'_>, attempt: &Attempt<'_>) {
+    pub(super) fn record_client_left(
+        &self,
+        exchange: &mut HttpExchange<'_>,
+        attempt: &Attempt<'_>,
+    ) {
         let latest = lock(&self.0).take();
         if let Some(latest) = latest {
             let now = Instant::now();
             exchange.record_outcome(attempt, Outcome::Stalled(now - latest), now);
+            // Anywhere else, the client has merely cancelled a download.
+            if attempt.port.pool.is_failing(&attempt.selected) {
+                exchange.call.fail();
+            }
         }
     }
 }

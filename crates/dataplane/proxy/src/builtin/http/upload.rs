@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     LINGER_TOTAL_TIMEOUT,
+    attempt::{Attempt, AttemptError},
     error_responses::ProxyError,
-    retry::{Attempt, AttemptError},
 };
-use crate::builtin::{limits::ProxyLimits, tcp::copy::CopyError};
+use crate::builtin::{attempts::Failure, limits::ProxyLimits, tcp::copy::CopyError};
 
 /// For this long after a response, a successful write does not prove that the endpoint is reading
 /// the request body. The data may only be filling socket buffers.
@@ -116,7 +116,9 @@ impl<'a> RequestBodyUpload<'a> {
     ) -> Result<(), CopyError> {
         let both = poll_fn(|cx| self.poll_alongside(cx, |cx| download.as_mut().poll(cx).map(Ok)));
         both.await.map_err(|failure| match failure {
-            AttemptError::HostLost => CopyError::From(io::ErrorKind::TimedOut.into()),
+            AttemptError::Failed(Failure::HostLost) => {
+                CopyError::From(io::ErrorKind::TimedOut.into())
+            }
             _ => CopyError::To(io::ErrorKind::ConnectionAborted.into()),
         })?
     }

@@ -64,7 +64,7 @@ pub struct ProxyLimits {
     /// TCP user timeout for a request that cannot be retried: how long the endpoint's host may fail
     /// to acknowledge it; 18 s. This survives an outage of 8 s, which can delay the ACK by 16 s
     /// because retransmission intervals double. A request that can be retried fails earlier: see
-    /// `http::host_watch`.
+    /// `host_path::acks`.
     pub unheard_max: Duration,
     /// Time limit for a client to send the head of a request; 60 s.
     pub client_timeout: Duration,

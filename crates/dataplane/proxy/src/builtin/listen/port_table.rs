@@ -21,12 +21,9 @@ use super::{
     listener::{self, Listener, OpenSocket},
     socket_opener::{self, PortTrafficDestination, ServicePortSocketOpener},
 };
-use crate::{
-    builtin::{
-        ListenError, ListenState, PortStatus, proxy_state::ProxyState, served_port::ServedPort,
-        udp::ServiceSocket,
-    },
-    lock,
+use crate::builtin::{
+    ListenError, ListenState, PortStatus, proxy_state::ProxyState, served_port::ServedPort,
+    udp::ServiceSocket,
 };
 
 /// How long the proxy keeps a port after the port's route is removed. Meanwhile the proxy responds
@@ -270,18 +267,18 @@ impl PortTable {
 
     /// Sets the route of a port. Returns whether the port may now need a different socket.
     fn set_route(&mut self, key: PortKey, route: &Route) -> bool {
-        let (placement, host) = (route.placement, *lock(&self.shared.host));
+        let placement = route.placement;
         if let Some(entry) = self.entries.get_mut(&key) {
-            entry.port.apply_route(route, host);
+            entry.port.apply_route(route);
             let previous = std::mem::replace(&mut entry.placement, placement);
             return previous != placement;
         }
         self.recently_removed.remove(&key);
-        let mut port = ServedPort::new(SocketAddr::new(self.bind, key.1));
-        port.spares_failing = self.shared.spares_failing;
+        let mut port =
+            ServedPort::new(SocketAddr::new(self.bind, key.1), self.shared.pools.clone());
         port.is_always_restricted = self.shared.restricts_all_ports;
         let port = Arc::new(port);
-        port.apply_route(route, host);
+        port.apply_route(route);
         let listener = self.adopt_inherited_socket(key, &port);
         let entry = PortListeners {
             port,

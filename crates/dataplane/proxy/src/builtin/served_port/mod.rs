@@ -5,7 +5,7 @@ pub(super) mod observed_protocol;
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     fmt::Display,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     sync::{
         Arc, Mutex,
         atomic::{
@@ -20,16 +20,12 @@ use catalog::ProxyMode;
 use routes::{Destination, Endpoint, Route};
 use sys::log::repeated_failure::FailureStreak;
 use tokio::sync::watch;
-use xxhash_rust::xxh3::xxh3_64;
 
 use self::observed_protocol::ObservedServiceProtocol;
 use super::{
     EndpointStatus, InstanceFault, PortStatus,
-    balance::{
-        CallKind, EndpointPool, InstanceSettings, SelectedEndpoint,
-        affinity::{Affinity, StickySessionConfig},
-    },
-    client_wait::ExpectedAvailability,
+    attempts::wait::ExpectedAvailability,
+    balance::{EndpointPool, InstanceSettings, PoolContext, affinity::StickySessionConfig},
     metrics::port_counters::{PROXY_ERROR_STATUS_CODES, PortCounters},
 };
 use crate::{calls::InstanceIdentifier, client_acl::PortAccessControlState, is_own_listener, lock};
@@ -45,8 +41,6 @@ pub(super) struct ServedPort {
     pub(super) counts: PortCounters,
     pub(super) protocol: ObservedServiceProtocol,
     pub(super) availability_tx: watch::Sender<ExpectedAvailability>,
-    /// See [`BuiltinProxyOptions::spares_failing`](super::BuiltinProxyOptions::spares_failing).
-    pub(super) spares_failing: bool,
     route_info: Mutex<AppliedRouteSettings>,
     /// Whether the route has sticky sessions. Lets requests on other routes skip the lock on
     /// `route_info`.
@@ -76,16 +70,15 @@ struct AppliedRouteSettings {
 }
 
 impl ServedPort {
-    pub(super) fn new(address: SocketAddr) -> Self {
+    pub(super) fn new(address: SocketAddr, context: Arc<PoolContext>) -> Self {
         Self {
             address,
-            pool: EndpointPool::default(),
+            pool: EndpointPool::new(context),
             access_control: PortAccessControlState::default(),
             is_always_restricted: false,
             counts: PortCounters::default(),
             protocol: ObservedServiceProtocol::default(),
             availability_tx: watch::Sender::default(),
-            spares_failing: false,
             route_info: Mutex::default(),
             is_sticky: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
@@ -145,8 +138,8 @@ impl ServedPort {
     }
 
     /// Applies `route` to new connections. Instances that share an address are one endpoint, with
-    /// the largest of their weights. The address of this `host` decides which one goes first.
-    pub(super) fn apply_route(&self, route: &Route, host: Option<IpAddr>) {
+    /// the largest of their weights.
+    pub(super) fn apply_route(&self, route: &Route) {
         let (mut own, mut weights) = (BTreeSet::new(), BTreeMap::<_, u8>::new());
         // Several containers can have the same address, either because they share a network
         // namespace or because one has replaced the other.
@@ -202,13 +195,13 @@ impl ServedPort {
                 token: token.unwrap_or(0),
                 close_key: own.or_else(|| route.home_hash_for(endpoint)),
                 is_sticky_only: sticky_only.contains(&destination),
-                is_spared: self.spares_failing || endpoint.is_watched,
+                is_spared: endpoint.is_watched,
             }
         };
         let is_restricted = route.is_private || self.is_always_restricted;
-        let first = host.map_or(0, |host| xxh3_64(host.to_string().as_bytes()) as usize);
+        let now = Instant::now();
         self.access_control.switch_route(is_restricted, || {
-            self.pool.replace_instances(&weights, &settings, first);
+            self.pool.replace_instances(&weights, &settings, now);
         });
         let has_roles = balancing.is_some_and(routes::LoadBalancingSettings::may_have_backups);
         for upstream in self.pool.upstreams() {
@@ -220,11 +213,7 @@ impl ServedPort {
                 // container on this host, which no outage can cut off.
                 let has_roles = has_roles && upstream.destination.address_ownership.is_none();
                 let is_silent = silent.any(|other| other.hostname == endpoint.hostname);
-                upstream.reachability.set_host_silence_and_role_flags(
-                    is_silent,
-                    has_roles,
-                    Instant::now(),
-                );
+                upstream.path.apply_route(is_silent, has_roles, now);
             }
         }
         let mut owner = lock(&self.route_info);
@@ -250,7 +239,7 @@ impl ServedPort {
 
     /// Removes all endpoints, and records when the port lost its route.
     pub(super) fn remove_route(&self, now: Instant) {
-        self.pool.replace_endpoints(&BTreeMap::new());
+        (self.pool).replace_instances(&BTreeMap::new(), &|_| InstanceSettings::default(), now);
         lock(&self.route_info).vacant_since.get_or_insert(now);
     }
 
@@ -267,17 +256,6 @@ impl ServedPort {
         self.is_sticky
             .load(Relaxed)
             .then(|| lock(&self.route_info).stickiness.clone())?
-    }
-
-    /// Selects an endpoint for a connection or a UDP session. Skips the endpoints in `tried`.
-    pub(super) fn pick_endpoint(
-        &self,
-        affinity: Option<Affinity>,
-        tried: &[Destination],
-    ) -> Option<SelectedEndpoint> {
-        let now = Instant::now();
-        let sticky = self.pool.pick_sticky(affinity, tried, now);
-        sticky.or_else(|| self.pool.pick(CallKind::Connection, tried, now))
     }
 
     pub(super) fn service_name(&self) -> String {

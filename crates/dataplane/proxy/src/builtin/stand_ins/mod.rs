@@ -64,7 +64,7 @@ impl StandIns {
             directory,
             socket_state: StandInListenerState::AwaitingRoutes,
             acceptor: StandInAcceptor {
-                services: Arc::new(StandInServices::new(shared.spares_failing)),
+                services: Arc::new(StandInServices::new(shared.pools.clone())),
                 shared,
                 tasks: TaskTracker::new(),
                 stop: CancellationToken::new(),
@@ -76,9 +76,7 @@ impl StandIns {
     /// request.
     pub(super) fn apply_routes(&mut self, routes: &Routes) {
         self.acceptor.services.apply_scrape_targets(&routes.scrapes);
-        self.acceptor
-            .services
-            .apply_routes(&routes.named, routes.host);
+        self.acceptor.services.apply_routes(&routes.named);
         // Decide whether real routes have arrived. A new proxy starts with empty routes whose
         // version number is 0. Routes inherited from the previous proxy also have the number 0, but
         // they count as real if they list any services.

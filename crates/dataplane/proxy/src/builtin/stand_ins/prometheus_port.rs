@@ -131,7 +131,7 @@ impl ScrapeServer {
                 ProxyStream::Tunnel(opening.await?)
             }
             None => {
-                let upstream = Upstream::new(destination);
+                let upstream = Upstream::new(destination, Arc::default());
                 ProxyStream::Tcp(
                     timeout(connect_timeout, connect_directly(&upstream, shared)).await??,
                 )

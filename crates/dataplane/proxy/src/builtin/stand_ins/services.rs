@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr},
+    net::Ipv4Addr,
     sync::{Arc, Mutex},
     time::Instant,
 };
@@ -13,7 +13,9 @@ use routes::{PortKey, ProjectRoutesByService, ProjectServiceRoutes, Route, Scrap
 use tokio::sync::{Notify, watch};
 
 use crate::{
-    builtin::{ListenState, PortStatus, StandInStatus, served_port::ServedPort},
+    builtin::{
+        ListenState, PortStatus, StandInStatus, balance::PoolContext, served_port::ServedPort,
+    },
     lock,
 };
 
@@ -24,9 +26,7 @@ pub(super) struct StandInServices {
     routes_tx: watch::Sender<Arc<ProjectRoutesByService>>,
     scrapes_tx: watch::Sender<Arc<ScrapeTargets>>,
     by_name: Mutex<BTreeMap<String, StandInService>>,
-    spares_failing: bool,
-    /// IP address of this host in the cluster.
-    host: Mutex<Option<IpAddr>>,
+    pools: Arc<PoolContext>,
 }
 
 #[derive(Debug, Default)]
@@ -51,15 +51,14 @@ pub(super) struct StandInRegistration {
 }
 
 impl StandInServices {
-    pub(super) fn new(spares_failing: bool) -> Self {
+    pub(super) fn new(pools: Arc<PoolContext>) -> Self {
         Self {
-            spares_failing,
+            pools,
             ..Self::default()
         }
     }
 
-    pub(super) fn apply_routes(&self, routes: &Arc<ProjectRoutesByService>, host: Option<IpAddr>) {
-        *lock(&self.host) = host;
+    pub(super) fn apply_routes(&self, routes: &Arc<ProjectRoutesByService>) {
         let by_name = lock(&self.by_name);
         let before = self.routes_tx.borrow().clone();
         if before == *routes {
@@ -68,7 +67,7 @@ impl StandInServices {
         for (name, service) in by_name.iter() {
             if before.get(name) != routes.get(name) {
                 for (key, port) in &service.ports {
-                    apply_service_route(routes, name, *key, port, host);
+                    apply_service_route(routes, name, *key, port);
                 }
             }
         }
@@ -191,11 +190,9 @@ impl StandInRegistration {
         // Use the loopback address as a placeholder, since the real socket is in another network
         // namespace. With the unspecified address, loop detection would reject connections to
         // endpoints on this host.
-        let mut port = ServedPort::new((Ipv4Addr::LOCALHOST, key.1).into());
-        port.spares_failing = self.services.spares_failing;
-        let port = Arc::new(port);
-        let host = *lock(&self.services.host);
-        apply_service_route(&self.routes_rx.borrow(), &self.name, key, &port, host);
+        let address = (Ipv4Addr::LOCALHOST, key.1).into();
+        let port = Arc::new(ServedPort::new(address, self.services.pools.clone()));
+        apply_service_route(&self.routes_rx.borrow(), &self.name, key, &port);
         ports.push((key, port.clone()));
         port
     }
@@ -224,7 +221,6 @@ fn apply_service_route(
     name: &str,
     key: PortKey,
     port: &ServedPort,
-    host: Option<IpAddr>,
 ) {
     let route = match routes.get(name).and_then(|service| service.route(key)) {
         Some(route) => route,
@@ -234,5 +230,5 @@ fn apply_service_route(
             ..Route::default()
         },
     };
-    port.apply_route(route, host);
+    port.apply_route(route);
 }

@@ -33,7 +33,7 @@ use super::{
     services::{StandInRegistration, StandInServices},
 };
 use crate::builtin::{
-    client_wait::{ExpectedAvailability, STAND_IN_WAIT_MAX},
+    attempts::wait::{ExpectedAvailability, STAND_IN_WAIT_MAX},
     listen::listener::{self, ConnectionGroup, Listener, OpenSocket},
     metrics::refusals::StandInRefusalCounter,
     proxy_state::ProxyState,

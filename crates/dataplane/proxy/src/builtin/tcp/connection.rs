@@ -7,7 +7,7 @@ use std::{
         Arc,
         atomic::Ordering::{Relaxed, Release},
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use net::{address_ownership, namespace::tcp_socket};
@@ -21,19 +21,15 @@ use tokio::{
 use super::{copy, relayed_call::RelayedCall};
 use crate::{
     builtin::{
-        balance::{Outcome, SelectedEndpoint},
-        client_wait::{ClientWait, RetryableFailure},
+        attempts::{Attempts, Failure},
+        balance::{CallKind, Outcome, SelectedEndpoint},
         link::{BorrowedProxyStream, ProxyStream},
         metrics::{call::CallTracker, call_meter::CallMeter},
-        proxy_state::{FD_SHORTAGE_BACKOFF, ProxyState},
+        proxy_state::ProxyState,
         served_port::ServedPort,
         socket_options::{SocketUse, set_socket_options, with_io_timeout},
         unconfirmed_ports::REPEATED_SYN_AFTER,
-        upstream::{
-            Upstream,
-            silence::{EndpointHostReachability, SLOW_CONNECT_THRESHOLD},
-            source_ports::is_port_unavailable,
-        },
+        upstream::{Upstream, source_ports::is_port_unavailable},
     },
     client_acl::{ClientAddress, PRIVATE_CLIENTS_ENV_VAR},
     lock,
@@ -93,12 +89,6 @@ pub(in crate::builtin) fn check_private_route_access(
     false
 }
 
-/// Failure to connect a client to any endpoint.
-pub(in crate::builtin) struct ConnectFailure {
-    /// The endpoint that was tried last. The failed call is counted against its instance.
-    last_tried: Option<Arc<Upstream>>,
-}
-
 /// Connects a client to an endpoint, and relays bytes until both sides are done. The bytes in
 /// `already_read` came from the client, and are forwarded first.
 pub(in crate::builtin) async fn serve_tcp(
@@ -109,27 +99,14 @@ pub(in crate::builtin) async fn serve_tcp(
     meter: &CallMeter,
     shared: &ProxyState,
 ) {
-    let connecting = async {
-        let mut wait = ClientWait::for_connection();
-        loop {
-            let unserved = match connect_to_any_endpoint(caller, &mut wait, port, shared).await {
-                Ok(connected) => return Ok(connected),
-                Err(unserved) => unserved,
-            };
-            let decision = wait.decide_retry(RetryableFailure::NoEndpoint, Instant::now());
-            if !decision.wait_until_due(&port.availability_tx).await {
-                return Err(unserved);
-            }
-        }
-    };
     let connected = tokio::select! {
         biased;
-        connected = connecting => connected,
-        () = shared.force_close.cancelled() => Err(ConnectFailure { last_tried: None }),
+        connected = connect_to_any_endpoint(caller, port, shared) => connected,
+        () = shared.force_close.cancelled() => Err(None),
     };
     let (endpoint, selected) = match connected {
         Ok(connected) => connected,
-        Err(ConnectFailure { last_tried }) => {
+        Err(last_tried) => {
             port.counts.unserved.fetch_add(1, Relaxed);
             let instance = last_tried.and_then(|upstream| shared.meters.instance_meter(&upstream));
             CallTracker::start_connection(meter, instance).fail();
@@ -168,51 +145,37 @@ pub(in crate::builtin) async fn relay(
     }
 }
 
-/// Connects to the first endpoint that accepts, in the order of the pool. Each endpoint is tried
-/// once, unless the client [waits](ClientWait) for an unresponsive host.
+/// Connects to the first endpoint that accepts.
 ///
 /// # Errors
-/// When none accepts before the deadline, or the route no longer admits the client.
+/// When none does, with the last one that was tried. When the route no longer admits the client.
 pub(in crate::builtin) async fn connect_to_any_endpoint(
     caller: ConnectedClient,
-    wait: &mut ClientWait,
     port: &ServedPort,
     shared: &ProxyState,
-) -> Result<(ProxyStream, SelectedEndpoint), ConnectFailure> {
-    let limits = &shared.limits;
-    let mut start = Instant::now();
-    let mut tried = Vec::new();
-    let mut last_tried = None;
-    let affinity = shared.sticky_session_affinity(caller.address.ip(), port);
-    while start.elapsed() < limits.connect_deadline
-        && let Some(selected) = port.pick_endpoint(affinity, &tried)
-    {
+) -> Result<(ProxyStream, SelectedEndpoint), Option<Arc<Upstream>>> {
+    let (mut now, mut last_tried) = (Instant::now(), None);
+    let mut attempts = Attempts::new(CallKind::Connection, false, now);
+    attempts.affinity = shared.sticky_session_affinity(caller.address.ip(), port);
+    let time_limit = shared.limits.connect_deadline;
+    while let Some(selected) = attempts.select(port, time_limit, now).await {
         // Check access after each selection. The route may have been restricted to local clients in
         // the meantime, and a retry must not get around that.
         if !caller.may_use_selected_endpoint(port, shared) {
-            return Err(ConnectFailure { last_tried: None });
+            return Err(None);
         }
-        let is_unanswered = match dial_endpoint(&selected, port, shared, SocketUse::Relayed).await {
+        let dialled = dial_endpoint(&selected, port, shared, SocketUse::Relayed).await;
+        now = Instant::now();
+        match dialled {
             Ok(endpoint) => {
-                (port.pool).record(&selected, Outcome::Reached, Instant::now());
+                port.pool.record(&selected, Outcome::Reached, now);
                 return Ok((endpoint, selected));
             }
-            Err(error) => is_host_unreachable(&error),
-        };
-        tried.push(selected.destination());
-        if is_unanswered {
-            let decision = wait.decide_retry(
-                RetryableFailure::UnresponsiveHost(&selected),
-                Instant::now(),
-            );
-            if decision.wait_until_due(&port.availability_tx).await {
-                tried.clear();
-                start = Instant::now();
-            }
+            Err(failure) => attempts.record(&selected, failure, now),
         }
         last_tried = Some(selected.upstream().clone());
     }
-    Err(ConnectFailure { last_tried })
+    Err(last_tried)
 }
 
 /// Connects to one endpoint, and records a failure in the port's endpoint pool. The caller records
@@ -225,107 +188,67 @@ pub(in crate::builtin) async fn dial_endpoint(
     port: &ServedPort,
     shared: &ProxyState,
     socket_use: SocketUse,
-) -> io::Result<ProxyStream> {
-    let limits = &shared.limits;
-    let destination = selected.destination();
-    let address = destination.address;
-    let connect_timeout = selected.connect_timeout(limits);
-    let reachability = &selected.upstream().reachability;
-    let began = Instant::now();
-    let was_untried = reachability.has_no_connect_result_yet();
-    fail_if_host_unresponsive(reachability, began)?;
-    let mut waited = Duration::ZERO;
-    let attempt = loop {
-        let attempt = match destination.tunnel {
-            // Boxed, so that opening a tunnel does not enlarge the task of every connection.
-            Some(tunnel) => Box::pin(shared.tunnels.open_stream(
-                address,
-                tunnel.tag,
-                connect_timeout,
-            ))
-            .await
-            .map(ProxyStream::Tunnel),
-            None => with_io_timeout(
-                connect_timeout,
-                connect_directly(selected.upstream(), shared),
-            )
-            .await
-            .and_then(|stream| reject_self_connection(stream, port))
-            .map(ProxyStream::Tcp),
-        };
-        match attempt {
-            // Out of file descriptors: another endpoint would fail too, so wait for a free
-            // descriptor and retry this one.
-            Err(error) if is_resource_exhaustion(&error) && waited < limits.connect_deadline => {
-                shared.back_off_for_fd_shortage().await;
-                waited += FD_SHORTAGE_BACKOFF;
-            }
-            attempt => break attempt,
-        }
-    };
-    let now = Instant::now();
-    // Treat a slow connect as a network outage only if the endpoint is also new or has left the
-    // routes. Together, these signs suggest that this host was cut off from the cluster. A slow
-    // connect alone may be caused by just one lost packet.
-    if now - began >= SLOW_CONNECT_THRESHOLD
-        && (was_untried || selected.upstream().is_removed_from_routes())
-    {
-        reachability.record_connect_result(false, now);
-    }
-    let is_unanswered = attempt.as_ref().is_err_and(is_host_unreachable);
-    reachability.record_connect_result(!is_unanswered, now);
-    if is_unanswered || now - began >= REPEATED_SYN_AFTER {
-        shared.request_port_confirmation(selected.upstream());
-    }
-    let stream = match attempt {
-        Ok(stream) => stream,
-        Err(error) => {
-            record_connect_failure(&error, selected, port);
-            return Err(error);
-        }
-    };
-    // The endpoints of a closed port count as removed, but still serve its remaining clients.
-    let is_replaced = || selected.upstream().is_removed_from_routes() && !port.is_closed();
-    let confirming = (shared.unconfirmed_ports).confirm_connection(
-        selected.upstream(),
-        connect_timeout,
-        is_replaced,
+) -> Result<ProxyStream, Failure> {
+    let (upstream, limits) = (selected.upstream(), &shared.limits);
+    let (address, limit) = (
+        upstream.destination.address,
+        selected.connect_timeout(limits),
     );
-    if !confirming.await {
-        port.pool
-            .record(selected, Outcome::Unreachable, Instant::now());
-        return Err(io::ErrorKind::HostUnreachable.into());
-    }
+    let (began, is_new) = (Instant::now(), upstream.total.load(Relaxed) == 0);
+    upstream.path.admit(began)?;
+    let attempt = loop {
+        let attempt = match upstream.destination.tunnel {
+            // Boxed, so that opening a tunnel does not enlarge the task of every connection.
+            Some(tunnel) => Box::pin(shared.tunnels.open_stream(address, tunnel.tag, limit))
+                .await
+                .map(ProxyStream::Tunnel),
+            None => with_io_timeout(limit, connect_directly(upstream, shared))
+                .await
+                .and_then(|stream| reject_self_connection(stream, port))
+                .map(ProxyStream::Tcp),
+        };
+        // Out of file descriptors: another endpoint would fail too, so wait for a free descriptor
+        // and retry this one.
+        let is_short = attempt.as_ref().is_err_and(is_resource_exhaustion);
+        if !is_short || began.elapsed() >= limits.connect_deadline {
+            break attempt;
+        }
+        shared.back_off_for_fd_shortage().await;
+    };
     let now = Instant::now();
-    // Check the host's reachability again. During the connect, the routes may have declared the
-    // host unresponsive, or the host may have just come back and not be ready for clients yet.
-    fail_if_host_unresponsive(reachability, now)?;
-    selected.upstream().total.fetch_add(1, Relaxed);
-    selected.upstream().record_sign_of_life(now);
+    let is_unanswered = attempt.as_ref().is_err_and(is_host_unreachable);
+    let is_in_flux = is_new || upstream.is_removed_from_routes();
+    (upstream.path).record_connect(began..now, is_unanswered, is_in_flux);
+    if is_unanswered || now - began >= REPEATED_SYN_AFTER {
+        shared.request_port_confirmation(upstream);
+    }
+    let stream = attempt.map_err(|error| {
+        tracing::debug!(port = port.address.port(), endpoint = %upstream.destination, %error,
+            "cannot reach an endpoint");
+        port.counts.connect_failures.fetch_add(1, Relaxed);
+        // If this host is out of descriptors, memory or ports, the endpoint is not to blame.
+        if !is_resource_exhaustion(&error) && !is_port_unavailable(&error) {
+            port.pool.record(selected, Outcome::Unreachable, now);
+        }
+        match is_unanswered {
+            true => Failure::HostUnreachable,
+            false => Failure::Unsent,
+        }
+    })?;
+    // The endpoints of a closed port count as removed, but still serve its remaining clients.
+    let is_replaced = || upstream.is_removed_from_routes() && !port.is_closed();
+    let confirming = (shared.unconfirmed_ports).confirm_connection(upstream, limit, is_replaced);
+    let (is_confirmed, now) = (confirming.await, Instant::now());
+    if !is_confirmed {
+        port.pool.record(selected, Outcome::Unreachable, now);
+        return Err(Failure::HostUnreachable);
+    }
+    // During the connect, the host may have been declared dead, or have only just come back.
+    upstream.path.admit(now)?;
+    upstream.total.fetch_add(1, Relaxed);
+    upstream.path.hear(now);
     stream.set_options(socket_use);
     Ok(stream)
-}
-
-fn fail_if_host_unresponsive(
-    reachability: &EndpointHostReachability,
-    now: Instant,
-) -> io::Result<()> {
-    match reachability.allows_new_connections(now) {
-        true => Ok(()),
-        false => Err(io::ErrorKind::HostUnreachable.into()),
-    }
-}
-
-/// Counts a failed connect, and ejects the endpoint unless the cause is local. Its neighbours stay:
-/// a full accept queue or a firewall's rule for one port looks just like a lost host.
-fn record_connect_failure(error: &io::Error, selected: &SelectedEndpoint, port: &ServedPort) {
-    tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
-        "cannot reach an endpoint");
-    port.counts.connect_failures.fetch_add(1, Relaxed);
-    if !is_local_error(error) {
-        port.pool
-            .record(selected, Outcome::Unreachable, Instant::now());
-    }
 }
 
 /// Connects to an instance without a tunnel. Fails if the instance's container is gone, even if
@@ -363,12 +286,6 @@ fn direct_socket(instance: &Upstream, shared: &ProxyState) -> io::Result<(TcpSoc
     address_ownership::verify_ownership(residence, &socket)?;
     address_ownership::bind_to_bridge(residence, &socket, address);
     Ok((socket, address))
-}
-
-/// Returns whether the error has a local cause, unrelated to the endpoint: this process or host has
-/// run out of file descriptors, memory, or local ports.
-fn is_local_error(error: &io::Error) -> bool {
-    is_resource_exhaustion(error) || is_port_unavailable(error)
 }
 
 /// Rejects a connection of the proxy to itself. A socket that connects to a free port of its own

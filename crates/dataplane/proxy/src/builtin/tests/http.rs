@@ -578,8 +578,8 @@ async fn requests_are_written_to_the_access_log() {
 #[tokio::test]
 async fn idle_client_has_no_buffers() {
     let (listener, address) = listen().await;
-    let port = Arc::new(ServedPort::new(address));
-    port.apply_route(&route("web", ProxyMode::Tcp, &[named("one").await]), None);
+    let port = Arc::new(ServedPort::new(address, Arc::default()));
+    port.apply_route(&route("web", ProxyMode::Tcp, &[named("one").await]));
     let shared = Arc::new(ProxyState::new(&BuiltinProxyOptions::default(), 1024));
     let mut client = TcpStream::connect(address).await.unwrap();
     let (accepted, address) = listener.accept().await.unwrap();

@@ -214,7 +214,7 @@ mod tests {
         let socket = socket2::SockRef::from(stream.tcp()).try_clone().unwrap();
         let probe_secs = || socket.tcp_keepalive_time().unwrap().as_secs();
         let (links, now) = (H1Pool::default(), Instant::now());
-        let upstream = Upstream::new(address.into());
+        let upstream = Upstream::new(address.into(), Arc::default());
         links.put(stream, None, KeepAliveTimeout(None), now, &upstream);
         links.close_expired_connections(now);
         assert_eq!(probe_secs(), 5);
@@ -238,7 +238,7 @@ mod tests {
             (Some(u64::MAX), 1_000, 30_000),
             (Some(0), 0, 0),
         ] {
-            let upstream = Upstream::new(address.into());
+            let upstream = Upstream::new(address.into(), Arc::default());
             for (skip_near_expiry, longest) in [(true, safe_idle_limit), (false, idle_limit)] {
                 for (waited, is_taken) in [(longest, true), (longest + 1, false)] {
                     let stream = tokio::net::TcpStream::connect(address).await.unwrap();

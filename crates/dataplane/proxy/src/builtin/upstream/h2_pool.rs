@@ -50,8 +50,8 @@ pub(in crate::builtin) enum NoHttp2 {
 }
 
 /// Locked while a client's connection to one endpoint is opened, so that the client's other
-/// requests use the same one. It holds the time at which the endpoint was last found to be paused.
-pub(in crate::builtin) type ConnectLock = tokio::sync::Mutex<Option<Instant>>;
+/// requests use the same one.
+pub(in crate::builtin) type ConnectLock = tokio::sync::Mutex<()>;
 
 /// Identifies one HTTP/2 client connection as the owner of pooled endpoint connections, and holds
 /// its locks.

@@ -4,24 +4,23 @@
 pub(super) mod h1_pool;
 pub(super) mod h2_pool;
 pub(super) mod load;
-pub(super) mod silence;
 pub(super) mod source_ports;
 
 use std::{
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use routes::Destination;
 use tokio::net::TcpStream;
 
-use self::{h1_pool::H1Pool, h2_pool::H2Pool, load::Load};
-use self::{silence::EndpointHostReachability, source_ports::SourcePortAllocator};
+use self::{h1_pool::H1Pool, h2_pool::H2Pool, load::Load, source_ports::SourcePortAllocator};
 use super::{
     cancel_flag::CancelFlag,
+    host_path::{EndpointPath, HostPath},
     metrics::{call_meter::InstanceWithCallMeter, requests::RequestMetrics},
     tunnel::datagrams::SharedDatagramStream,
 };
@@ -33,6 +32,7 @@ pub(super) struct Upstream {
     pub(super) destination: Destination,
     pub(super) load: Load,
     pub(super) total: AtomicU64,
+    /// Number of attempts that could not reach the endpoint.
     pub(super) failures: AtomicU64,
     pub(super) sent_bytes: AtomicU64,
     pub(super) received_bytes: AtomicU64,
@@ -47,7 +47,7 @@ pub(super) struct Upstream {
     /// Stream for UDP sessions, if the endpoint is behind a tunnel.
     pub(super) datagram_stream: SharedDatagramStream,
     pub(super) source_ports: SourcePortAllocator,
-    pub(super) reachability: EndpointHostReachability,
+    pub(super) path: EndpointPath,
     /// Hash that identifies the endpoint's instance. Set only if its route has
     /// [`routes::LoadBalancingSettings`].
     instance_token: AtomicU64,
@@ -57,15 +57,12 @@ pub(super) struct Upstream {
     /// Fires when the endpoint first gets a signal for force-closing its connections: see
     /// [`Self::close_key`].
     pub(super) got_close_key: CancelFlag,
-    created: Instant,
-    /// Time of the last sign of life, in milliseconds after `created`.
-    last_contact_millis: AtomicU64,
     /// Set when the endpoint has left the routes.
     pub(super) retired: CancelFlag,
 }
 
 impl Upstream {
-    pub(super) fn new(destination: Destination) -> Self {
+    pub(super) fn new(destination: Destination, host: Arc<HostPath>) -> Self {
         Self {
             destination,
             load: Load::default(),
@@ -79,12 +76,10 @@ impl Upstream {
             h2_pool: H2Pool::default(),
             datagram_stream: SharedDatagramStream::default(),
             source_ports: SourcePortAllocator::default(),
-            reachability: EndpointHostReachability::default(),
+            path: EndpointPath::new(host, Instant::now()),
             instance_token: AtomicU64::new(0),
             close_key: AtomicU64::new(0),
             got_close_key: CancelFlag::default(),
-            created: Instant::now(),
-            last_contact_millis: AtomicU64::new(0),
             retired: CancelFlag::default(),
         }
     }
@@ -140,30 +135,6 @@ impl Upstream {
     pub(super) fn is_removed_from_routes(&self) -> bool {
         self.retired.is_cancelled()
     }
-
-    /// Records a sign of life: an accepted connection or a response.
-    pub(super) fn record_sign_of_life(&self, now: Instant) {
-        self.last_contact_millis
-            .store(millis_between(self.created, now), Relaxed);
-    }
-
-    /// Records a sign of life that is `age` old, unless a later one is known.
-    pub(super) fn record_earlier_sign_of_life(&self, age: Duration, now: Instant) {
-        let at = now.checked_sub(age).unwrap_or(self.created);
-        (self.last_contact_millis).fetch_max(millis_between(self.created, at), Relaxed);
-    }
-
-    /// Returns the time of the last sign of life. If there was none, returns the
-    /// time at which the endpoint was added, since its instance had just been found healthy then.
-    pub(super) fn last_sign_of_life(&self) -> Instant {
-        self.created + Duration::from_millis(self.last_contact_millis.load(Relaxed))
-    }
-
-    /// Records a response's status and its `latency`: the time until its head arrived.
-    pub(super) fn record_response(&self, status: u16, latency: Duration, now: Instant) {
-        self.record_sign_of_life(now);
-        self.requests.record_response(status, latency);
-    }
 }
 
 /// Completes when the endpoint has left the routes and its host does not acknowledge the data of
@@ -176,9 +147,4 @@ pub(super) async fn wait_for_host_loss(stream: &TcpStream, upstream: &Upstream) 
     crate::tcp_acks::wait_for_peer_loss(stream).await;
     #[cfg(not(target_os = "linux"))]
     std::future::pending::<()>().await;
-}
-
-fn millis_between(start: Instant, now: Instant) -> u64 {
-    let since = now.saturating_duration_since(start);
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

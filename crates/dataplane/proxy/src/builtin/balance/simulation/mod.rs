@@ -1,17 +1,18 @@
 //! The balancer beside plain round robin, in virtual time. `BALANCE_SEEDS` sets the number of random
 //! worlds, and a failure prints its seed and its world.
 
+mod run;
 mod world;
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range};
 
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_pcg::Pcg64Mcg;
 
-use self::world::{Behaviour, Instance, Policy, Seen, World};
+use self::world::{Behaviour, Error, Instance, Policy, Seen, World};
 use super::{
     entry::{CallKind, Role},
-    standing::{LONG_CALL, Outcome},
+    standing::LONG_CALL,
 };
 
 const UNLIMITED: usize = usize::MAX;
@@ -19,7 +20,7 @@ const WELL: Behaviour = Behaviour {
     latency: 0.1,
     error_rate: 0.0,
     error_latency: 0.0,
-    error: Outcome::Failed,
+    error: Error::Status(500),
     fails_late: false,
 };
 const BROKEN: Behaviour = Behaviour {
@@ -27,7 +28,7 @@ const BROKEN: Behaviour = Behaviour {
     ..WELL
 };
 const DECLINING: Behaviour = Behaviour {
-    error: Outcome::Declined,
+    error: Error::Status(429),
     ..BROKEN
 };
 const HANGING: Behaviour = Behaviour {
@@ -52,6 +53,8 @@ fn service(sick: &[Behaviour]) -> World {
     World {
         instances: sick.iter().map(instance).collect(),
         kind: CallKind::Request,
+        hosts: 1,
+        has_uploads: false,
         calls_per_second: 30.0,
         is_random: false,
         patience: 2.0,
@@ -100,10 +103,8 @@ fn sick_instance_costs_few_calls_and_gets_its_share_back() {
         error_latency: WELL.latency,
         ..WELL
     };
-    let hangs_up = Behaviour {
-        error: Outcome::HungUp,
-        ..BROKEN
-    };
+    let [hangs_up, stalls, loses_data] = [Error::Closes, Error::Stalls, Error::GrpcStatus(15)]
+        .map(|error| Behaviour { error, ..BROKEN });
     for (sick, kind, failed_max) in [
         (&[BROKEN, WELL][..], CallKind::Request, 0.02),
         (&[BROKEN, WELL, WELL], CallKind::Request, 0.02),
@@ -112,6 +113,8 @@ fn sick_instance_costs_few_calls_and_gets_its_share_back() {
         (&[HANGING, WELL, WELL], CallKind::Request, 0.03),
         (&[HANGING, WELL, WELL], CallKind::Connection, 0.03),
         (&[hangs_up, WELL], CallKind::Connection, 0.02),
+        (&[stalls, WELL, WELL], CallKind::Request, 0.04),
+        (&[loses_data, WELL], CallKind::Request, 0.02),
     ] {
         let world = World {
             kind,
@@ -124,6 +127,50 @@ fn sick_instance_costs_few_calls_and_gets_its_share_back() {
             assert_even(&world, &calls, RECOVERED);
         }
     }
+}
+
+#[test]
+fn instance_that_refuses_or_closes_costs_only_a_few_uploads() {
+    for (error, failed_max) in [(Error::Refuses, 0.0), (Error::Closes, 0.02)] {
+        let world = World {
+            has_uploads: true,
+            ..service(&[Behaviour { error, ..BROKEN }, WELL, WELL])
+        };
+        let calls = world.run(Policy::Ours, 0);
+        assert!(failed(&calls, FAULT) <= failed_max, "{error:?}");
+        assert!(calls.iter().all(|call| call.has_body || !call.has_failed));
+        assert_even(&world, &calls, RECOVERED);
+    }
+}
+
+#[test]
+fn request_that_every_instance_closes_moves_no_other_to_the_reserve() {
+    for period in [5, 10, 30] {
+        let mut world = World {
+            bad_calls: Some((period, Error::Closes)),
+            ..service(&[WELL; 3])
+        };
+        world.instances[2].role.weight = 0;
+        let moved = share(&world.run(Policy::Ours, 0), 0.0..world.end, 2);
+        assert!(moved <= 0.01, "{moved} with a period of {period}");
+    }
+}
+
+#[test]
+fn each_of_many_hosts_finds_the_sick_instance_by_itself() {
+    let world = World {
+        hosts: 10,
+        calls_per_second: 100.0,
+        fault: 20.0..80.0,
+        end: 110.0,
+        ..service(&[BROKEN, WELL, WELL])
+    };
+    let calls = world.run(Policy::Ours, 0);
+    let first = BTreeSet::from_iter(calls[..3].iter().map(|call| call.instance));
+    assert_eq!(first.len(), 3, "the hosts are out of step");
+    let failed = failed(&calls, world.fault.clone());
+    assert!(failed <= 0.03, "{failed}");
+    assert_even(&world, &calls, 100.0..110.0);
 }
 
 #[test]
@@ -184,9 +231,9 @@ fn shares_stay_even_if_calls_fail_everywhere() {
         assert_even(&outage, &outage.run(Policy::Ours, 0), FAULT);
         // With a period that fits the number of instances, round robin sends all to the same one.
         for period in 2..=6 {
-            for outcome in [Outcome::Failed, Outcome::Declined] {
+            for error in [Error::Status(500), Error::Status(404)] {
                 let world = World {
-                    bad_calls: Some((period, outcome)),
+                    bad_calls: Some((period, error)),
                     ..service(&vec![WELL; count])
                 };
                 assert_even(&world, &world.run(Policy::Ours, 0), 0.0..world.end);
@@ -388,14 +435,41 @@ fn random_service(random: &mut Pcg64Mcg) -> World {
     }
 }
 
-/// Returns `world`, and a copy whose calls are streams.
-fn without_and_with_streams(world: World, random: &mut Pcg64Mcg) -> [World; 2] {
-    let (mut copy, fails_late) = (world.clone(), random.random_bool(0.4));
-    copy.stream_time = *[0.5, 3.0, 20.0].choose(random).unwrap();
-    for instance in &mut copy.instances {
+/// Returns `world`, a copy whose calls are streams, and one with uploads from many hosts.
+fn variants(world: World, random: &mut Pcg64Mcg) -> [World; 3] {
+    let (mut streams, fails_late) = (world.clone(), random.random_bool(0.4));
+    streams.stream_time = *[0.5, 3.0, 20.0].choose(random).unwrap();
+    for instance in &mut streams.instances {
         (instance.well.fails_late, instance.sick.fails_late) = (fails_late, fails_late);
     }
-    [world, copy]
+    let mut fleet = World {
+        hosts: *[2, 5, 20].choose(random).unwrap(),
+        has_uploads: true,
+        ..world.clone()
+    };
+    let errors = [
+        Error::Status(503),
+        Error::GrpcStatus(14),
+        Error::Stalls,
+        Error::Closes,
+        Error::Refuses,
+    ];
+    for instance in fleet
+        .instances
+        .iter_mut()
+        .filter(|one| one.sick != one.well)
+    {
+        // A port is either open or closed.
+        let count = errors.len() - usize::from(instance.sick.error_rate < 1.0);
+        instance.sick.error = *errors[..count].choose(random).unwrap();
+        instance.cold_delay = instance.well.latency * *[0.0, 0.0, 3.0].choose(random).unwrap();
+    }
+    // Retries have no budget, so they can overload the other instances, as a failed check does.
+    let is_retried = |one: &Instance| matches!(one.sick.error, Error::Closes | Error::Refuses);
+    if fleet.instances.iter().any(is_retried) {
+        (fleet.instances.iter_mut()).for_each(|one| one.workers = UNLIMITED);
+    }
+    [world, streams, fleet]
 }
 
 #[test]
@@ -407,7 +481,7 @@ fn alike_instances_get_their_weights() {
         if world.instances.iter().any(|one| one.role.weight != 100) {
             (world.instances.iter_mut()).for_each(|one| one.workers = UNLIMITED);
         }
-        for world in without_and_with_streams(world, random) {
+        for world in variants(world, random) {
             let [ours, plain] =
                 [Policy::Ours, Policy::RoundRobin].map(|policy| world.run(policy, seed));
             for instance in 0..world.instances.len() {
@@ -434,8 +508,8 @@ fn alike_instances_get_their_weights() {
 
 #[test]
 fn failures_exceed_those_of_round_robin_only_by_chance() {
-    // The failures of both policies, in worlds without streams and with them.
-    let mut totals = [(0.0, 0.0); 2];
+    // The failures of both policies, in each of the variants.
+    let mut totals = [(0.0, 0.0); 3];
     for seed in seeds() {
         let random = &mut Pcg64Mcg::seed_from_u64(seed);
         let mut world = random_service(random);
@@ -451,12 +525,11 @@ fn failures_exceed_those_of_round_robin_only_by_chance() {
                 _ => sick.error_rate = random.random(),
             }
         }
-        for (world, total) in without_and_with_streams(world, random)
-            .iter()
-            .zip(&mut totals)
-        {
+        for (world, total) in variants(world, random).iter().zip(&mut totals) {
             let [ours, plain] = [Policy::Ours, Policy::RoundRobin].map(|policy| {
                 let calls = world.run(policy, seed);
+                let is_bounded = |call: &Seen| call.deliveries <= 2 - u8::from(call.has_body);
+                assert!(calls.iter().all(is_bounded), "seed {seed}: {world:?}");
                 calls.iter().filter(|call| call.has_failed).count() as f64
             });
             // If round robin fails most calls, the instances drown in abandoned work under any policy,
@@ -469,8 +542,8 @@ fn failures_exceed_those_of_round_robin_only_by_chance() {
             *total = (total.0 + ours, total.1 + plain);
         }
     }
-    // A stream may show its error only after a third of the fault.
-    for ((ours, plain), share_max) in totals.into_iter().zip([0.6, 0.8]) {
+    // A stream may show its error only after a third of the fault, and each host has to learn alone.
+    for ((ours, plain), share_max) in totals.into_iter().zip([0.6, 0.8, 0.8]) {
         assert!(ours < share_max * plain, "{ours} against {plain}");
     }
 }

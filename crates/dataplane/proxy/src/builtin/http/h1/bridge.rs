@@ -18,6 +18,7 @@ use hyper::{
 
 use super::{
     super::{
+        attempt::{Attempt, AttemptError},
         exchange::HttpExchange,
         h2::{
             body::{self, BodyPart, BodySource, H2Body},
@@ -25,7 +26,6 @@ use super::{
         },
         head_error::HeadParseResult,
         host_watch::WatchedConnection,
-        retry::{Attempt, AttemptError},
         upload::{RequestBodyUpload, UploadProgress},
     },
     body::BodyRelay,

@@ -15,11 +15,12 @@ use std::{
 
 use super::{
     super::{
-        LINGER_TOTAL_TIMEOUT, box_cold_future,
+        LINGER_TOTAL_TIMEOUT,
+        attempt::{Attempt, AttemptError},
+        box_cold_future,
         exchange::{ClientSide, HttpExchange},
         head_error::HeadParseResult,
         host_watch::WatchedConnection,
-        retry::{Attempt, AttemptError, RetryState},
         stall_watch::StallWatch,
         upload::{RequestBodyUpload, UploadOutcome, UploadProgress, is_success, stall_timeout},
     },
@@ -35,7 +36,8 @@ use super::{
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
-    balance::{CallKind, Outcome},
+    attempts::{Attempts, Failure, Step},
+    balance::{CallKind, Outcome, SelectedEndpoint},
     http::{deadline_timer::DeadlineTimer, error_responses::ProxyError},
     link::BorrowedProxyStream,
     metrics::call::{CallTracker, HARMLESS_HALF_CLOSE_WINDOW},
@@ -62,7 +64,11 @@ impl ClientConnection<'_> {
         let counts = &self.port.counts;
         let is_repeatable = head.has_safe_method && head.framing == Framing::Empty;
         let mut exchange = HttpExchange {
-            retry: RetryState::new(self.port, self.shared, pending.started, is_repeatable),
+            port: self.port,
+            shared: self.shared,
+            attempts: Attempts::new(CallKind::Request, is_repeatable, pending.started),
+            attempt_count: 0,
+            sticky_cookie: None,
             caller: self.caller,
             call: CallTracker::start_request(self.meter, pending.started),
             rejection: pending.rejection,
@@ -71,11 +77,13 @@ impl ClientConnection<'_> {
             log_entry: pending.record,
         };
         if head.asks_upgrade {
-            exchange.retry.kind = CallKind::Upgrade;
+            exchange.attempts.kind = CallKind::Upgrade;
         }
-        exchange.retry.read_sticky_key(&pending.out[..]);
-        exchange.retry.authenticated_upstream =
-            self.auth.as_ref().map(|auth| auth.upstream.clone());
+        exchange.read_sticky_key(&pending.out[..]);
+        if let Some(auth) = &self.auth {
+            let selected = SelectedEndpoint::reselect(auth.upstream.clone(), pending.started);
+            exchange.attempts.planned = selected.map(Step::Try);
+        }
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
         let (from, to) = socket::split_with_byte_counters(
             BorrowedProxyStream::Tcp(self.client),
@@ -150,7 +158,8 @@ impl<'a> ClientSide for H1Responder<'a> {
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
         let mut link =
-            H1Connection::reuse_or_connect(attempt, attempt.begun, self.auth.as_ref()).await?;
+            H1Connection::reuse_or_connect(attempt, attempt.selected.began(), self.auth.as_ref())
+                .await?;
         if link.auth_id.is_none() {
             // NTLM and Negotiate authenticate a connection, not a request. This endpoint connection
             // is not authenticated, so any earlier login of the client no longer applies. If this
@@ -272,7 +281,7 @@ impl H1Responder<'_> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= request.remaining_body.body.data_bytes == 0;
         let (mut endpoint, to) = H1EndpointAttempt::new(link, attempt, &mut request.out, progress);
-        let started = exchange.retry.started;
+        let started = exchange.attempts.since;
         let sending = pin!(async {
             if progress.has_body {
                 return box_cold_future(
@@ -295,7 +304,7 @@ impl H1Responder<'_> {
             &mut endpoint,
             connection,
             &mut upload,
-            attempt.begun,
+            attempt.selected.began(),
         );
         let mut head = waiting.await?;
         let mut at =
@@ -305,12 +314,7 @@ impl H1Responder<'_> {
         if head.status == 101 && !(self.head.asks_upgrade && progress.is_complete()) {
             return Err(ProxyError::unrequested_upgrade().into());
         }
-        for (name, value) in exchange
-            .retry
-            .sticky_cookie_headers(attempt)
-            .iter()
-            .flatten()
-        {
+        for (name, value) in exchange.sticky_cookie_headers(attempt).iter().flatten() {
             response::append_field(endpoint.out, name, value);
         }
         let mut body = BodyRelay::new(ChunkedBodyOrigin::Endpoint, head.framing, head.encoding);
@@ -462,7 +466,7 @@ impl RemainingBodyReader<'_> {
         tokio::select! {
             biased;
             Err(failure) = sending => Err(failure),
-            () = wait_for_host_loss(to.half.tcp(), attempt.upstream()) => Err(AttemptError::HostLost),
+            () = wait_for_host_loss(to.half.tcp(), attempt.upstream()) => Err(Failure::HostLost.into()),
         }
     }
 

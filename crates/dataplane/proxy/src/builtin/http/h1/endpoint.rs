@@ -9,8 +9,8 @@ use std::{
 
 use super::{
     super::{
+        attempt::{Attempt, AttemptError},
         exchange::{ClientSide, EndpointSide},
-        retry::{Attempt, AttemptError},
         upload::UploadProgress,
     },
     endpoint_connection::H1Connection,
@@ -18,7 +18,9 @@ use super::{
     socket::{self, Reader, Writer},
 };
 use crate::{
-    builtin::{http::error_responses::ProxyError, socket_options::set_user_timeout},
+    builtin::{
+        attempts::Failure, http::error_responses::ProxyError, socket_options::set_user_timeout,
+    },
     lost_host_signs::is_host_unreachable,
 };
 
@@ -75,12 +77,12 @@ impl<C: ClientSide> EndpointSide<C> for H1EndpointAttempt<'_> {
             counter
         ));
         Poll::Ready(match written {
-            Err(_) if self.sent == 0 => Err(AttemptError::Unsent),
-            Err(error) if is_host_unreachable(&error) => Err(AttemptError::HostLost),
+            Err(_) if self.sent == 0 => Err(Failure::Unsent.into()),
+            Err(error) if is_host_unreachable(&error) => Err(Failure::HostLost.into()),
             // Ignore the write error and read the response: the endpoint may have sent an error
             // response before it closed.
             Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => Ok(()),
-            written => written.map_err(|_| AttemptError::Lost),
+            written => written.map_err(|_| Failure::Lost.into()),
         })
     }
 
@@ -102,14 +104,14 @@ impl<C: ClientSide> EndpointSide<C> for H1EndpointAttempt<'_> {
             }
             match ready!(self.from.poll_fill_buffer(cx, false)) {
                 Ok(1..) => {}
-                Err(error) if is_host_unreachable(&error) => break AttemptError::HostLost,
+                Err(error) if is_host_unreachable(&error) => break Failure::HostLost.into(),
                 // The client half-closed its connection, and the proxy forwarded that EOF. The
                 // endpoint has presumably closed in response, so attribute the failure to the
                 // client rather than to the endpoint.
                 _ if self.progress.is_half_closed.load(Relaxed) => {
                     break ProxyError::ClientGone.into();
                 }
-                _ => break AttemptError::Lost,
+                _ => break Failure::Lost.into(),
             }
         };
         Poll::Ready(Err(failure))

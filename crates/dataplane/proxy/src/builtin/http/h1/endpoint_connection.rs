@@ -11,8 +11,8 @@ use std::{
 
 use super::{
     super::{
+        attempt::{Attempt, AttemptError},
         box_cold_future,
-        retry::{Attempt, AttemptError},
         upload::UploadProgress,
     },
     buffer::ReadBuffer,
@@ -68,8 +68,7 @@ impl H1Connection {
         {
             return Ok(link);
         }
-        let stream = box_cold_future(attempt.dial()).await;
-        let stream = stream.map_err(|error| AttemptError::from_dial_error(&error))?;
+        let stream = box_cold_future(attempt.dial()).await?;
         attempt.record(Outcome::Reached);
         Ok(Self::from_new_stream(stream))
     }

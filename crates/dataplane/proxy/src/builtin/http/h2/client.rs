@@ -22,11 +22,11 @@ use tokio::time::sleep;
 
 use super::{
     super::{
+        attempt::{Attempt, AttemptError},
         box_cold_future,
         exchange::{ClientSide, HttpExchange},
         h1::bridge,
         head_error::HeadParseResult,
-        retry::{Attempt, AttemptError, RetryState},
         stall_watch::StallWatch,
         upload::{RequestBodyUpload, UploadOutcome, UploadProgress, stall_timeout},
     },
@@ -35,7 +35,8 @@ use super::{
 };
 use crate::builtin::{
     access_log::PendingAccessLogEntry,
-    balance::Outcome,
+    attempts::Attempts,
+    balance::{CallKind, Outcome},
     http::{
         deadline_timer::{self, DeadlineTimer},
         error_responses::ProxyError,
@@ -117,7 +118,11 @@ impl ClientConnection {
         let is_repeatable = request.body.is_empty() && is_safe_method(head.method.as_str());
         let unset = pin!(deadline_timer::sleep_without_deadline());
         let mut exchange = HttpExchange {
-            retry: RetryState::new(&self.port, &self.shared, started, is_repeatable),
+            port: &self.port,
+            shared: &self.shared,
+            attempts: Attempts::new(CallKind::Request, is_repeatable, started),
+            attempt_count: 0,
+            sticky_cookie: None,
             caller: self.caller,
             call: CallTracker::start_request(&self.meter, started),
             rejection: rejection.map(ProxyError::Refused),
@@ -125,7 +130,7 @@ impl ClientConnection {
             timer: DeadlineTimer(unset),
             log_entry: record,
         };
-        exchange.retry.read_sticky_key(&head.headers);
+        exchange.read_sticky_key(&head.headers);
         let kind = head.headers.get(header::CONTENT_TYPE);
         let grpc_variant = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
         let mut client = H2Responder {
@@ -162,7 +167,7 @@ impl ClientSide for H2Responder<'_> {
             if self.respond.poll_reset(cx).is_ready() {
                 return Poll::Ready(ProxyError::ClientGone.into());
             }
-            let deadline = (!limit.is_zero()).then(|| attempt.begun + limit);
+            let deadline = (!limit.is_zero()).then(|| attempt.selected.began() + limit);
             (exchange.timer.poll(cx, deadline)).map(|()| ProxyError::ResponseTimeout.into())
         });
         let opening = endpoint_connection::get_or_open_connection(
@@ -254,12 +259,7 @@ impl H2Responder<'_> {
             .flatten()
             .unwrap_or_else(|| Outcome::of_status(status));
         let arrived = exchange.record_response_head(attempt, status, outcome);
-        for (name, value) in exchange
-            .retry
-            .sticky_cookie_headers(attempt)
-            .iter()
-            .flatten()
-        {
+        for (name, value) in exchange.sticky_cookie_headers(attempt).iter().flatten() {
             if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
                 head.headers.append(*name, value);
             }
@@ -382,7 +382,6 @@ impl H2Responder<'_> {
         if self.permit.is_some() {
             return Ok(());
         }
-        let started = Instant::now();
         let is_full = shared.capacity.permits.available_permits() == 0;
         // Count this request as waiting for a permit, just like a client that waits at a listener.
         // The proxy then closes idle client connections to free permits.
@@ -392,7 +391,7 @@ impl H2Responder<'_> {
             _ = poll_fn(|cx| self.respond.poll_reset(cx)) => return Err(ProxyError::ClientGone.into()),
             acquired = acquiring => Some(acquired),
         };
-        Err(AttemptError::Delayed(started.elapsed()))
+        Err(AttemptError::Delayed)
     }
 }
 

@@ -12,9 +12,9 @@ use hyper::{Request, Response, Uri, Version, header, http::request};
 
 use super::{
     super::{
+        attempt::{Attempt, AttemptError},
         exchange::{EndpointSide, HttpExchange},
         host_watch::WatchedConnection,
-        retry::{Attempt, AttemptError},
         upload::{RequestBodyUpload, UploadProgress},
     },
     body::{self, BodyPart, BodySource as _, H2Body},
@@ -22,7 +22,9 @@ use super::{
     grpc,
 };
 use crate::{
-    builtin::{http::error_responses::ProxyError, upstream::h2_pool::ReservedStream},
+    builtin::{
+        attempts::Failure, http::error_responses::ProxyError, upstream::h2_pool::ReservedStream,
+    },
     lost_host_signs::is_host_unreachable,
 };
 
@@ -119,8 +121,8 @@ impl EndpointSide<H2Responder<'_>> for H2EndpointAttempt<'_> {
                 None if error.is_library() && error.is_reset() => {
                     ProxyError::MalformedResponse(error.to_string().into()).into()
                 }
-                None if error.get_io().is_some_and(is_host_unreachable) => AttemptError::HostLost,
-                _ => AttemptError::Lost,
+                None if error.get_io().is_some_and(is_host_unreachable) => Failure::HostLost.into(),
+                _ => Failure::Lost.into(),
             }
         })
     }

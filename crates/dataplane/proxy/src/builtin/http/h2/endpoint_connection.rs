@@ -10,10 +10,13 @@ use std::{
     pin::{Pin, pin},
     sync::{
         Arc, Mutex,
-        atomic::{AtomicUsize, Ordering::Acquire},
+        atomic::{
+            AtomicUsize,
+            Ordering::{Acquire, Relaxed},
+        },
     },
     task::Poll,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -26,10 +29,11 @@ use super::{
 };
 use crate::{
     builtin::{
+        attempts::Failure,
         balance::Outcome,
         http::{
+            attempt::{Attempt, AttemptError},
             counted_stream::{ByteCountingStream, H2_FRAME_HEADER_BYTES, TrafficCounterOwner},
-            retry::{Attempt, AttemptError},
         },
         link::ProxyStream,
         upstream::{
@@ -73,7 +77,8 @@ pub(super) async fn get_or_open_connection(
     }
     let mut given_up = pin!(given_up);
     let connect_lock = client.connect_lock(upstream.destination);
-    let mut last_pause = tokio::select! {
+    let failures = upstream.failures.load(Relaxed);
+    let _connecting = tokio::select! {
         biased;
         guard = connect_lock.lock() => guard,
         error = &mut given_up => return Err(error),
@@ -82,11 +87,10 @@ pub(super) async fn get_or_open_connection(
     if let Some(found) = pooled() {
         return Ok(found);
     }
-    let may_move = attempt.selected.has_alternative();
-    if may_move && *last_pause > Some(attempt.begun) {
-        return Err(AttemptError::Unsent);
+    if attempt.selected.has_alternative() && upstream.failures.load(Relaxed) > failures {
+        return Err(Failure::Unsent.into());
     }
-    let opened = connect(attempt, needs_http2, may_move, &mut last_pause, given_up).await?;
+    let opened = connect(attempt, needs_http2, given_up).await?;
     // Not at the connect: the kernel of a paused endpoint accepts too.
     attempt.record(Outcome::Reached);
     let opened = opened.inspect_err(|reason| pool.fall_back_to_http1(*reason));
@@ -94,18 +98,14 @@ pub(super) async fn get_or_open_connection(
     Ok(opened.ok().map(add))
 }
 
-/// Dials the endpoint and runs the handshake. If the endpoint is paused, a request that `may_move`
-/// leaves for another one and sets `last_pause`. Any other waits until it has `given_up`.
+/// Dials the endpoint and runs the handshake. If the endpoint is paused, the request leaves for
+/// another one. If there is none, it waits until it has `given_up`.
 async fn connect(
     attempt: &Attempt<'_>,
     needs_http2: bool,
-    may_move: bool,
-    last_pause: &mut Option<Instant>,
     given_up: impl Future<Output = AttemptError>,
 ) -> Result<Result<(SendRequest<Bytes>, Arc<SharedConnection>), NoHttp2>, AttemptError> {
-    let dialled = attempt.dial().await;
-    let stream = dialled.map_err(|error| AttemptError::from_dial_error(&error))?;
-    let mut handshake = pin!(handshake(stream, attempt.upstream().clone()));
+    let mut handshake = pin!(handshake(attempt.dial().await?, attempt.upstream().clone()));
     tokio::select! {
         biased;
         opened = &mut handshake => return Ok(opened),
@@ -115,10 +115,9 @@ async fn connect(
             }
         }
     }
-    if may_move {
-        *last_pause = Some(Instant::now());
+    if attempt.selected.has_alternative() {
         attempt.record(Outcome::Unreachable);
-        return Err(AttemptError::Unsent);
+        return Err(Failure::Unsent.into());
     }
     tokio::select! {
         opened = handshake => Ok(opened),
@@ -135,15 +134,11 @@ async fn does_silence_mean_http1(attempt: &Attempt<'_>, needs_http2: bool) -> bo
     }
     // Another program may have taken the port. If so it is running, and responds to HTTP/1.1.
     let asking = async {
-        let stream = attempt.dial().await?;
-        stream.socket().write(HTTP1_PROBE).await?;
-        let mut first = [0];
-        stream.socket().read(&mut first).await.map(|_| first)
+        let (stream, mut first) = (attempt.dial().await.ok()?, [0]);
+        stream.socket().write(HTTP1_PROBE).await.ok()?;
+        stream.socket().read(&mut first).await.ok().map(|_| first)
     };
-    let responds = matches!(
-        timeout(SETTINGS_FRAME_TIMEOUT, asking).await,
-        Ok(Ok([b'H']))
-    );
+    let responds = timeout(SETTINGS_FRAME_TIMEOUT, asking).await == Ok(Some(*b"H"));
     if responds {
         // A server of both protocols may just have resumed, and is about to finish the handshake.
         sleep(SETTINGS_FRAME_TIMEOUT).await;

@@ -22,7 +22,7 @@ pub(super) const RESET_CODES_WITH_GRPC_STATUS: [Reason; 3] = [
 /// Returns the outcome that `grpc-status` in these headers or trailers stands for; `None` if it is
 /// `OK` or missing. The errors are `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL`, `UNAVAILABLE` and
 /// `DATA_LOSS`.
-pub(super) fn bad_outcome(fields: &HeaderMap) -> Option<Outcome> {
+pub(in crate::builtin) fn bad_outcome(fields: &HeaderMap) -> Option<Outcome> {
     match fields.get("grpc-status")?.as_bytes() {
         b"0" => None,
         b"2" | b"4" | b"13" | b"14" | b"15" => Some(Outcome::Failed),

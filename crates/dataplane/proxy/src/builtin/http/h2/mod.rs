@@ -12,7 +12,7 @@ pub(super) mod body;
 pub(crate) mod client;
 mod endpoint;
 mod endpoint_connection;
-mod grpc;
+pub(in crate::builtin) mod grpc;
 
 use std::{
     sync::{

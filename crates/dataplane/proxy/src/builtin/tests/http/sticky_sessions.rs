@@ -40,8 +40,8 @@ fn choices(
             *weight,
         )
     }));
-    let port = ServedPort::new(([127, 0, 0, 1], 9000).into());
-    port.apply_route(&sticky(kind, &endpoints, &[]), None);
+    let port = ServedPort::new(([127, 0, 0, 1], 9000).into(), Arc::default());
+    port.apply_route(&sticky(kind, &endpoints, &[]));
     let choose = |head: String| {
         let affinity = port
             .stickiness()?

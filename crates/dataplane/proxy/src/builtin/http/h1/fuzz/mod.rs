@@ -111,7 +111,10 @@ fn assert_safe_reuse(
     idle_time: Duration,
     has_surplus: bool,
 ) {
-    let (upstream, now) = (Upstream::new(SERVER_ADDRESS.into()), Instant::now());
+    let (upstream, now) = (
+        Upstream::new(SERVER_ADDRESS.into(), std::sync::Arc::default()),
+        Instant::now(),
+    );
     let pool = &upstream.h1_pool;
     link.return_to_pool(keep_alive, now, &upstream);
     let is_reused = pool
