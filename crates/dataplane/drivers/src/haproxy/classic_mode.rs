@@ -89,7 +89,11 @@ impl ClassicMode {
         // When nearby instances recover, the routes raise their weight gradually. Use the final
         // weight at once here: reloading HAProxy for each step would cost more than it helps.
         let routes = routes_haproxy_can_serve(&view.routes.with_ramp_up_completed(), haproxy.bind);
-        let catalog = TemplateCatalog::new(&view.catalog, &routes);
+        let mut catalog = TemplateCatalog::new(&view.catalog, &routes);
+        // A user's template may need the same order on all hosts, as for `backup` or a hash.
+        if haproxy.process.config.template_file.is_none() {
+            catalog.rotate_instances(routes::first_turn(&view.catalog.hostname));
+        }
         self.report_omitted_instances(&catalog);
         self.render_and_reload(haproxy, &catalog, &routes).await?;
         self.is_current = true;

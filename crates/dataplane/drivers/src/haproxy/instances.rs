@@ -170,6 +170,14 @@ impl TemplateCatalog {
         catalog
     }
 
+    /// Makes the instances of each service begin at this position: see [`routes::first_turn`].
+    pub(super) fn rotate_instances(&mut self, first_turn: usize) {
+        for TemplateService { instances, .. } in self.services.values_mut() {
+            let count = instances.len();
+            instances.rotate_left(first_turn % count);
+        }
+    }
+
     fn build_template_service(
         &mut self,
         records: &[&Arc<InstanceRecord>],

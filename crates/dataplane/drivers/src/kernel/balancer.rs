@@ -225,7 +225,8 @@ impl KernelBalancer {
         let weights =
             eligibility::eligible_weights(bind, port.1, reserved, without_acceptor, &route);
         let weights = weights.map_err(|reason| self.ineligible.insert(port, reason));
-        let schedule = RoundRobinCycle::new(&weights.ok()?);
+        let schedule =
+            RoundRobinCycle::new(&weights.ok()?).starting_at(routes::first_turn(hostname));
         let is_host_only = route.endpoints.iter().any(|endpoint| {
             let ip = endpoint.address.ip();
             if self.local_addresses.contains(&ip) {

@@ -38,6 +38,13 @@ impl RoundRobinCycle {
         }
     }
 
+    /// Makes the cycle begin at this slot: see [`routes::first_turn`].
+    pub(super) fn starting_at(mut self, turn: usize) -> Self {
+        let slots = self.order.len();
+        self.order.rotate_left(turn % slots);
+        self
+    }
+
     /// Returns each endpoint once.
     pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.weights.keys().copied()
@@ -94,6 +101,8 @@ mod tests {
         assert_eq!(order(&[10, 30]), "1011");
         assert_eq!(order(&[1, 2, 3]), "210212");
         assert_eq!(turns(&[255, 1]).order.len(), 256);
+        let cycle = turns(&[1, 1, 1]);
+        assert_eq!(cycle.clone().starting_at(7).order[0], cycle.order[1]);
     }
 
     #[test]

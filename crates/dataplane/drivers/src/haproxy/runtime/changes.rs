@@ -1,10 +1,11 @@
 //! Changes HAProxy without a reload: sends the planned commands to its admin socket, and reads its
 //! state back to verify them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     plan::{self, AdminSocketCommand, DesiredBackends, ObservedHaproxyState},
+    rotation,
     state::{self, CommandOutcome},
 };
 use crate::haproxy::{error::HaproxyError, reconciliation::ReconcileScope, socket::AdminSession};
@@ -26,11 +27,20 @@ pub(super) async fn converge(
     observed: &mut ObservedHaproxyState,
     wanted: &DesiredBackends,
     scope: ReconcileScope,
+    hostname: &str,
 ) -> Result<Vec<u16>, HaproxyError> {
     let mut rejection = None;
-    let mut touched = BTreeSet::new();
+    let (mut touched, mut added) = (BTreeSet::new(), BTreeMap::<_, BTreeSet<_>>::new());
     for _ in 0..PLANNING_ROUNDS_MAX {
         if plan.changes.is_empty() {
+            for (pool, servers) in &observed.pools {
+                let commands = added
+                    .get(pool)
+                    .map(|added| rotation::commands(*pool, servers, added, hostname));
+                for command in commands.into_iter().flatten() {
+                    session.send(&command.to_string()).await?;
+                }
+            }
             if scope == ReconcileScope::Change {
                 plan.cleanup
                     .retain(|command| command.pool().is_some_and(|pool| touched.contains(&pool)));
@@ -46,6 +56,9 @@ pub(super) async fn converge(
                 rejection = Some(format!("\"{command}\": {reason:?}"));
             }
             touched.extend(command.pool());
+            if let AdminSocketCommand::AddServer(pool, name, ..) = command {
+                added.entry(*pool).or_default().insert(name.clone());
+            }
         }
         if touched.len() > POOL_REREADS_MAX || rejection.is_some() {
             *observed = state::read(session).await?;

@@ -66,6 +66,8 @@ pub(in crate::haproxy) struct RuntimeMode {
     reserved: BTreeSet<u16>,
     lock: Option<fs::File>,
     desired: DesiredBackends,
+    /// The name of this host, which decides the [order of servers](super::rotation).
+    hostname: String,
     /// The PID and state of HAProxy's worker process. Set only if the last reconciliation pass
     /// brought that worker to the desired state.
     observed: Option<(u32, ObservedHaproxyState)>,
@@ -94,6 +96,7 @@ impl RuntimeMode {
             reserved: BTreeSet::new(),
             lock: None,
             desired: DesiredBackends::new(),
+            hostname: String::new(),
             observed: None,
             layout: None,
             ports: ListeningPorts::default(),
@@ -115,6 +118,7 @@ impl RuntimeMode {
         if scope == ReconcileScope::Change {
             self.desired =
                 plan::to_desired_backends(&routes_haproxy_can_serve(&view.routes, haproxy.bind));
+            self.hostname = view.catalog.hostname.to_string();
             self.reserved = ports_reserved_for_containers(view);
             self.reserved.extend(&self.own_ports);
         }
@@ -188,8 +192,15 @@ impl RuntimeMode {
             haproxy.status.repairs += differences as u64;
             warn!(differences, %first, "another program changed HAProxy's state, restoring it");
         }
-        let ports_without_pool =
-            changes::converge(&mut session, plan, &mut observed, &self.desired, scope).await?;
+        let ports_without_pool = changes::converge(
+            &mut session,
+            plan,
+            &mut observed,
+            &self.desired,
+            scope,
+            &self.hostname,
+        )
+        .await?;
         self.observed = Some((worker.pid, observed));
         let saved = match scope {
             ReconcileScope::Whole => self.refresh_start_files(&haproxy.process),
@@ -406,7 +417,7 @@ impl RuntimeMode {
     ) -> Result<(), HaproxyError> {
         let pools = PreallocatedBackend::all(layout.http, layout.tcp);
         let state = plan::predict_state_after_plan(observed, &self.desired, pools);
-        start_files::write(&process.config.dir, layout, &state)
+        start_files::write(&process.config.dir, layout, &state, &self.hostname)
     }
 
     fn refresh_start_files(&mut self, process: &HaproxyProcess) -> Result<(), HaproxyError> {

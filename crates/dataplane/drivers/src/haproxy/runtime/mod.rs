@@ -12,6 +12,7 @@
 //! - `state`: queries HAProxy and parses its responses;
 //! - `layout`, `start_files`: static settings, and the files from which HAProxy starts;
 //! - `changes`: sends the commands of a plan;
+//! - `rotation`: makes each host begin its round robin at another server;
 //! - `master`: starts and reloads HAProxy;
 //! - `published`: releases ports that containers need;
 //! - `driver`: the reconciliation that combines these.
@@ -24,6 +25,7 @@ pub(crate) mod layout;
 mod master;
 mod plan;
 mod published;
+mod rotation;
 mod start_files;
 mod state;
 

@@ -6,7 +6,7 @@
 //! addresses are typed values.
 //!
 //! An endpoint is identified by its name *and* its address. As long as an endpoint is wanted, its
-//! server is never replaced, so it keeps its connections and its place in the round robin.
+//! server is never replaced, so it keeps its connections.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},

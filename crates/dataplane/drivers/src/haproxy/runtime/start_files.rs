@@ -18,7 +18,8 @@ use std::{
 
 use super::{
     layout::{STATISTICS_PORT, StartupLayout},
-    plan::{ObservedHaproxyState, PORT_MAP_PATH, PoolKind, ServerState},
+    plan::{ObservedHaproxyState, PORT_MAP_PATH, PoolKind},
+    rotation::rotated,
 };
 use crate::haproxy::{error::HaproxyError, statistics_page};
 
@@ -67,6 +68,7 @@ pub(super) fn write(
     dir: &Path,
     layout: &StartupLayout,
     state: &ObservedHaproxyState,
+    hostname: &str,
 ) -> Result<(), HaproxyError> {
     let link = dir.join(ACTIVE_CONFIG_SYMLINK);
     let now = fs::read_link(&link).unwrap_or_default();
@@ -75,7 +77,7 @@ pub(super) fn write(
     create_directory(&into)?;
     let json = serde_json::to_string(layout).map_err(io::Error::from);
     for (name, text) in [
-        (CONFIG_FILE, render_config(layout, state)),
+        (CONFIG_FILE, render_config(layout, state, hostname)),
         (PORT_MAP_FILE, render_port_map(state)),
         (LAYOUT_FILE, json.map_err(file_error(&into))?),
     ] {
@@ -122,7 +124,7 @@ fn render_port_map(state: &ObservedHaproxyState) -> String {
     text
 }
 
-fn render_config(layout: &StartupLayout, state: &ObservedHaproxyState) -> String {
+fn render_config(layout: &StartupLayout, state: &ObservedHaproxyState, hostname: &str) -> String {
     let mut text = String::from(
         "# Made by sidecar, which writes it anew with every change: do not edit.\n\
          # HAProxy starts with this; after that it is told over admin.sock.\n\n",
@@ -150,7 +152,7 @@ fn render_config(layout: &StartupLayout, state: &ObservedHaproxyState) -> String
              srvtcpka-idle 10s\n    srvtcpka-intvl 3s\n    srvtcpka-cnt 4\n    \
              balance roundrobin\n"
         );
-        text += &render_pool_backends(kind, state);
+        text += &render_pool_backends(kind, state, hostname);
     }
     text
 }
@@ -204,12 +206,12 @@ fn render_frontend(layout: &StartupLayout) -> String {
     )
 }
 
-fn render_pool_backends(kind: PoolKind, state: &ObservedHaproxyState) -> String {
+fn render_pool_backends(kind: PoolKind, state: &ObservedHaproxyState, hostname: &str) -> String {
     let mut text = String::new();
     for (pool, servers) in state.pools.iter().filter(|(pool, _)| pool.kind == kind) {
         text += &format!("backend {pool}\n");
-        for (name, server) in servers {
-            if let (Some(address), ServerState::Ready) = (server.address, server.state) {
+        for (name, server) in rotated(servers, hostname) {
+            if let Some(address) = server.address {
                 let (weight, options) = (server.weight, kind.server_options());
                 text += &format!("    server {name} {address} weight {weight}{options}\n");
             }
@@ -276,17 +278,22 @@ mod tests {
 
     #[test]
     fn files_contain_ports_pools_and_servers() {
-        let text = render_config(&layout(), &state());
+        let text = render_config(&layout(), &state(), "a");
         for part in [
             "    bind 127.77.0.1:24100-24104\n    bind 127.77.0.1:24106-24106\n",
-            "backend h0\n    server a-1 10.0.0.1:80 weight 100\n    server a-1.2 [fd00::1]:80 weight 100\nbackend h1\n",
-            "backend g0\n    server a-1 10.0.0.1:80 weight 100 proto h2\n",
+            "    server a-1 10.0.0.1:80 weight 100\n",
+            "    server a-1.2 [fd00::1]:80 weight 100\n",
+            "    server a-1 10.0.0.1:80 weight 100 proto h2\n",
             "backend t0\n    server b-2 10.0.0.2:5432 weight 100\n",
             &format!("    description {}\n", layout().description()),
         ] {
             assert!(text.contains(part), "{part}\n{text}");
         }
         assert!(!text.contains("user"), "{text}");
+        let is_rotated =
+            |host| render_config(&layout(), &state(), host).contains("h0\n    server a-1.2 ");
+        let rotations = ["a", "b", "c", "d", "e", "f"].map(is_rotated);
+        assert!(rotations.contains(&true) && rotations.contains(&false));
         assert_eq!(render_port_map(&state()), "24100 h0\n24101 t0\n");
     }
 
@@ -295,11 +302,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read_active_layout(dir.path()), None);
         let mut layout = layout();
-        write(dir.path(), &layout, &ObservedHaproxyState::default()).unwrap();
+        write(dir.path(), &layout, &ObservedHaproxyState::default(), "a").unwrap();
         let before = fs::read_link(dir.path().join(ACTIVE_CONFIG_SYMLINK)).unwrap();
         let first = layout.clone();
         layout.tcp = 9;
-        write(dir.path(), &layout, &state()).unwrap();
+        write(dir.path(), &layout, &state(), "a").unwrap();
         assert_eq!(read_active_layout(dir.path()), Some(layout.clone()));
         for written in [&layout, &first] {
             let read = find_layout(dir.path(), &written.description());
@@ -318,7 +325,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        let error = write(&file, &layout(), &ObservedHaproxyState::default()).unwrap_err();
+        let error = write(&file, &layout(), &ObservedHaproxyState::default(), "a").unwrap_err();
         assert!(error.to_string().contains("/file/boot-a: "), "{error}");
     }
 
