@@ -3,6 +3,7 @@
 mod datagrams;
 mod dns;
 mod envoy;
+mod failures;
 mod glitches;
 mod grpc;
 mod kernel_plane;
