@@ -88,9 +88,9 @@ impl Balancer {
             (_, at) = self.first_in_turn(|entry| Some(self.last_resort_key(entry, now)))?;
         } else {
             if let Some(emptier) = self.emptier_than(at, kind, now) {
-                let mut ticket = self.entries[emptier].begin_call(emptier, kind, false, now);
-                ticket.extra = Some(kind);
-                return Some(ticket);
+                let full = &self.entries[at];
+                let load = full.per_weight(full.open());
+                return Some(self.entries[emptier].begin_extra_call(emptier, kind, load, now));
             }
             let round = self.entries.len();
             match self.less_backed_up_than(at, now) {
@@ -123,11 +123,14 @@ impl Balancer {
     pub(super) fn record(&mut self, at: usize, ticket: &Ticket, outcome: Outcome, now: Instant) {
         let entry = &mut self.entries[at];
         let latency = match outcome {
+            Outcome::Reached | Outcome::Unreachable => Duration::ZERO,
             Outcome::Stalled(waited) => waited,
             _ => now.saturating_duration_since(ticket.call.began),
         };
         let pace = self.typical.pace(latency);
-        let mark = entry.standing.observe(ticket.call, outcome, pace, now);
+        let mark = entry
+            .standing
+            .observe(ticket.call, outcome, latency, pace, now);
         let is_suspect = entry.standing.is_suspect();
         // An endpoint that catches up gets all calls, so its queue would become the norm.
         let is_typical = ticket.extra.is_none() && entry.standing.fault() != Some(Fault::Slowness);

@@ -21,8 +21,10 @@ const SKIPPED_ROUNDS: u32 = 3;
 const SKIPPED_ROUNDS_MAX: u32 = 512;
 /// An endpoint that gives this share of its answers late may be serving long polls.
 const LONG_POLL_RATE_MIN: f64 = 0.05;
-/// An emptier endpoint gets one short extra call for this many turns.
-const TURNS_PER_EXTRA_CALL: i64 = 8;
+/// An empty endpoint gets one short extra call for this many turns. The less it has to catch up,
+/// the more turns it takes, up to the maximum.
+const TURNS_PER_EXTRA_CALL_MIN: f64 = 4.0;
+const TURNS_PER_EXTRA_CALL_MAX: f64 = 40.0;
 /// An endpoint takes calls from a slow or full one only if its share of unserved calls is at most
 /// this much higher. One failed call stays below that.
 const UNSERVED_MARGIN: f64 = 0.1;
@@ -57,8 +59,8 @@ pub(super) struct Ticket {
     /// Whether the call has nowhere else to go, so that the longer connect timeout applies.
     pub(super) is_last: bool,
     pub(super) call: Call,
-    /// The kind of the call, if the endpoint has got it out of turn.
-    pub(super) extra: Option<CallKind>,
+    /// If the endpoint has got the call out of turn: its kind, and its cost in turns if it is short.
+    pub(super) extra: Option<(CallKind, u8)>,
 }
 
 #[derive(Debug)]
@@ -108,11 +110,10 @@ impl Ticket {
     pub(super) fn end(&self, load: &Load, now: impl FnOnce() -> Instant) {
         load.open.fetch_sub(1, Relaxed);
         load.newest_ended.fetch_max(self.call.number, Relaxed);
-        if let Some(kind) = self.extra
+        if let Some((kind, turns)) = self.extra
             && now() < self.call.began + LONG_CALL
         {
-            kind.turns_owed(load)
-                .fetch_add(TURNS_PER_EXTRA_CALL, Relaxed);
+            kind.turns_owed(load).fetch_add(turns.into(), Relaxed);
         }
     }
 }
@@ -168,6 +169,22 @@ impl Entry {
 
     pub(super) fn is_spared(&self, now: Instant) -> bool {
         self.role.is_spared || now < self.warm_at
+    }
+
+    /// Begins a call out of turn, in place of a peer that holds `peers_load` calls per weight.
+    pub(super) fn begin_extra_call(
+        &mut self,
+        at: usize,
+        kind: CallKind,
+        peers_load: f64,
+        now: Instant,
+    ) -> Ticket {
+        let shortfall = 1.0 - self.per_weight(self.open()) / peers_load;
+        let turns = TURNS_PER_EXTRA_CALL_MAX.min(TURNS_PER_EXTRA_CALL_MIN / shortfall.max(0.0));
+        Ticket {
+            extra: Some((kind, turns as u8)),
+            ..self.begin_call(at, kind, false, now)
+        }
     }
 
     pub(super) fn begin_call(

@@ -29,15 +29,13 @@ use super::{
     rate::{Gap, Pace, RECENT_CALLS, Rate},
     warm_up::WarmUp,
 };
+use crate::builtin::host_path::EVIDENCE_LIFETIME;
 
 /// The first pause before a trial.
 pub(super) const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest pause of an ejected endpoint, and of an avoided one.
 const EJECTION_PAUSE_MAX: Duration = Duration::from_secs(10);
 const AVOIDANCE_PAUSE_MAX: Duration = Duration::from_secs(8);
-/// The record of an endpoint that has had no call for this long is dropped. Otherwise one outage
-/// would count against a reserve endpoint for ever.
-const RECORD_LIFETIME: Duration = Duration::from_secs(60);
 /// A call that lasts this long is not short.
 pub(super) const LONG_CALL: Duration = Duration::from_secs(5);
 /// Declining every call is a fault after this time. A rate limit lets some through sooner.
@@ -186,12 +184,13 @@ impl Standing {
         }
     }
 
-    /// Applies an outcome that came at this `pace`. Returns the mark that it has left in the record,
+    /// Applies an outcome that came after `latency`, at this `pace`. Returns the mark that it has left in the record,
     /// by which the caller compares the endpoint with its peers.
     pub(super) fn observe(
         &mut self,
         call: Call,
         outcome: Outcome,
+        latency: Duration,
         pace: Pace,
         now: Instant,
     ) -> Option<Mark> {
@@ -207,7 +206,7 @@ impl Standing {
             }
             Outcome::Answered => {
                 (self.ejection, self.record.declining_since) = (None, None);
-                let is_cold = self.warm_up.explains(now - call.began);
+                let is_cold = self.warm_up.explains(latency);
                 match is_late && !is_cold {
                     true => Mark::Bad(Fault::Slowness),
                     false => Mark::Good,
@@ -328,7 +327,7 @@ impl Standing {
     /// Passes a long trial. Drops the record and the suspicion if there has been no call for long.
     pub(super) fn tick(&mut self, now: Instant) {
         self.pass_trial_if(|began| now >= began + LONG_CALL);
-        if (self.record.updated).is_some_and(|updated| now >= updated + RECORD_LIFETIME) {
+        if (self.record.updated).is_some_and(|updated| now >= updated + EVIDENCE_LIFETIME) {
             (self.record, self.suspicion) = (Record::default(), None);
         }
     }
@@ -354,7 +353,7 @@ impl Standing {
     /// and the last one was recent.
     pub(super) fn stays_unreachable(&self, now: Instant) -> bool {
         self.ejection.is_some_and(|pause| {
-            pause.length == EJECTION_PAUSE_MAX && now < pause.until + RECORD_LIFETIME
+            pause.length == EJECTION_PAUSE_MAX && now < pause.until + EVIDENCE_LIFETIME
         })
     }
 

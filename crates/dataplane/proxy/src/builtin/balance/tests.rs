@@ -100,12 +100,34 @@ fn long_calls_fill_the_emptier_endpoint() {
 fn short_calls_are_shared_beside_idle_ones_and_upgrades_still_fill() {
     let (pool, _idle, now) = after_restart();
     let to_emptier = count(&picks(&pool, 900, now), 2);
-    assert!((470..=480).contains(&to_emptier), "{to_emptier}");
+    assert!((495..=505).contains(&to_emptier), "{to_emptier}");
     let upgrades = [(); 30].map(|()| {
         picks_of_requests(&pool, 3, now);
         pool.pick(CallKind::Upgrade, &[], now).unwrap()
     });
     assert_eq!(upgrades.each_ref().map(port_of), [2; 30]);
+}
+
+#[test]
+fn endpoint_that_was_down_while_a_pool_reconnected_catches_up_afterwards() {
+    let (pool, start) = pool(&[1, 2]);
+    let mut held = open(&pool, 20, start);
+    (0..2).for_each(|_| pool.tick(start));
+    held.retain(|selected| port_of(selected) == 2);
+    for second in [0, 1, 3, 7] {
+        let now = start + Duration::from_secs(second);
+        let refused = pool.pick(CallKind::Connection, &[], now).unwrap();
+        assert_eq!(port_of(&refused), 1);
+        pool.record(&refused, Outcome::Unreachable, now);
+    }
+    let now = start + Duration::from_secs(15);
+    let new = [(); 9].map(|()| {
+        let selected = pool.pick(CallKind::Connection, &[], now).unwrap();
+        pool.record(&selected, Outcome::Answered, now);
+        selected
+    });
+    let ports = new.each_ref().map(port_of);
+    assert!(count(&ports, 1) >= 8, "{ports:?}");
 }
 
 #[test]
@@ -115,7 +137,7 @@ fn one_idle_call_more_hardly_changes_the_shares() {
     idle.iter().for_each(|selected| selected.set_idle(true));
     (0..2).for_each(|_| pool.tick(now));
     let to_emptier = count(&picks(&pool, 1000, now), 2);
-    assert!((500..=530).contains(&to_emptier), "{to_emptier}");
+    assert!((500..=510).contains(&to_emptier), "{to_emptier}");
 }
 
 #[test]

@@ -34,9 +34,9 @@ use catalog::SILENT_HOST_GRACE_PERIOD;
 use super::attempts::Failure;
 use crate::lock;
 
-/// If no connection was attempted for this long, the next failed attempt counts as the start of a
-/// new outage.
-const GAP_BETWEEN_OUTAGES_MIN: Duration = Duration::from_secs(60);
+/// What is known of an endpoint is forgotten after this time without a call. Otherwise one outage
+/// would count for ever against a reserve endpoint, or one that is rarely called.
+pub(super) const EVIDENCE_LIFETIME: Duration = Duration::from_secs(60);
 /// A silence of this length may be an interruption of the network.
 const INTERRUPTION_MIN: Duration = Duration::from_millis(500);
 /// The time that a host needs after an outage to sync its service records with its peers and to run
@@ -214,7 +214,7 @@ impl EndpointPath {
     pub(super) fn extend_outage(&self, now: Instant) -> Instant {
         let outage = &mut lock(&self.connects).outage;
         let ongoing = outage.take().filter(|outage| {
-            self.last_heard() <= outage.start && now < outage.end + GAP_BETWEEN_OUTAGES_MIN
+            self.last_heard() <= outage.start && now < outage.end + EVIDENCE_LIFETIME
         });
         let start = ongoing.map_or(now, |outage| outage.start);
         outage.insert(start..now).start
