@@ -84,20 +84,21 @@ impl<'a> BorrowedProxyStream<'a> {
     }
 
     /// Reads into `buffer`, which must not be empty. Returns the number of bytes, or 0 at EOF.
+    /// A socket asks for the buffer only when it is readable.
     pub(super) fn poll_read(
         self,
         cx: &mut Context<'_>,
-        buffer: &mut [u8],
+        mut buffer: impl AsMut<[u8]>,
     ) -> Poll<io::Result<usize>> {
         match self {
             Self::Tcp(stream) => loop {
                 ready!(stream.poll_read_ready(cx))?;
-                let read = try_read(stream, buffer);
+                let read = try_read(stream, buffer.as_mut());
                 if !is_would_block(&read) {
                     return Poll::Ready(read);
                 }
             },
-            Self::Tunnel(channel) => channel.poll_read(cx, buffer),
+            Self::Tunnel(channel) => channel.poll_read(cx, buffer.as_mut()),
         }
     }
 
@@ -166,7 +167,7 @@ impl<'a> BorrowedProxyStream<'a> {
 
     /// Reads into `buffer`, as [`Self::poll_read`].
     pub(super) fn read(self, buffer: &mut [u8]) -> impl Future<Output = io::Result<usize>> {
-        poll_fn(move |cx| self.poll_read(cx, buffer))
+        poll_fn(move |cx| self.poll_read(cx, &mut *buffer))
     }
 
     /// Writes and flushes all bytes.

@@ -111,6 +111,7 @@ impl Attempts {
     }
 
     /// Decides the next step. Retries end after `time_limit`.
+    #[inline]
     pub(super) fn next(&mut self, pool: &EndpointPool, time_limit: Duration, now: Instant) -> Step {
         if let Some(step) = self.planned.take() {
             return step;

@@ -294,7 +294,7 @@ fn poll_copy_chunk(
     chunk: &mut [u8],
     left: &mut u64,
 ) -> Poll<Result<(usize, Vec<u8>), CopyError>> {
-    let count = ready!(from.poll_read(cx, chunk)).map_err(CopyError::From)?;
+    let count = ready!(from.poll_read(cx, &mut *chunk)).map_err(CopyError::From)?;
     *left -= count as u64;
     let mut rest = &chunk[..count];
     while !rest.is_empty() {

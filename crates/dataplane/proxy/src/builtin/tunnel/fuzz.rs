@@ -128,7 +128,7 @@ async fn echo_streams(
         DecodedStreams::default(),
     );
     while let Ok(count) = wire
-        .send_input_until_read_completes(|cx| socket.poll_read(cx, buffer))
+        .send_input_until_read_completes(|cx| socket.poll_read(cx, &mut *buffer))
         .await
     {
         contents.unfinished.extend_from_slice(&buffer[..count]);

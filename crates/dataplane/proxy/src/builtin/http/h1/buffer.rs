@@ -44,6 +44,16 @@ pub(super) struct ReadBuffer {
     end: usize,
 }
 
+/// The unused end of a buffer. Most polls find no data, and should not take storage from the pool.
+struct FreeSpace<'a>(&'a mut ReadBuffer);
+
+impl AsMut<[u8]> for FreeSpace<'_> {
+    fn as_mut(&mut self) -> &mut [u8] {
+        self.0.make_room_for_read();
+        &mut self.0.buffer[self.0.end..]
+    }
+}
+
 impl ReadBuffer {
     /// Bytes that are not consumed yet.
     pub(super) fn bytes(&self) -> &[u8] {
@@ -94,12 +104,11 @@ impl ReadBuffer {
         cx: &mut Context<'_>,
         from: BorrowedProxyStream<'_>,
     ) -> Poll<io::Result<usize>> {
-        self.make_room_for_read();
-        let polled = from.poll_read(cx, &mut self.buffer[self.end..]);
+        let polled = from.poll_read(cx, FreeSpace(self));
         if let Poll::Ready(Ok(count)) = polled {
             self.end += count;
         }
-        if self.is_empty() {
+        if self.is_empty() && !self.buffer.is_empty() {
             self.return_to_pool();
         }
         polled

@@ -250,6 +250,7 @@ impl<'a> ParsedHeaderProperties<'a> {
 }
 
 /// Writes a field, with its name in lower case as in all later versions of HTTP.
+#[inline]
 pub(super) fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     let start = out.len();
     out.extend_from_slice(name.as_bytes());
