@@ -19,7 +19,7 @@ use crate::builtin::{
         TlsChannel,
         datagrams::{OutgoingDatagramQueue, exchange_datagrams},
     },
-    udp::{
+    udp::instance_socket::{
         connect_udp_socket, is_endpoint_unreachable, receive_reply, send_to_instance,
         take_socket_error,
     },
