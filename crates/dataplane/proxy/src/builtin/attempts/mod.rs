@@ -28,13 +28,16 @@ pub(super) enum Failure {
     Unsent,
     /// Nothing was sent, because the endpoint's host does not respond.
     HostUnreachable,
+    /// Nothing was sent. The call has waited until the proxy had capacity for another connection,
+    /// so the endpoint is selected again.
+    Delayed,
     /// The connection broke after part of the call may have been sent.
     Lost,
     /// The call may have been sent, but the endpoint's host has stopped acknowledging data.
     HostLost,
 }
 
-/// What a call does next.
+/// The next step of a call.
 #[derive(Debug)]
 pub(super) enum Step {
     Try(SelectedEndpoint),
@@ -51,13 +54,14 @@ pub(super) struct Attempts {
     /// Whether the call is safe to send again after an endpoint may have received it.
     pub(super) is_repeatable: bool,
     /// The start of the time limit for retries. Waits do not count against it.
-    pub(super) since: Instant,
+    since: Instant,
     /// The next step, if it is decided already.
-    pub(super) planned: Option<Step>,
+    planned: Option<Step>,
     /// The endpoints that could not be reached since the last wait.
-    pub(super) unreached: Vec<Destination>,
-    /// Whether an endpoint may have received the call.
-    pub(super) was_sent: bool,
+    unreached: Vec<Destination>,
+    was_sent: bool,
+    failures: u32,
+    was_delayed: bool,
     /// The endpoint whose connection broke, once the call has used its one repeat.
     broken: Option<Destination>,
     host_wait_start: Option<Instant>,
@@ -74,10 +78,47 @@ impl Attempts {
             planned: None,
             unreached: Vec::new(),
             was_sent: false,
+            failures: 0,
+            was_delayed: false,
             broken: None,
             host_wait_start: None,
             has_waited_for_instance: false,
         }
+    }
+
+    /// Sends the next attempt to `selected`.
+    pub(super) fn continue_with(&mut self, selected: SelectedEndpoint) {
+        self.planned = Some(Step::Try(selected));
+    }
+
+    /// When the call began, or last ended a wait.
+    pub(super) fn since(&self) -> Instant {
+        self.since
+    }
+
+    /// Number of attempts that have failed.
+    pub(super) fn failures(&self) -> u32 {
+        self.failures
+    }
+
+    /// Whether the next attempt follows a failed one. After a delay, the same attempt continues.
+    pub(super) fn is_retry(&self) -> bool {
+        self.failures > 0 && !self.was_delayed
+    }
+
+    /// Whether an endpoint may have received the call.
+    pub(super) fn was_sent(&self) -> bool {
+        self.was_sent
+    }
+
+    /// Number of endpoints that could not be reached since the last wait.
+    pub(super) fn unreached(&self) -> usize {
+        self.unreached.len()
+    }
+
+    /// Whether the next step is to wait for the host of the last attempt.
+    pub(super) fn awaits_host(&self) -> bool {
+        matches!(self.planned, Some(Step::Wait(Wait::Host)))
     }
 
     /// Returns the endpoint for the next attempt, after any wait; `None` if the call has failed.
@@ -141,7 +182,10 @@ impl Attempts {
         let destination = selected.destination();
         let was_sent = matches!(failure, Failure::Lost | Failure::HostLost);
         self.was_sent |= was_sent;
+        self.was_delayed = failure == Failure::Delayed;
+        self.failures += u32::from(!self.was_delayed);
         match failure {
+            Failure::Delayed => self.since = now,
             _ if was_sent && !self.is_repeatable => self.planned = Some(Step::Fail),
             Failure::Lost if self.broken.is_some() => self.planned = Some(Step::Fail),
             Failure::Lost => self.broken = Some(destination),

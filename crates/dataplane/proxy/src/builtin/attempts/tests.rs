@@ -96,6 +96,22 @@ fn sticky_session_leaves_its_instance_only_for_a_host_that_stays_lost() {
     assert_eq!(steps(HostLost, 10 * SECOND), [2, 0, 2, 0, 2, 1]);
 }
 
+#[test]
+fn retry_that_waits_for_capacity_is_counted_once() {
+    let (port, now) = (port(&[1, 2], Arc::default()), Instant::now());
+    let mut attempts = Attempts::new(CallKind::Request, true, now);
+    let retries = [Delayed, Unsent, Delayed, Delayed].map(|failure| {
+        let Step::Try(selected) = attempts.next(&port.pool, TIME_LIMIT, now) else {
+            panic!("an endpoint is left");
+        };
+        let is_retry = attempts.is_retry();
+        attempts.record(&selected, failure, now);
+        is_retry
+    });
+    assert_eq!(retries, [false, false, true, false]);
+    assert_eq!(attempts.failures(), 1);
+}
+
 /// Returns whether `attempts` waits after its attempt at the sole endpoint has found no host.
 fn waits(port: &ServedPort, attempts: &mut Attempts, now: Instant) -> bool {
     let selected = port.pool.pick(CallKind::Request, &[], now).unwrap();

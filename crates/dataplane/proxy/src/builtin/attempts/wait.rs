@@ -56,7 +56,7 @@ pub(in crate::builtin) enum ExpectedAvailability {
     Expected,
 }
 
-/// What a client waits for.
+/// The subject of a client's wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::builtin) enum Wait {
     /// An unresponsive host, for one [`HOST_RETRY_DELAY`].

@@ -23,9 +23,6 @@ pub(in crate::builtin) enum AttemptError {
     /// The connection accepts no more requests and has not processed this one. Another connection
     /// to the same endpoint may work.
     Stale,
-    /// Nothing was sent. The request has waited until the proxy had capacity for another
-    /// connection, so the endpoint should be selected again.
-    Delayed,
     /// A retry would not help, so the request ends with this error.
     #[from]
     Final(ProxyError),

@@ -32,12 +32,15 @@ use super::{
 };
 use crate::builtin::{
     access_log::PendingAccessLogEntry,
-    attempts::{Attempts, Failure, Step},
+    attempts::{Attempts, Failure},
     balance::{
         Outcome,
         affinity::{Affinity, RequestHeaders, StickySessionConfig},
     },
-    metrics::call::{CallTracker, ClientDeadline},
+    metrics::{
+        call::{CallTracker, ClientDeadline},
+        call_meter::CallMeter,
+    },
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::connection::ConnectedClient,
@@ -110,7 +113,8 @@ pub(super) struct HttpExchange<'a> {
     pub(super) port: &'a ServedPort,
     pub(super) shared: &'a ProxyState,
     pub(super) attempts: Attempts,
-    pub(super) attempt_count: u32,
+    /// Number of attempts that have begun.
+    attempt_count: u32,
     /// The settings and attributes of the proxy's sticky-session cookie, if the route sets one.
     pub(super) sticky_cookie: Option<(Arc<StickySessionConfig>, &'static str)>,
     pub(super) caller: ConnectedClient,
@@ -123,30 +127,53 @@ pub(super) struct HttpExchange<'a> {
     pub(super) log_entry: Option<Box<PendingAccessLogEntry>>,
 }
 
-impl HttpExchange<'_> {
+impl<'a> HttpExchange<'a> {
+    pub(super) fn new(
+        port: &'a ServedPort,
+        shared: &'a ProxyState,
+        caller: ConnectedClient,
+        meter: &'a CallMeter,
+        attempts: Attempts,
+        timer: DeadlineTimer<&'a mut Sleep>,
+    ) -> Self {
+        Self {
+            port,
+            shared,
+            call: CallTracker::start_request(meter, attempts.since()),
+            attempts,
+            attempt_count: 0,
+            sticky_cookie: None,
+            caller,
+            rejection: None,
+            response_timeout: shared.limits.response_timeout,
+            timer,
+            log_entry: None,
+        }
+    }
+
     /// Responds to a request, with an endpoint's response or an error.
     pub(super) async fn run<C: ClientSide>(&mut self, client: &mut C, request: &mut C::Request) {
         let (port, shared) = (self.port, self.shared);
         port.counts.requests.fetch_add(1, Relaxed);
-        let (mut now, mut was_delayed) = (self.attempts.since, false);
+        let mut now = self.attempts.since();
         let error = loop {
             if let Some(rejection) = self.rejection.take() {
                 break rejection;
             }
             let selecting = (self.attempts).select(port, shared.limits.connect_deadline, now);
             let Some(selected) = selecting.await else {
-                break match self.attempts.unreached.len() {
-                    _ if self.attempts.was_sent => ProxyError::ConnectionTerminated,
+                break match self.attempts.unreached() {
+                    _ if self.attempts.was_sent() => ProxyError::ConnectionTerminated,
                     0 => ProxyError::NoEndpoint,
                     tried => ProxyError::Unreachable { tried },
                 };
             };
-            self.attempt_count += u32::from(!was_delayed);
-            if self.attempt_count > 1 && !was_delayed {
+            self.attempt_count = self.attempts.failures() + 1;
+            if self.attempts.is_retry() {
                 port.counts.retries.fetch_add(1, Relaxed);
             }
             // If this host is lost too, a connect finds that out much sooner than a request does.
-            if self.attempts.was_sent && selected.upstream().path.is_host_quiet(now) {
+            if self.attempts.was_sent() && selected.upstream().path.is_host_quiet(now) {
                 selected.upstream().drop_pooled_connections();
             }
             let attempt = Attempt {
@@ -182,7 +209,7 @@ impl HttpExchange<'_> {
                     Err(failure) => break failure,
                 }
             };
-            (now, was_delayed) = (Instant::now(), matches!(failure, AttemptError::Delayed));
+            now = Instant::now();
             if let Some(outcome) = failure.outcome() {
                 self.record_outcome(&attempt, outcome, now);
             }
@@ -191,11 +218,10 @@ impl HttpExchange<'_> {
             match failure {
                 AttemptError::Failed(failure) => self.attempts.record(selected, failure, now),
                 AttemptError::Stale => self.attempts.record(selected, Failure::Unsent, now),
-                AttemptError::Delayed => self.attempts.since = now,
                 AttemptError::Final(error) => break error,
             }
             // Only a connect shows without risk whether the awaited host is back.
-            if matches!(self.attempts.planned, Some(Step::Wait(_))) {
+            if self.attempts.awaits_host() {
                 selected.upstream().drop_pooled_connections();
             }
         };

@@ -36,11 +36,11 @@ use super::{
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
-    attempts::{Attempts, Failure, Step},
+    attempts::{Attempts, Failure},
     balance::{CallKind, Outcome, SelectedEndpoint},
     http::{deadline_timer::DeadlineTimer, error_responses::ProxyError},
     link::BorrowedProxyStream,
-    metrics::call::{CallTracker, HARMLESS_HALF_CLOSE_WINDOW},
+    metrics::call::HARMLESS_HALF_CLOSE_WINDOW,
     proxy_state::ProxyState,
     served_port::ServedPort,
     socket_options::SocketUse,
@@ -63,26 +63,26 @@ impl ClientConnection<'_> {
         let body = pending.body;
         let counts = &self.port.counts;
         let is_repeatable = head.has_safe_method && head.framing == Framing::Empty;
-        let mut exchange = HttpExchange {
-            port: self.port,
-            shared: self.shared,
-            attempts: Attempts::new(CallKind::Request, is_repeatable, pending.started),
-            attempt_count: 0,
-            sticky_cookie: None,
-            caller: self.caller,
-            call: CallTracker::start_request(self.meter, pending.started),
-            rejection: pending.rejection,
-            response_timeout: self.shared.limits.response_timeout,
-            timer: DeadlineTimer(self.timer.0.as_mut()),
-            log_entry: pending.record,
-        };
+        let attempts = Attempts::new(CallKind::Request, is_repeatable, pending.started);
+        let timer = DeadlineTimer(self.timer.0.as_mut());
+        let mut exchange = HttpExchange::new(
+            self.port,
+            self.shared,
+            self.caller,
+            self.meter,
+            attempts,
+            timer,
+        );
+        (exchange.rejection, exchange.log_entry) = (pending.rejection, pending.record);
         if head.asks_upgrade {
             exchange.attempts.kind = CallKind::Upgrade;
         }
         exchange.read_sticky_key(&pending.out[..]);
-        if let Some(auth) = &self.auth {
-            let selected = SelectedEndpoint::reselect(auth.upstream.clone(), pending.started);
-            exchange.attempts.planned = selected.map(Step::Try);
+        if let Some(auth) = &self.auth
+            && let Some(selected) =
+                SelectedEndpoint::reselect(auth.upstream.clone(), pending.started)
+        {
+            exchange.attempts.continue_with(selected);
         }
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
         let (from, to) = socket::split_with_byte_counters(
@@ -281,7 +281,7 @@ impl H1Responder<'_> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= request.remaining_body.body.data_bytes == 0;
         let (mut endpoint, to) = H1EndpointAttempt::new(link, attempt, &mut request.out, progress);
-        let started = exchange.attempts.since;
+        let started = exchange.attempts.since();
         let sending = pin!(async {
             if progress.has_body {
                 return box_cold_future(

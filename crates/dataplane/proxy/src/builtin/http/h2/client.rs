@@ -35,7 +35,7 @@ use super::{
 };
 use crate::builtin::{
     access_log::PendingAccessLogEntry,
-    attempts::Attempts,
+    attempts::{Attempts, Failure},
     balance::{CallKind, Outcome},
     http::{
         deadline_timer::{self, DeadlineTimer},
@@ -43,7 +43,7 @@ use crate::builtin::{
         h2_header_rewrite,
         header_fields::is_safe_method,
     },
-    metrics::{call::CallTracker, call_meter::CallMeter, port_counters::GaugeGuard},
+    metrics::{call_meter::CallMeter, port_counters::GaugeGuard},
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{connection::ConnectedClient, copy::CopyError},
@@ -117,19 +117,16 @@ impl ClientConnection {
             h2_header_rewrite::rewrite_request(head, &self.forwarded_for, self.port.address).err();
         let is_repeatable = request.body.is_empty() && is_safe_method(head.method.as_str());
         let unset = pin!(deadline_timer::sleep_without_deadline());
-        let mut exchange = HttpExchange {
-            port: &self.port,
-            shared: &self.shared,
-            attempts: Attempts::new(CallKind::Request, is_repeatable, started),
-            attempt_count: 0,
-            sticky_cookie: None,
-            caller: self.caller,
-            call: CallTracker::start_request(&self.meter, started),
-            rejection: rejection.map(ProxyError::Refused),
-            response_timeout: self.shared.limits.response_timeout,
-            timer: DeadlineTimer(unset),
-            log_entry: record,
-        };
+        let attempts = Attempts::new(CallKind::Request, is_repeatable, started);
+        let mut exchange = HttpExchange::new(
+            &self.port,
+            &self.shared,
+            self.caller,
+            &self.meter,
+            attempts,
+            DeadlineTimer(unset),
+        );
+        (exchange.rejection, exchange.log_entry) = (rejection.map(ProxyError::Refused), record);
         exchange.read_sticky_key(&head.headers);
         let kind = head.headers.get(header::CONTENT_TYPE);
         let grpc_variant = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
@@ -370,7 +367,7 @@ impl H2Responder<'_> {
     ///
     /// # Errors
     ///
-    /// [`AttemptError::Delayed`] if the request had to wait, so that the endpoint is selected
+    /// [`Failure::Delayed`] if the request had to wait, so that the endpoint is selected
     /// again; the permit is kept. `ClientGone` if the client has cancelled the request.
     async fn acquire_h1_permit(&mut self, shared: &ProxyState) -> Result<(), AttemptError> {
         let mut acquiring = pin!(
@@ -391,7 +388,7 @@ impl H2Responder<'_> {
             _ = poll_fn(|cx| self.respond.poll_reset(cx)) => return Err(ProxyError::ClientGone.into()),
             acquired = acquiring => Some(acquired),
         };
-        Err(AttemptError::Delayed)
+        Err(Failure::Delayed.into())
     }
 }
 
