@@ -117,6 +117,7 @@ impl DataPlane for BuiltinPlane {
         for port in self.all_ports() {
             port.pool.tick(now);
         }
+        self.shared.pools.forget_unused_hosts();
         self.update_client_capacity();
         if self.shared.capacity.is_nearly_full() {
             self.shared

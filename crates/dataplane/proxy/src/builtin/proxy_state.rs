@@ -38,7 +38,7 @@ use super::{
 use crate::{client_acl::ClientAcl, lock};
 
 /// Backoff after an operation failed for lack of a file descriptor.
-pub(super) const FD_SHORTAGE_BACKOFF: Duration = Duration::from_millis(50);
+const FD_SHORTAGE_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Common state of all listeners and connections.
 #[derive(Debug)]

@@ -15,7 +15,9 @@ pub(super) fn rotated<'a>(
 ) -> Vec<(&'a String, &'a ObservedServer)> {
     let ready = servers.iter();
     let mut ready = Vec::from_iter(ready.filter(|(_, server)| server.state == ServerState::Ready));
-    let hash = |at: &usize| routes::first_turn(&format!("{host} {:?}", ready[*at].1.address));
+    let hash = |at: &usize| {
+        xxhash_rust::xxh3::xxh3_64(format!("{host} {:?}", ready[*at].1.address).as_bytes())
+    };
     let first = (0..ready.len()).min_by_key(hash);
     ready.rotate_left(first.unwrap_or(0));
     ready

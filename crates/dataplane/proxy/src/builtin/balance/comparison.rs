@@ -19,10 +19,14 @@ const SHEDDING_MARGIN: f64 = 0.01;
 /// Describes the peers of the endpoint at index `at`.
 pub(super) fn compare(entries: &[Entry], at: usize) -> Peers {
     let errors = |peer: &Entry| peer.standing.record().rate(Fault::Errors).expected();
-    Peers {
-        has_reserve: peers(entries, at).any(Entry::is_reserve),
-        lowest_errors: peers(entries, at).map(errors).fold(1.0, f64::min),
-    }
+    let none = Peers {
+        has_reserve: false,
+        lowest_errors: 1.0,
+    };
+    peers(entries, at).fold(none, |seen, peer| Peers {
+        has_reserve: seen.has_reserve || peer.is_reserve(),
+        lowest_errors: seen.lowest_errors.min(errors(peer)),
+    })
 }
 
 /// The endpoints that can be reached, except the one at `at`.

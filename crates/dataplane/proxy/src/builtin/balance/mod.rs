@@ -37,7 +37,7 @@ pub(super) use self::{entry::CallKind, standing::Outcome};
 use super::{FaultKind, host_path::HostPaths, limits::ProxyLimits, upstream::Upstream};
 use crate::lock;
 
-/// What the pools of all routes share.
+/// State shared by the pools of all routes.
 #[derive(Debug, Default)]
 pub(super) struct PoolContext {
     /// See [`BuiltinProxyOptions::spares_failing`](super::BuiltinProxyOptions::spares_failing).
@@ -108,6 +108,10 @@ impl PoolContext {
             .host
             .map(|host| routes::first_turn(&host.to_string()));
         self.first_turn.store(first_turn.unwrap_or(0), Relaxed);
+    }
+
+    /// Forgets the hosts on which no route has an endpoint.
+    pub(super) fn forget_unused_hosts(&self) {
         self.hosts.forget_unused();
     }
 }

@@ -92,7 +92,7 @@ pub(super) enum Evidence {
     ErrorsAndSlowness,
 }
 
-/// What an outcome adds to the endpoint's record.
+/// The trace of an outcome in the endpoint's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mark {
     Good,
@@ -184,8 +184,8 @@ impl Standing {
         }
     }
 
-    /// Applies an outcome that came after `latency`, at this `pace`. Returns the mark that it has left in the record,
-    /// by which the caller compares the endpoint with its peers.
+    /// Applies an outcome that came after `latency`, at this `pace`. Returns the mark that it has
+    /// left in the record, by which the caller compares the endpoint with its peers.
     pub(super) fn observe(
         &mut self,
         call: Call,

@@ -36,7 +36,7 @@ pub(in crate::builtin) enum Verdict {
     Lost,
 }
 
-/// What the acknowledgements of a connection say about its host. No I/O.
+/// Judges a host by the acknowledgements of a connection. No I/O.
 #[derive(Debug)]
 pub(in crate::builtin) struct Silence {
     /// When the request was sent, or the host was last heard from after that.

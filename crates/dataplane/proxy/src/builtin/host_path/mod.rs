@@ -1,4 +1,4 @@
-//! What the proxy knows about the network path to an endpoint. No I/O.
+//! The state of the network path to an endpoint. No I/O.
 //!
 //! | evidence | concerns | effect |
 //! |---|---|---|
@@ -34,7 +34,7 @@ use catalog::SILENT_HOST_GRACE_PERIOD;
 use super::attempts::Failure;
 use crate::lock;
 
-/// What is known of an endpoint is forgotten after this time without a call. Otherwise one outage
+/// Evidence about an endpoint is forgotten after this time without a call. Otherwise one outage
 /// would count for ever against a reserve endpoint, or one that is rarely called.
 pub(super) const EVIDENCE_LIFETIME: Duration = Duration::from_secs(60);
 /// A silence of this length may be an interruption of the network.

@@ -113,7 +113,7 @@ struct H2PoolState {
     has_spoken_http2: bool,
 }
 
-/// What the requests on one connection share.
+/// State shared by the requests on one connection.
 #[derive(Debug)]
 pub(in crate::builtin) struct SharedConnection {
     /// Number of requests in flight.

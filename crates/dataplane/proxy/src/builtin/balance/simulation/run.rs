@@ -35,7 +35,7 @@ struct Run<'a> {
     /// For each instance, the times at which its busy workers become free.
     workers: Vec<BinaryHeap<Reverse<Instant>>>,
     served: Vec<f64>,
-    /// What happens next to each open call, by time and call.
+    /// The next event of each open call, by time and call.
     events: BTreeMap<(Instant, usize), (Call, Event)>,
     seen: Vec<Seen>,
 }

@@ -48,7 +48,7 @@ pub(super) struct Behaviour {
     pub(super) fails_late: bool,
 }
 
-/// What an instance does instead of serving a call.
+/// A way in which an instance fails to serve a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Error {
     Status(u16),
