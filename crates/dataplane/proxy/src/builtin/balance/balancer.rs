@@ -267,6 +267,7 @@ impl Balancer {
             let load = entry.per_weight(entry.open() + 1);
             let is_candidate = load <= held
                 && entry.may_take_extra_call(kind)
+                && !entry.is_later_than(full)
                 && self.rank(entry, now) == rank
                 && entry.can_relieve(full);
             is_candidate.then_some((at, load))

@@ -25,9 +25,9 @@ const LONG_POLL_RATE_MIN: f64 = 0.05;
 /// the more turns it takes, up to the maximum.
 const TURNS_PER_EXTRA_CALL_MIN: f64 = 4.0;
 const TURNS_PER_EXTRA_CALL_MAX: f64 = 40.0;
-/// An endpoint takes calls from a slow or full one only if its share of unserved calls is at most
-/// this much higher. One failed call stays below that.
-const UNSERVED_MARGIN: f64 = 0.1;
+/// An endpoint takes calls from a slow or full one only if its share of unserved calls, or of
+/// late answers, is at most this much higher. One bad call stays below that.
+const RELIEF_MARGIN: f64 = 0.1;
 
 /// The kind of a call that needs an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -247,7 +247,14 @@ impl Entry {
     /// make an endpoint look so too.
     pub(super) fn can_relieve(&self, other: &Self) -> bool {
         let unserved = |entry: &Self| entry.standing.record().unserved().expected();
-        !self.standing.is_suspect() && unserved(self) <= unserved(other) + UNSERVED_MARGIN
+        !self.standing.is_suspect() && unserved(self) <= unserved(other) + RELIEF_MARGIN
+    }
+
+    /// Whether more of its recent answers were late than to expect from `other`. It may hold few
+    /// calls because it cannot begin more, and extra calls would then only lengthen its queue.
+    pub(super) fn is_later_than(&self, other: &Self) -> bool {
+        let late = |entry: &Self| entry.standing.record().rate(Fault::Slowness);
+        late(self).recent() > late(other).expected() + RELIEF_MARGIN
     }
 
     /// The number of open calls that are evidently long.

@@ -97,6 +97,36 @@ fn long_calls_fill_the_emptier_endpoint() {
 }
 
 #[test]
+fn emptier_endpoint_gets_no_extra_calls_while_its_answers_are_later() {
+    for (is_late, expected) in [(false, 19..=20), (true, 9..=11)] {
+        let (pool, idle, now) = after_restart();
+        idle.iter().for_each(|selected| selected.set_idle(true));
+        let answer = |port: u16, millis| {
+            let selected = pool
+                .pick(CallKind::Request, &[address(3 - port)], now)
+                .unwrap();
+            pool.record(
+                &selected,
+                Outcome::Answered,
+                now + Duration::from_millis(millis),
+            );
+        };
+        for _ in 0..50 {
+            [1, 2].into_iter().for_each(|port| answer(port, 20));
+        }
+        // Too few to make it a suspect.
+        (0..2).for_each(|_| answer(2, if is_late { 500 } else { 20 }));
+        let streams = [(); 20].map(|()| {
+            let selected = pool.pick(CallKind::Request, &[], now).unwrap();
+            selected.set_idle(true);
+            selected
+        });
+        let ports = streams.each_ref().map(port_of);
+        assert!(expected.contains(&count(&ports, 2)), "{is_late}: {ports:?}");
+    }
+}
+
+#[test]
 fn short_calls_are_shared_beside_idle_ones_and_upgrades_still_fill() {
     let (pool, _idle, now) = after_restart();
     let to_emptier = count(&picks(&pool, 900, now), 2);
