@@ -1,6 +1,11 @@
-//! Connection that counts the bytes it transfers.
+//! The socket of an HTTP/2 connection: counts its bytes, and joins its writes.
+//!
+//! `h2` writes and flushes each DATA frame of more than 256 bytes on its own, as a vectored write.
+//! Such writes are held back until `h2` has nothing more to read, so that one system call sends many
+//! frames. `h2` tries to read each time it is polled.
 
 use std::{
+    cell::Cell,
     io::{self, IoSlice},
     pin::Pin,
     sync::{
@@ -18,9 +23,13 @@ use crate::{
     lock,
 };
 
-/// Maximum total length in bytes of a vectored write that is copied into one buffer instead: enough
-/// for a head and a small body.
-const COALESCED_BYTES_MAX: usize = 2048;
+/// Bytes that are held back before they are sent. The last frame may exceed this.
+const HELD_BYTES_MAX: usize = 128 * 1024;
+
+thread_local! {
+    /// Storage for the held bytes of the next connection. An idle connection has none.
+    static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// Number of bytes that identify the protocol of an endpoint: the header of an HTTP/2 frame (RFC
 /// 9113, 4.1).
@@ -39,13 +48,16 @@ pub(super) enum TrafficCounterOwner {
 #[derive(Debug)]
 pub(super) struct ByteCountingStream {
     /// Shared with the requests that [watch](super::host_watch) the socket.
-    pub(super) stream: Arc<Mutex<ProxyStream>>,
-    pub(super) byte_counter: TrafficCounterOwner,
+    stream: Arc<Mutex<ProxyStream>>,
+    byte_counter: TrafficCounterOwner,
     /// Bytes that were already read from the socket. Reads return them first.
     pub(super) prefetched: Bytes,
     /// Buffer that collects the first [`H2_FRAME_HEADER_BYTES`] that are read, for protocol
     /// detection.
     pub(super) sniffed: Option<Arc<Mutex<Vec<u8>>>>,
+    /// Bytes that `h2` has written, of which the first `sent` are in the socket.
+    held: Vec<u8>,
+    sent: usize,
 }
 
 impl TrafficCounterOwner {
@@ -65,18 +77,47 @@ impl TrafficCounterOwner {
 }
 
 impl ByteCountingStream {
-    fn count_written_bytes(&self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        let count = ready!(polled)?;
-        self.byte_counter
-            .bytes_written_counter()
-            .fetch_add(count as u64, Relaxed);
-        Poll::Ready(Ok(count))
+    pub(super) fn new(stream: Arc<Mutex<ProxyStream>>, byte_counter: TrafficCounterOwner) -> Self {
+        Self {
+            stream,
+            byte_counter,
+            prefetched: Bytes::new(),
+            sniffed: None,
+            held: Vec::new(),
+            sent: 0,
+        }
     }
-}
 
-impl AsyncRead for ByteCountingStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
+    fn count_written_bytes(&self, count: usize) {
+        (self.byte_counter.bytes_written_counter()).fetch_add(count as u64, Relaxed);
+    }
+
+    fn poll_send_held(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.held.is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+        let before = self.sent;
+        let polled = lock(&self.stream)
+            .socket()
+            .poll_write_all(cx, &self.held, &mut self.sent);
+        self.count_written_bytes(self.sent - before);
+        ready!(polled)?;
+        self.held.clear();
+        self.sent = 0;
+        SPARE_BUFFER.set(std::mem::take(&mut self.held));
+        Poll::Ready(Ok(()))
+    }
+
+    /// Returns ready when more bytes may be held.
+    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.held.len() {
+            ..HELD_BYTES_MAX => Poll::Ready(Ok(())),
+            _ => self.poll_send_held(cx),
+        }
+    }
+
+    fn poll_receive(
+        &mut self,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
@@ -111,54 +152,68 @@ impl AsyncRead for ByteCountingStream {
     }
 }
 
+impl AsyncRead for ByteCountingStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        // Read first: a peer that has closed the connection may have sent its reason.
+        let polled = self.poll_receive(cx, buffer);
+        if polled.is_pending() {
+            ready!(self.poll_send_held(cx))?;
+        }
+        polled
+    }
+}
+
 impl AsyncWrite for ByteCountingStream {
     fn poll_write(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let polled = lock(&self.stream).socket().poll_write(cx, bytes);
-        self.count_written_bytes(polled)
+        ready!(self.poll_room(cx))?;
+        if self.held.is_empty() {
+            let count = ready!(lock(&self.stream).socket().poll_write(cx, bytes))?;
+            self.count_written_bytes(count);
+            return Poll::Ready(Ok(count));
+        }
+        self.held.extend_from_slice(bytes);
+        Poll::Ready(Ok(bytes.len()))
     }
 
     fn poll_write_vectored(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        bytes: &[IoSlice<'_>],
+        parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // For small writes, copying the slices into one buffer for a plain write is cheaper than a
-        // vectored write system call.
-        let length: usize = bytes.iter().map(|slice| slice.len()).sum();
-        let polled = match (bytes, &mut *lock(&self.stream)) {
-            ([only], link) => link.socket().poll_write(cx, only),
-            (_, link) if length <= COALESCED_BYTES_MAX => {
-                let mut gathered = [0; COALESCED_BYTES_MAX];
-                let mut end = 0;
-                for part in bytes {
-                    gathered[end..end + part.len()].copy_from_slice(part);
-                    end += part.len();
-                }
-                link.socket().poll_write(cx, &gathered[..end])
-            }
-            (_, ProxyStream::Tcp(stream)) => Pin::new(stream).poll_write_vectored(cx, bytes),
-            (_, link) => {
-                let parts: Vec<&[u8]> = bytes.iter().map(|part| &**part).collect();
-                ready!(link.socket().poll_flush(cx))?;
-                link.socket().poll_write(cx, &parts.concat())
-            }
-        };
-        self.count_written_bytes(polled)
+        if let [only] = parts {
+            return self.poll_write(cx, only);
+        }
+        ready!(self.poll_room(cx))?;
+        if self.held.is_empty() {
+            self.held = SPARE_BUFFER.take();
+            cx.waker().wake_by_ref();
+        }
+        let before = self.held.len();
+        for part in parts {
+            self.held.extend_from_slice(part);
+        }
+        Poll::Ready(Ok(self.held.len() - before))
     }
 
     fn is_write_vectored(&self) -> bool {
         true
     }
 
+    /// Leaves the held bytes to the next read.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         lock(&self.stream).socket().poll_flush(cx)
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_send_held(cx))?;
         lock(&self.stream).socket().poll_shutdown(cx)
     }
 }

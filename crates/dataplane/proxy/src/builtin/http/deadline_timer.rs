@@ -13,7 +13,7 @@ use std::{
 use tokio::time::{Sleep, sleep};
 
 /// Reusable timer for changing deadlines. Its `Sleep` is boxed for an HTTP/1.1 connection, and
-/// pinned in the task for an HTTP/2 stream.
+/// pinned in the future for an HTTP/2 connection or stream.
 #[derive(Debug)]
 pub(super) struct DeadlineTimer<P = Box<Sleep>>(pub(super) Pin<P>);
 

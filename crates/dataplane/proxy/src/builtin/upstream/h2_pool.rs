@@ -4,6 +4,8 @@
 //! moment.
 
 use std::{
+    collections::BTreeMap,
+    pin::Pin,
     sync::{
         Arc, Mutex, Weak,
         atomic::{
@@ -16,12 +18,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::future::Either;
+use futures_util::{FutureExt as _, future::Either};
 use h2::client::SendRequest;
 use routes::Destination;
-use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedMutexGuard, OwnedSemaphorePermit},
+};
 
-use super::Upstream;
+use super::{
+    Upstream,
+    h2_driver::{Driver, DriverRun},
+};
 use crate::{
     builtin::{limits::client_capacity::ClientConnectionLimiter, link::ProxyStream},
     lock,
@@ -61,6 +69,38 @@ pub(in crate::builtin) struct H2ClientPoolOwner {
     /// Every HTTP/2 client may have one HTTP/1.1 connection to an endpoint that does not count
     /// against the proxy's connection limit. This is locked while a request uses that connection.
     own_permit: Arc<tokio::sync::Mutex<()>>,
+    /// The connections that the client has opened or adopted, until its task takes them.
+    new_leases: Mutex<Vec<Lease>>,
+}
+
+/// The address of an [`H2ClientPoolOwner`], which outlives its leases.
+type ClientId = usize;
+
+/// A client's hold on a connection to an endpoint. Polling it drives the connection. Dropping it
+/// frees the connection for the next client.
+#[derive(Debug)]
+pub(in crate::builtin) struct Lease {
+    run: DriverRun,
+    upstream: Arc<Upstream>,
+    client: ClientId,
+}
+
+impl Future for Lease {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        self.run.poll_unpin(cx)
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.upstream.h2_pool.release(self);
+        // The connection still has to reset the client's streams, and to close when it expires.
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(self.run.clone());
+        }
+    }
 }
 
 /// Permission for an HTTP/2 client to use an HTTP/1.1 connection to an endpoint. Every such client
@@ -70,6 +110,23 @@ pub(in crate::builtin) type H1ConnectionPermit =
     Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
 
 impl H2ClientPoolOwner {
+    fn id(&self) -> ClientId {
+        std::ptr::from_ref(self).addr()
+    }
+
+    fn lease(&self, driver: Arc<Driver>, upstream: &Arc<Upstream>) {
+        lock(&self.new_leases).push(Lease {
+            run: driver.run(),
+            upstream: upstream.clone(),
+            client: self.id(),
+        });
+    }
+
+    /// Returns the leases that are new since the last call. The client's task has to poll them.
+    pub(in crate::builtin) fn take_new_leases(&self) -> Vec<Lease> {
+        std::mem::take(&mut lock(&self.new_leases))
+    }
+
     /// Returns the lock for opening a connection to `endpoint`. Each endpoint has its own, so that
     /// a paused one does not hold up the connections to others.
     pub(in crate::builtin) fn connect_lock(&self, endpoint: Destination) -> Arc<ConnectLock> {
@@ -106,7 +163,9 @@ pub(in crate::builtin) struct H2Pool {
 
 #[derive(Debug, Default)]
 struct H2PoolState {
-    connections: Vec<H2Connection>,
+    leased: BTreeMap<ClientId, Vec<H2Connection>>,
+    /// The connections whose client has disconnected.
+    orphans: Vec<H2Connection>,
     /// Why the endpoint is assumed not to support HTTP/2, and until when.
     http1_only: Option<(NoHttp2, Instant)>,
     /// Whether the endpoint has spoken HTTP/2, and has not shown since that it no longer does.
@@ -125,8 +184,15 @@ pub(in crate::builtin) struct SharedConnection {
 struct H2Connection {
     sender: SendRequest<Bytes>,
     shared: Arc<SharedConnection>,
-    client: Weak<H2ClientPoolOwner>,
+    driver: Weak<Driver>,
     used: Instant,
+}
+
+/// A connection whose handshake is complete.
+pub(in crate::builtin) struct OpenedConnection {
+    pub(in crate::builtin) sender: SendRequest<Bytes>,
+    pub(in crate::builtin) shared: Arc<SharedConnection>,
+    pub(in crate::builtin) driver: Arc<Driver>,
 }
 
 /// Result of a pool lookup when no new HTTP/2 connection has to be opened.
@@ -155,6 +221,18 @@ impl H2Connection {
     fn is_open(&mut self) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         !matches!(self.sender.poll_ready(&mut cx), Poll::Ready(Err(_)))
+    }
+
+    fn is_used(&self) -> bool {
+        self.shared.requests.load(Acquire) > 0
+    }
+
+    /// Returns whether the connection may stay in the pool.
+    fn check_expiry(&mut self, idle_max: Duration, now: Instant) -> bool {
+        if self.is_used() {
+            self.used = now;
+        }
+        self.is_open() && now.saturating_duration_since(self.used) <= idle_max
     }
 
     fn has_capacity(&self) -> bool {
@@ -190,24 +268,24 @@ impl H2Pool {
     /// Adds a connection that was opened for `client`, and reserves a stream on it.
     pub(in crate::builtin) fn add_and_reserve_stream(
         &self,
-        sender: SendRequest<Bytes>,
-        shared: Arc<SharedConnection>,
-        client: &Arc<H2ClientPoolOwner>,
-        upstream: &Upstream,
+        opened: OpenedConnection,
+        client: &H2ClientPoolOwner,
+        upstream: &Arc<Upstream>,
     ) -> ReservedStream {
         let now = Instant::now();
         let mut state = lock(&self.state);
         (state.http1_only, state.has_spoken_http2) = (None, true);
         let mut link = H2Connection {
-            sender,
-            shared,
-            client: Arc::downgrade(client),
+            sender: opened.sender,
+            shared: opened.shared,
+            driver: Arc::downgrade(&opened.driver),
             used: now,
         };
         let reserved = link.reserve_stream(now);
+        client.lease(opened.driver, upstream);
         // Do not pool the connection if the endpoint has left the routes in the meantime.
         if !upstream.is_removed_from_routes() {
-            state.connections.push(link);
+            state.leased.entry(client.id()).or_default().push(link);
         }
         reserved
     }
@@ -216,49 +294,63 @@ impl H2Pool {
     /// `needs_http2` means that the request would fail over HTTP/1.1.
     pub(in crate::builtin) fn find_connection_for_client(
         &self,
-        client: &Arc<H2ClientPoolOwner>,
+        client: &H2ClientPoolOwner,
+        upstream: &Arc<Upstream>,
         needs_http2: bool,
+        now: Instant,
     ) -> Option<H2PoolLookupResult> {
-        let now = Instant::now();
         let mut state = lock(&self.state);
-        state.connections.retain_mut(H2Connection::is_open);
-        let is_own = |link: &&mut H2Connection| link.client.as_ptr() == Arc::as_ptr(client);
-        let own = state.connections.iter_mut().filter(is_own);
-        if let Some(link) = own.into_iter().find(|link| link.has_capacity()) {
-            return Some(H2PoolLookupResult::Stream(link.reserve_stream(now)));
+        for link in state.leased.get_mut(&client.id()).into_iter().flatten() {
+            if link.has_capacity() && link.is_open() {
+                return Some(H2PoolLookupResult::Stream(link.reserve_stream(now)));
+            }
         }
-        let is_free = |link: &&mut H2Connection| {
-            link.client.strong_count() == 0 && link.shared.requests.load(Acquire) == 0
-        };
-        if let Some(link) = state.connections.iter_mut().find(is_free) {
-            link.client = Arc::downgrade(client);
-            return Some(H2PoolLookupResult::Stream(link.reserve_stream(now)));
+        while let Some(at) = state.orphans.iter().rposition(|link| !link.is_used()) {
+            let mut link = state.orphans.swap_remove(at);
+            if let Some(driver) = link.driver.upgrade().filter(|_| link.is_open()) {
+                let reserved = link.reserve_stream(now);
+                client.lease(driver, upstream);
+                state.leased.entry(client.id()).or_default().push(link);
+                return Some(H2PoolLookupResult::Stream(reserved));
+            }
         }
         let (reason, until) = state.http1_only?;
         let is_doubtful = reason == NoHttp2::Silent && needs_http2;
         (now < until && !is_doubtful).then_some(H2PoolLookupResult::Http1Only)
     }
 
+    /// Makes the connection of `lease` an orphan, if it is still in the pool.
+    fn release(&self, lease: &Lease) {
+        let H2PoolState {
+            leased, orphans, ..
+        } = &mut *lock(&self.state);
+        if let Some(links) = leased.get_mut(&lease.client) {
+            let driver = Arc::as_ptr(&lease.run.driver);
+            orphans.extend(links.extract_if(.., |link| link.driver.as_ptr() == driver));
+        }
+    }
+
     /// Removes all connections from the pool, so that they get no new requests. Requests in flight
     /// are completed.
     pub(in crate::builtin) fn drain_connections(&self) {
-        let links = std::mem::take(&mut lock(&self.state).connections);
+        let mut state = lock(&self.state);
+        let links = (
+            std::mem::take(&mut state.leased),
+            std::mem::take(&mut state.orphans),
+        );
+        drop(state);
         drop(links);
     }
 
     /// Closes connections that the endpoint has closed and those that have expired.
     pub(in crate::builtin) fn close_expired_connections(&self, now: Instant) {
-        lock(&self.state).connections.retain_mut(|link| {
-            let waited = now.saturating_duration_since(link.used);
-            let is_used = link.shared.requests.load(Acquire) > 0;
-            if is_used {
-                link.used = now;
-            }
-            let idle_max = match link.client.strong_count() {
-                0 => ORPHAN_IDLE_TIMEOUT,
-                _ => POOL_IDLE_TIMEOUT,
-            };
-            link.is_open() && (is_used || waited <= idle_max)
+        let mut state = lock(&self.state);
+        state.leased.retain(|_, links| {
+            links.retain_mut(|link| link.check_expiry(POOL_IDLE_TIMEOUT, now));
+            !links.is_empty()
         });
+        state
+            .orphans
+            .retain_mut(|link| link.check_expiry(ORPHAN_IDLE_TIMEOUT, now));
     }
 }

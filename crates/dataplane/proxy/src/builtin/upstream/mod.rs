@@ -2,6 +2,7 @@
 //! is removed from the endpoint pool, this state lives on for as long as connections use it.
 
 pub(super) mod h1_pool;
+pub(super) mod h2_driver;
 pub(super) mod h2_pool;
 pub(super) mod load;
 pub(super) mod source_ports;

@@ -5,7 +5,7 @@ use std::{
     future::poll_fn,
     io::ErrorKind,
     pin::pin,
-    sync::{Arc, atomic::AtomicU64},
+    sync::atomic::AtomicU64,
     task::{Context, Poll},
     time::{Duration, Instant},
 };
@@ -18,7 +18,7 @@ use hyper::{
     header::{self, HeaderValue},
     http::{request, response},
 };
-use tokio::time::sleep;
+use tokio::{task::coop::unconstrained, time::sleep};
 
 use super::{
     super::{
@@ -57,14 +57,14 @@ pub const FAILED_UPLOAD_GRACE: Duration = Duration::from_millis(500);
 
 /// Common state of the requests on one client connection.
 #[derive(Debug)]
-pub(super) struct ClientConnection {
-    pub(super) port: Arc<ServedPort>,
-    pub(super) meter: Arc<CallMeter>,
-    pub(super) shared: Arc<ProxyState>,
+pub(super) struct ClientConnection<'a> {
+    pub(super) port: &'a ServedPort,
+    pub(super) meter: &'a CallMeter,
+    pub(super) shared: &'a ProxyState,
     pub(super) caller: ConnectedClient,
     /// Client address that endpoints receive in X-Forwarded-For.
     pub(super) forwarded_for: HeaderValue,
-    pub(super) connection_owner: Arc<H2ClientPoolOwner>,
+    pub(super) connection_owner: H2ClientPoolOwner,
     /// Number of uploads that continue after their response.
     pub(super) late_uploads: AtomicU64,
 }
@@ -80,7 +80,7 @@ pub(in super::super) struct H2Request {
 #[derive(Debug)]
 pub(in super::super) struct H2Responder<'a> {
     pub(super) respond: SendResponse<Bytes>,
-    connection: &'a ClientConnection,
+    connection: &'a ClientConnection<'a>,
     permit: Option<H1ConnectionPermit>,
     pub(in super::super) is_head: bool,
     pub(super) is_grpc: bool,
@@ -89,11 +89,11 @@ pub(in super::super) struct H2Responder<'a> {
     has_late_upload: bool,
 }
 
-impl ClientConnection {
+impl ClientConnection<'_> {
     /// Responds to a request, with an endpoint's response or an error. Returns whether the upload
     /// continued after the response.
     pub(super) async fn handle_request(
-        self: Arc<Self>,
+        &self,
         request: Request<RecvStream>,
         respond: SendResponse<Bytes>,
     ) -> bool {
@@ -107,7 +107,7 @@ impl ClientConnection {
             let request_line = ("HTTP/2.0", head.method.as_str(), path);
             PendingAccessLogEntry::begin(
                 log,
-                &self.port,
+                self.port,
                 self.caller.address.ip(),
                 request_line,
                 started,
@@ -119,10 +119,10 @@ impl ClientConnection {
         let unset = pin!(deadline_timer::sleep_without_deadline());
         let attempts = Attempts::new(CallKind::Request, is_repeatable, started);
         let mut exchange = HttpExchange::new(
-            &self.port,
-            &self.shared,
+            self.port,
+            self.shared,
             self.caller,
-            &self.meter,
+            self.meter,
             attempts,
             DeadlineTimer(unset),
         );
@@ -132,7 +132,7 @@ impl ClientConnection {
         let grpc_variant = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
         let mut client = H2Responder {
             respond,
-            connection: &self,
+            connection: self,
             permit: None,
             is_head: head.method == Method::HEAD,
             is_grpc: grpc_variant.is_some(),
@@ -375,7 +375,8 @@ impl H2Responder<'_> {
                 .connection_owner
                 .acquire_h1_connection_permit(&shared.capacity)
         );
-        self.permit = acquiring.as_mut().now_or_never();
+        // The other streams of the connection may have used up the budget of its task.
+        self.permit = unconstrained(acquiring.as_mut()).now_or_never();
         if self.permit.is_some() {
             return Ok(());
         }

@@ -16,11 +16,9 @@ use std::{
         },
     },
     task::Poll,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use bytes::Bytes;
-use h2::client::SendRequest;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -38,8 +36,10 @@ use crate::{
         link::ProxyStream,
         upstream::{
             Upstream,
+            h2_driver::Driver,
             h2_pool::{
-                H2ClientPoolOwner, H2PoolLookupResult, NoHttp2, ReservedStream, SharedConnection,
+                H2ClientPoolOwner, H2PoolLookupResult, NoHttp2, OpenedConnection, ReservedStream,
+                SharedConnection,
             },
         },
     },
@@ -61,18 +61,18 @@ const SETTINGS_FRAME_TYPE: u8 = 4;
 /// When the endpoint cannot be connected to, or is paused while there are others. The output of
 /// `given_up` if that completes during a wait for a paused endpoint.
 pub(super) async fn get_or_open_connection(
-    client: &Arc<H2ClientPoolOwner>,
+    client: &H2ClientPoolOwner,
     attempt: &Attempt<'_>,
     needs_http2: bool,
     given_up: impl Future<Output = AttemptError>,
 ) -> Result<Option<ReservedStream>, AttemptError> {
     let upstream = attempt.upstream();
     let pool = &upstream.h2_pool;
-    let pooled = || match pool.find_connection_for_client(client, needs_http2)? {
+    let pooled = |now| match pool.find_connection_for_client(client, upstream, needs_http2, now)? {
         H2PoolLookupResult::Stream(reserved) => Some(Some(reserved)),
         H2PoolLookupResult::Http1Only => Some(None),
     };
-    if let Some(found) = pooled() {
+    if let Some(found) = pooled(attempt.selected.began()) {
         return Ok(found);
     }
     let mut given_up = pin!(given_up);
@@ -84,17 +84,18 @@ pub(super) async fn get_or_open_connection(
         error = &mut given_up => return Err(error),
     };
     // Another request of the client may have opened a connection during the wait, or failed to.
-    if let Some(found) = pooled() {
+    if let Some(found) = pooled(Instant::now()) {
         return Ok(found);
     }
     if attempt.selected.has_alternative() && upstream.failures.load(Relaxed) > failures {
         return Err(Failure::Unsent.into());
     }
-    let opened = connect(attempt, needs_http2, given_up).await?;
+    // Boxed, so that the handshake does not enlarge the future of every request.
+    let opened = Box::pin(connect(attempt, needs_http2, given_up)).await?;
     // Not at the connect: the kernel of a paused endpoint accepts too.
     attempt.record(Outcome::Reached);
     let opened = opened.inspect_err(|reason| pool.fall_back_to_http1(*reason));
-    let add = |(sender, shared)| pool.add_and_reserve_stream(sender, shared, client, upstream);
+    let add = |opened| pool.add_and_reserve_stream(opened, client, upstream);
     Ok(opened.ok().map(add))
 }
 
@@ -104,12 +105,12 @@ async fn connect(
     attempt: &Attempt<'_>,
     needs_http2: bool,
     given_up: impl Future<Output = AttemptError>,
-) -> Result<Result<(SendRequest<Bytes>, Arc<SharedConnection>), NoHttp2>, AttemptError> {
+) -> Result<Result<OpenedConnection, NoHttp2>, AttemptError> {
     let mut handshake = pin!(handshake(attempt.dial().await?, attempt.upstream().clone()));
     tokio::select! {
         biased;
         opened = &mut handshake => return Ok(opened),
-        is_http1 = Box::pin(does_silence_mean_http1(attempt, needs_http2)) => {
+        is_http1 = does_silence_mean_http1(attempt, needs_http2) => {
             if is_http1 {
                 return Ok(Err(NoHttp2::Silent));
             }
@@ -153,19 +154,15 @@ async fn does_silence_mean_http1(attempt: &Attempt<'_>, needs_http2: bool) -> bo
 async fn handshake(
     stream: ProxyStream,
     upstream: Arc<Upstream>,
-) -> Result<(SendRequest<Bytes>, Arc<SharedConnection>), NoHttp2> {
+) -> Result<OpenedConnection, NoHttp2> {
     let stream = Arc::new(Mutex::new(stream));
     let shared = Arc::new(SharedConnection {
         requests: AtomicUsize::new(0),
         socket: Arc::downgrade(&stream),
     });
     let beginning = Arc::<Mutex<Vec<u8>>>::default();
-    let io = ByteCountingStream {
-        stream,
-        byte_counter: TrafficCounterOwner::Endpoint(upstream),
-        prefetched: Bytes::new(),
-        sniffed: Some(beginning.clone()),
-    };
+    let mut io = ByteCountingStream::new(stream, TrafficCounterOwner::Endpoint(upstream));
+    io.sniffed = Some(beginning.clone());
     let (sender, mut connection) = h2::client::Builder::new()
         .enable_push(false)
         .max_header_list_size(MESSAGE_HEAD_BYTES_MAX as u32)
@@ -192,16 +189,20 @@ async fn handshake(
     let streams = shared.clone();
     let mut window = StreamFlowControlWindow(STREAM_WINDOW_BYTES);
     let ended = poll_fn(move |cx| {
-        // This task wakes for every new request, so the window follows the number of requests.
+        // The driver wakes for every new request, so the window follows the number of requests.
         window.adapt_to_stream_count(streams.requests.load(Acquire), |bytes| {
             connection.set_initial_window_size(bytes)
         });
         Pin::new(&mut connection).poll(cx)
     });
-    tokio::spawn(async move {
+    let driver = Driver::new(async move {
         if let Err(error) = ended.await {
             tracing::debug!(%error, "an HTTP/2 connection to an endpoint ended");
         }
     });
-    Ok((sender, shared))
+    Ok(OpenedConnection {
+        sender,
+        shared,
+        driver,
+    })
 }

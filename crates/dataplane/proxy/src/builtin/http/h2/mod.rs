@@ -2,6 +2,7 @@
 //!
 //! - [`client`], [`endpoint`]: the two sides of an exchange; [`body`]: bodies in transit.
 //! - [`endpoint_connection`]: connections to endpoints that also support HTTP/2.
+//! - [`one_task`]: runs all of these for one client.
 //!
 //! A stream that is read slowly delays no other stream.
 //!
@@ -13,8 +14,11 @@ pub(crate) mod client;
 mod endpoint;
 mod endpoint_connection;
 pub(in crate::builtin) mod grpc;
+mod one_task;
 
 use std::{
+    future::poll_fn,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -23,17 +27,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use h2::{Ping, PingPong};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use h2::{Ping, PingPong, server::Connection};
 use tokio::{
     net::TcpStream,
-    task::JoinSet,
-    time::{sleep, timeout},
+    time::{Instant, timeout},
 };
 
 use self::client::ClientConnection;
 use super::{
     MESSAGE_HEAD_BYTES_MAX,
     counted_stream::{ByteCountingStream, TrafficCounterOwner},
+    deadline_timer::{DeadlineTimer, sleep_without_deadline},
     h2_header_rewrite,
 };
 use crate::builtin::{
@@ -109,15 +114,12 @@ pub(super) async fn serve(
     already_read: Bytes,
     caller: ConnectedClient,
     port: &Arc<ServedPort>,
-    meter: &Arc<CallMeter>,
-    shared: &Arc<ProxyState>,
+    meter: &CallMeter,
+    shared: &ProxyState,
 ) {
-    let io = ByteCountingStream {
-        stream: Arc::new(ProxyStream::Tcp(client).into()),
-        byte_counter: TrafficCounterOwner::Client(port.clone()),
-        prefetched: already_read,
-        sniffed: None,
-    };
+    let stream = Arc::new(ProxyStream::Tcp(client).into());
+    let mut io = ByteCountingStream::new(stream, TrafficCounterOwner::Client(port.clone()));
+    io.prefetched = already_read;
     let handshake = h2::server::Builder::new()
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .max_header_list_size(MESSAGE_HEAD_BYTES_MAX as u32)
@@ -127,37 +129,64 @@ pub(super) async fn serve(
         .max_concurrent_reset_streams(RESET_STREAMS_MAX)
         .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
         .handshake::<_, Bytes>(io);
-    let Ok(Ok(mut connection)) = timeout(shared.limits.client_timeout, handshake).await else {
+    // Boxed, so that an idle client does not hold the memory of its handshake.
+    let Ok(Ok(connection)) = Box::pin(timeout(shared.limits.client_timeout, handshake)).await
+    else {
         return;
     };
-    let client = Arc::new(ClientConnection {
-        port: port.clone(),
-        meter: meter.clone(),
-        shared: shared.clone(),
+    let client = ClientConnection {
+        port,
+        meter,
+        shared,
         caller,
         forwarded_for: h2_header_rewrite::address_header_value(
             shared.forwarded_client_address(caller.address.ip(), port),
         ),
-        connection_owner: Arc::new(H2ClientPoolOwner::default()),
+        connection_owner: H2ClientPoolOwner::default(),
         late_uploads: AtomicU64::new(0),
-    });
-    let mut streams = JoinSet::new();
+    };
+    let serving = pin!(serve_streams(Box::new(connection), &client));
+    one_task::run(serving, || client.connection_owner.take_new_leases()).await;
+}
+
+async fn serve_streams(
+    mut connection: Box<Connection<ByteCountingStream, Bytes>>,
+    client: &ClientConnection<'_>,
+) {
+    let ClientConnection {
+        port,
+        shared,
+        caller,
+        ..
+    } = *client;
+    let mut streams = FuturesUnordered::new();
+    let mut retiring = pin!(shared.retiring.cancelled());
     let mut is_retiring = false;
     let mut pings = None;
     let mut window = StreamFlowControlWindow(STREAM_WINDOW_BYTES);
+    let unset = pin!(sleep_without_deadline());
+    let mut timer = DeadlineTimer(unset);
     loop {
         window.adapt_to_stream_count(streams.len(), |bytes| {
             connection.set_initial_window_size(bytes)
         });
-        tokio::select! {
+        let is_idle = streams.is_empty() && !is_retiring;
+        let idle_until =
+            is_idle.then(|| Instant::now().into_std() + shared.limits.idle_timeout_when_full());
+        let should_retire = tokio::select! {
+            // The streams come first, so that one write carries all of their frames.
             biased;
+            Some(had_late_upload) = streams.next() => {
+                if had_late_upload {
+                    pings = pings.or_else(|| connection.ping_pong());
+                    pings.iter_mut().for_each(ping_client);
+                }
+                false
+            }
             accepted = connection.accept() => match accepted {
                 Some(Ok((request, respond))) => {
-                    streams.spawn(client.clone().handle_request(request, respond));
-                    if shared.should_close_after_response(port) && !is_retiring {
-                        is_retiring = true;
-                        connection.graceful_shutdown();
-                    }
+                    streams.push(client.handle_request(request, respond));
+                    shared.should_close_after_response(port)
                 }
                 Some(Err(error)) => {
                     tracing::debug!(port = port.address.port(), client = %caller.address, %error,
@@ -168,23 +197,12 @@ pub(super) async fn serve(
             },
             // Ask the client to reconnect when a new proxy takes over. A client that sends all
             // requests on one connection would otherwise never move.
-            () = shared.retiring.cancelled(), if !is_retiring => {
-                is_retiring = true;
-                connection.graceful_shutdown();
-            }
-            Some(joined) = streams.join_next() => {
-                if matches!(joined, Ok(true)) {
-                    pings = pings.or_else(|| connection.ping_pong());
-                    pings.iter_mut().for_each(ping_client);
-                }
-            }
+            () = &mut retiring, if !is_retiring => true,
             // Close an idle connection if other clients are waiting for capacity.
-            () = sleep(shared.limits.idle_timeout_when_full()), if streams.is_empty() && !is_retiring => {
-                if shared.has_waiting_clients() {
-                    is_retiring = true;
-                    connection.graceful_shutdown();
-                }
-            }
+            () = poll_fn(|cx| timer.poll(cx, idle_until)) => shared.has_waiting_clients(),
+        };
+        if should_retire && !std::mem::replace(&mut is_retiring, true) {
+            connection.graceful_shutdown();
         }
     }
     // Dropping the connection ends its streams, but wait for the uploads that continue after their
@@ -192,7 +210,7 @@ pub(super) async fn serve(
     // flow-control window of the body has not reached the endpoint yet.
     drop(connection);
     while client.late_uploads.load(Relaxed) > 0 {
-        if streams.join_next().await.is_none() {
+        if streams.next().await.is_none() {
             break;
         }
     }
