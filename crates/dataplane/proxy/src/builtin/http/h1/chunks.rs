@@ -4,8 +4,6 @@
 //! dropped. Trailers are forwarded only if they cannot change the meaning of the message. This
 //! ensures that the receiver and the proxy agree on where the body ends. RFC 9112 section 7.1.
 
-use std::io::Write as _;
-
 use super::folding::unfold_header_lines;
 use crate::builtin::http::header_fields::HeaderKind;
 
@@ -270,8 +268,11 @@ impl ChunkedDecoder {
 
 /// Writes the size line before the data of a chunk.
 fn write_chunk_size(out: &mut Vec<u8>, size: u64) {
-    // Writing to a vector cannot fail.
-    let _ = write!(out, "{size:x}\r\n");
+    // `write!` would take longer than copying a small chunk.
+    for digit in (0..=size.max(1).ilog2() / 4).rev() {
+        out.push(b"0123456789abcdef"[(size >> (4 * digit)) as usize % 16]);
+    }
+    out.extend_from_slice(b"\r\n");
 }
 
 fn hex_digit_value(byte: u8) -> Option<u64> {

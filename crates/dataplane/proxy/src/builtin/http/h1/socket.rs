@@ -10,12 +10,20 @@ use std::{
 use super::buffer::ReadBuffer;
 use crate::builtin::link::BorrowedProxyStream;
 
-/// Receiving half of a connection.
+/// Linux takes a segment of this many bytes for a full one, and may delay its acknowledgement even
+/// on a connection that only receives.
+const FULL_SEGMENT_BYTES_MIN: usize = 536;
+
+/// Receiving half of a connection, for one message.
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
     pub(super) half: BorrowedProxyStream<'a>,
     pub(super) buffer: &'a mut ReadBuffer,
     pub(super) counter: &'a AtomicU64,
+    has_read: bool,
+    /// Whether the kernel may be delaying an acknowledgement. After it has been told once to send
+    /// one, it acknowledges small segments by itself until this side writes again.
+    may_delay_ack: bool,
 }
 
 /// Sending half of a connection.
@@ -38,6 +46,8 @@ pub(super) fn split_with_byte_counters<'a>(
             half,
             buffer,
             counter: received,
+            has_read: false,
+            may_delay_ack: true,
         },
         Writer {
             half,
@@ -58,7 +68,12 @@ impl Reader<'_> {
         let polled = self.buffer.poll_read(cx, self.half);
         if let Poll::Ready(Ok(count)) = polled {
             self.counter.fetch_add(count as u64, Relaxed);
-        } else if polled.is_pending() && (is_in_body || !self.buffer.is_empty()) {
+            self.may_delay_ack |= !self.has_read || count >= FULL_SEGMENT_BYTES_MIN;
+            self.has_read = true;
+        } else if polled.is_pending()
+            && (is_in_body || !self.buffer.is_empty())
+            && std::mem::take(&mut self.may_delay_ack)
+        {
             self.half.send_quick_ack();
         }
         polled
