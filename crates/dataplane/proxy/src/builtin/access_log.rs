@@ -17,6 +17,7 @@ use std::{
 
 use routes::Destination;
 use serde::Serialize;
+use tokio::{sync::oneshot, time::timeout};
 
 use super::served_port::ServedPort;
 use sys::log::repeated_failure::FailureStreak;
@@ -29,12 +30,24 @@ const LOGGED_PATH_CHARS_MAX: usize = 1024;
 const FLUSH_THRESHOLD_BYTES: usize = 8 * 1024;
 /// Interval at which lines are flushed, and at which the writer checks whether the file was moved.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+/// Pause of the writer when the queue is empty. Waking it for each line would cost more than the
+/// line.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+/// How long a stopping proxy waits for the last lines to be written.
+const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handle for writing to the access log.
 #[derive(Debug, Clone)]
 pub(super) struct AccessLog {
-    lines_tx: SyncSender<AccessLogLine>,
+    lines_tx: SyncSender<Message>,
     dropped: Arc<AtomicU64>,
+}
+
+#[derive(Debug)]
+enum Message {
+    Line(Box<AccessLogLine>),
+    /// Asks for a flush. The writer then drops the sender.
+    Flush(#[expect(dead_code)] oneshot::Sender<()>),
 }
 
 /// Log entry of one request.
@@ -44,7 +57,7 @@ struct AccessLogLine {
     service: String,
     service_port: u16,
     client: IpAddr,
-    protocol: String,
+    protocol: &'static str,
     method: String,
     path: String,
     /// HTTP status of the response; `None` if the client disconnected before it.
@@ -64,7 +77,7 @@ struct AccessLogLine {
 pub(super) struct PendingAccessLogEntry {
     log: AccessLog,
     started: Instant,
-    line: Option<AccessLogLine>,
+    line: Option<Box<AccessLogLine>>,
     pub(super) bytes: u64,
     pub(super) is_complete: bool,
 }
@@ -75,7 +88,7 @@ impl PendingAccessLogEntry {
         log: &AccessLog,
         port: &ServedPort,
         client: IpAddr,
-        (protocol, method, path): (&str, &str, &str),
+        (protocol, method, path): (&'static str, &str, &str),
         started: Instant,
     ) -> Box<Self> {
         let now = jiff::Timestamp::try_from(SystemTime::now()).unwrap_or_default();
@@ -84,7 +97,7 @@ impl PendingAccessLogEntry {
             service: port.service_name(),
             service_port: port.address.port(),
             client,
-            protocol: protocol.to_owned(),
+            protocol,
             method: method.to_owned(),
             path: path.chars().take(LOGGED_PATH_CHARS_MAX).collect(),
             status: None,
@@ -98,7 +111,7 @@ impl PendingAccessLogEntry {
         Box::new(Self {
             log: log.clone(),
             started,
-            line: Some(line),
+            line: Some(Box::new(line)),
             bytes: 0,
             is_complete: false,
         })
@@ -127,7 +140,7 @@ impl Drop for PendingAccessLogEntry {
             line.duration_ms = rounded_millis(self.started.elapsed());
             line.response_bytes = self.bytes;
             line.complete = self.is_complete;
-            if self.log.lines_tx.try_send(line).is_err() {
+            if self.log.lines_tx.try_send(Message::Line(line)).is_err() {
                 self.log.dropped.fetch_add(1, Relaxed);
             }
         }
@@ -156,6 +169,13 @@ impl AccessLog {
         Ok(Self { lines_tx, dropped })
     }
 
+    /// Waits until the lines so far are in the file, unless it blocks.
+    pub(super) async fn flush(&self) {
+        let (done_tx, done_rx) = oneshot::channel();
+        drop(self.lines_tx.try_send(Message::Flush(done_tx)));
+        drop(timeout(LAST_FLUSH_TIMEOUT, done_rx).await);
+    }
+
     /// Number of dropped lines.
     pub(super) fn dropped_line_count(&self) -> u64 {
         self.dropped.load(Relaxed)
@@ -167,19 +187,18 @@ fn open_for_append(path: &Path) -> io::Result<File> {
 }
 
 /// Writes the queued lines to the file until all senders are dropped.
-fn write_queued_lines(
-    path: &Path,
-    file: File,
-    lines_rx: &Receiver<AccessLogLine>,
-    dropped: &AtomicU64,
-) {
+fn write_queued_lines(path: &Path, file: File, lines_rx: &Receiver<Message>, dropped: &AtomicU64) {
     let mut writer = LineWriter::new(file);
     let mut flushed = Instant::now();
     let mut failure = FailureStreak::default();
     loop {
-        let received = lines_rx.recv_timeout(FLUSH_INTERVAL);
+        let received = lines_rx.try_recv().or_else(|_| {
+            std::thread::sleep(BATCH_DELAY);
+            lines_rx.recv_timeout(FLUSH_INTERVAL)
+        });
         let mut outcome = match &received {
-            Ok(line) => writer.add(line).inspect_err(|_| {
+            Ok(Message::Flush(_)) => writer.flush(),
+            Ok(Message::Line(line)) => writer.add(line).inspect_err(|_| {
                 dropped.fetch_add(1, Relaxed);
             }),
             Err(_) => Ok(()),
@@ -322,6 +341,31 @@ mod tests {
             self.free += bytes;
             Ok(())
         }
+    }
+
+    #[tokio::test]
+    async fn flush_writes_the_queued_lines() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let log = AccessLog::open(file.path()).unwrap();
+        let port = ServedPort::new(([127, 0, 0, 1], 80).into(), Arc::default());
+        for _ in 0..3 {
+            let (client, request) = (port.address.ip(), ("HTTP/1.1", "GET", "/"));
+            drop(PendingAccessLogEntry::begin(
+                &log,
+                &port,
+                client,
+                request,
+                Instant::now(),
+            ));
+        }
+        log.flush().await;
+        assert_eq!(
+            std::fs::read_to_string(file.path())
+                .unwrap()
+                .lines()
+                .count(),
+            3
+        );
     }
 
     #[test]

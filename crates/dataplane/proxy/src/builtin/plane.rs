@@ -384,6 +384,9 @@ impl BuiltinPlane {
             shared.force_close.cancel();
             shared.connections.wait().await;
         }
+        if let Some(log) = &shared.access_log {
+            log.flush().await;
+        }
         self.ports.remove_nft_tables().await;
         self.publish_status();
     }
