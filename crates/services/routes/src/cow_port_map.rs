@@ -87,6 +87,14 @@ impl<T> PortMap<T> {
         }
         removed
     }
+
+    /// Sets the value of a port, or removes the port.
+    pub fn set(&mut self, port: u16, value: Option<Arc<T>>) {
+        match value {
+            Some(value) => self.insert(port, value),
+            None => self.remove(&port),
+        };
+    }
 }
 
 impl<T: Eq> PortMap<T> {
@@ -116,6 +124,29 @@ impl<T: Eq> PortMap<T> {
             }
         }
         changes
+    }
+}
+
+/// A map that is derived, port by port, from the successive versions of another one.
+#[derive(Debug, Default)]
+pub struct DerivedPortMap<T> {
+    source: PortMap<T>,
+    derived: PortMap<T>,
+}
+
+impl<T: Eq> DerivedPortMap<T> {
+    /// Returns the map derived from `source`. Only the values that have changed since the last call
+    /// pass through `derive`, so it must be the same pure function each time.
+    pub fn update(
+        &mut self,
+        source: &PortMap<T>,
+        derive: impl Fn(&Arc<T>) -> Option<Arc<T>>,
+    ) -> &PortMap<T> {
+        for (port, value) in source.changes_since(&self.source) {
+            self.derived.set(port, value.and_then(&derive));
+        }
+        self.source = source.clone();
+        &self.derived
     }
 }
 
@@ -229,12 +260,15 @@ mod tests {
             let mut patched = older.clone();
             for (port, value) in map.changes_since(&older) {
                 prop_assert_ne!(older.get(&port), value);
-                match value {
-                    Some(value) => drop(patched.insert(port, value.clone())),
-                    None => drop(patched.remove(&port)),
-                }
+                patched.set(port, value.cloned());
             }
             prop_assert!(patched == map);
+
+            let derive = |value: &Arc<u8>| value.checked_sub(1).map(Arc::new);
+            let expected = map.iter().filter_map(|(port, value)| Some((*port, derive(value)?)));
+            let mut derived = DerivedPortMap::default();
+            derived.update(&older, derive);
+            prop_assert!(*derived.update(&map, derive) == expected.collect());
         }
     }
 }

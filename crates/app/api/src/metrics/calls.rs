@@ -1,6 +1,6 @@
 //! Metrics of the traffic from this host's clients, across all data planes.
 
-use super::{Metrics, MetricsText, escape_label};
+use super::{Metrics, MetricsText, escape_label, outages::keep_first_services};
 
 impl Metrics {
     pub(super) fn write_call_metrics(&self, text: &mut MetricsText) {
@@ -10,9 +10,10 @@ impl Metrics {
             .calls
             .call_totals_by_service(&routes)
             .into_iter();
-        let totals = Vec::from_iter(
+        let mut totals = Vec::from_iter(
             totals.map(|(name, total)| (format!("service=\"{}\"", escape_label(&name)), total)),
         );
+        keep_first_services(&mut totals, |total| (total.errors == 0, total.calls == 0));
         text.begin_family("Calls from this host's clients, as `sidecar top` counts them.")
             .counter("sidecar_service_calls_total")
             .add_sample_per_item(&totals, |total| total.calls);

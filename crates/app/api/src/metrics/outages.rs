@@ -17,6 +17,20 @@ pub const SERVICES_IN_METRICS_MAX: usize = 2000;
 
 type InstancesByService<'a> = BTreeMap<&'a str, Vec<&'a Arc<InstanceRecord>>>;
 
+/// If there are too many labelled services, keeps those with the lowest `rank`. Returns the number
+/// of the others.
+pub(super) fn keep_first_services<T>(
+    services: &mut Vec<(String, T)>,
+    rank: impl Fn(&T) -> (bool, bool),
+) -> usize {
+    let omitted = services.len().saturating_sub(SERVICES_IN_METRICS_MAX);
+    if omitted > 0 {
+        services.sort_by_key(|(_, service)| rank(service));
+        services.truncate(SERVICES_IN_METRICS_MAX);
+    }
+    omitted
+}
+
 pub(super) fn write_outage_metrics(view: &RoutingView, text: &mut MetricsText) {
     let snapshot = &*view.catalog;
     let by_name = instances_by_service(snapshot);
@@ -33,13 +47,10 @@ pub(super) fn write_outage_metrics(view: &RoutingView, text: &mut MetricsText) {
         dead.add_sample(format_args!("host=\"{}\"", escape_label(&host.name)), 1);
     }
     let mut services = counts_by_label(snapshot, &by_name);
-    let omitted = services.len().saturating_sub(SERVICES_IN_METRICS_MAX);
-    if omitted > 0 {
-        // If there are too many services, keep those that alerts need most: first the ones that are
-        // down, then the ones with failing checks.
-        services.sort_by_key(|(_, counts)| (counts.alive > 0, counts.unhealthy == 0));
-        services.truncate(SERVICES_IN_METRICS_MAX);
-    }
+    // Alerts need first the services that are down, then the ones with failing checks.
+    let omitted = keep_first_services(&mut services, |counts| {
+        (counts.alive > 0, counts.unhealthy == 0)
+    });
     text.begin_family("Healthy instances in the cluster: 0 while the service is down, no series once it is removed.")
         .gauge("sidecar_service_healthy_instances")
         .add_sample_per_item(&services, |counts| counts.alive);

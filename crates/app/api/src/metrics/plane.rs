@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{MetricsText, UDP_LABEL, escape_label};
+use super::{
+    MetricsText, UDP_LABEL, escape_label,
+    outages::{SERVICES_IN_METRICS_MAX, keep_first_services},
+};
 use proxy::builtin::{
     BuiltinProxyStatus, EndpointRequestMetrics, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS,
     ListenState, PortStatus, TunnelStatus,
@@ -21,9 +24,13 @@ pub(super) fn write_proxy_metrics(plane: &BuiltinProxyStatus, text: &mut Metrics
         let labels = format!("service_port=\"{service_port}\",service=\"{service}\"{protocol}");
         (labels, &**port)
     });
-    let ports: Vec<(String, &PortStatus)> = ports.collect();
+    let mut ports: Vec<(String, &PortStatus)> = ports.collect();
     let endpoints = select_endpoints(&ports);
     let total: usize = ports.iter().map(|(_, port)| port.endpoints.len()).sum();
+    keep_first_services(&mut ports, |port| {
+        let is_uncalled = port.connections_total == 0 && port.refused_total == 0;
+        (port.listen == ListenState::Listening, is_uncalled)
+    });
     write_proxy_port_metrics(&ports, text);
     text.begin_family("Endpoints without series of their own, because there are too many.")
         .gauge("sidecar_proxy_endpoints_omitted")
@@ -47,8 +54,8 @@ pub(super) fn write_proxy_metrics(plane: &BuiltinProxyStatus, text: &mut Metrics
     }
 }
 
-/// Returns the endpoints that get their own time series, each with its Prometheus labels. If there
-/// are too many endpoints, those to which the proxy has tried to connect take priority.
+/// Returns the endpoints that get their own time series, each with its Prometheus labels. Those
+/// to which the proxy has never tried to connect have only zeros, and only fill up a short list.
 fn select_endpoints<'a>(ports: &[(String, &'a PortStatus)]) -> Vec<(String, &'a EndpointStatus)> {
     let all = ports.iter().flat_map(|(labels, port)| {
         let endpoints = port.endpoints.iter();
@@ -58,7 +65,11 @@ fn select_endpoints<'a>(ports: &[(String, &'a PortStatus)]) -> Vec<(String, &'a 
         |endpoint: &EndpointStatus| endpoint.connections_total > 0 || endpoint.connect_failures > 0;
     let used = all.clone().filter(|(_, endpoint)| is_used(endpoint));
     let unused = all.filter(|(_, endpoint)| !is_used(endpoint));
-    let listed = used.chain(unused).take(ENDPOINTS_IN_METRICS_MAX);
+    let count = used
+        .clone()
+        .count()
+        .clamp(SERVICES_IN_METRICS_MAX, ENDPOINTS_IN_METRICS_MAX);
+    let listed = used.chain(unused).take(count);
     let labelled = listed.map(|(labels, endpoint)| {
         let destination = endpoint.destination();
         (format!("{labels},endpoint=\"{destination}\""), endpoint)
@@ -231,32 +242,55 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn used_endpoints_keep_their_series_among_too_many() {
-        let last = u16::try_from(ENDPOINTS_IN_METRICS_MAX).unwrap() + 2;
-        let endpoint = |port| EndpointStatus {
-            address: ([10, 0, 0, 1], port).into(),
-            tunnel: None,
-            connections_open: 0,
-            connections_total: u64::from(port == last),
-            connect_failures: 0,
-            avoided: false,
-            ejections: 0,
-            sent_bytes: 0,
-            received_bytes: 0,
-            requests: None,
-        };
-        let port = PortStatus {
-            endpoints: (1..=last).map(endpoint).collect(),
-            ..PortStatus::default()
-        };
+    /// Returns the metrics of this many services with one endpoint each, of which the last `used`
+    /// have had a connection.
+    fn metrics(count: u16, used: u16) -> String {
         let mut plane = BuiltinProxyStatus::default();
-        plane.ports.insert(80, Arc::new(port));
+        for number in 1..=count {
+            let connections_total = u64::from(number > count - used);
+            let endpoint = EndpointStatus {
+                address: ([10, 0, 0, 1], number).into(),
+                tunnel: None,
+                connections_open: 0,
+                connections_total,
+                connect_failures: 0,
+                avoided: false,
+                ejections: 0,
+                sent_bytes: 0,
+                received_bytes: 0,
+                requests: None,
+            };
+            let port = PortStatus {
+                endpoints: vec![endpoint],
+                connections_total,
+                ..PortStatus::default()
+            };
+            plane.ports.set(number, Some(Arc::new(port)));
+        }
         let mut text = MetricsText::default();
         write_proxy_metrics(&plane, &mut text);
-        let series = text.0.matches("sidecar_proxy_endpoint_in_flight{");
-        assert_eq!(series.count(), ENDPOINTS_IN_METRICS_MAX);
-        assert!(text.0.contains(&format!("10.0.0.1:{last}\"}} 1\n")));
-        assert!(text.0.contains("sidecar_proxy_endpoints_omitted 2\n"));
+        text.0
+    }
+
+    #[test]
+    fn used_ports_and_endpoints_keep_their_series_among_too_many() {
+        for (count, used, ports, endpoints) in [
+            (10, 1, 10, 10),
+            (3000, 1, 2000, 2000),
+            (3000, 2500, 2000, 2500),
+            (10_002, 10_002, 2000, 10_000),
+        ] {
+            let text = metrics(count, used);
+            let series = |name| text.matches(name).count();
+            assert_eq!(series("sidecar_proxy_listening{"), ports);
+            assert_eq!(series("sidecar_proxy_endpoint_in_flight{"), endpoints);
+            let omitted = usize::from(count) - endpoints;
+            assert!(text.contains(&format!("sidecar_proxy_endpoints_omitted {omitted}\n")));
+            let first_used = count - used + 1;
+            assert!(text.contains(&format!("10.0.0.1:{first_used}\"}} 1\n")));
+            assert!(text.contains(&format!(
+                "total{{service_port=\"{first_used}\",service=\"\"}} 1\n"
+            )));
+        }
     }
 }

@@ -54,6 +54,11 @@ const USER_OFFSET: usize = 64;
 const INODE_OFFSET: usize = 68;
 /// Attribute with the ID of a socket's cgroup. Available since Linux 5.8.
 const INET_DIAG_CGROUP_ID: u16 = 21;
+/// Attribute of a request with a program that selects sockets; its operation that compares the local
+/// address; and the port that matches all.
+const INET_DIAG_REQ_BYTECODE: u16 = 1;
+const INET_DIAG_BC_S_COND: u8 = 7;
+const ANY_PORT: i32 = -1;
 /// Size of the buffer for the kernel's response about one socket, which takes about 150 bytes.
 const DIAG_RESPONSE_BYTES_MAX: usize = 1024;
 /// Maximum number of listeners to close at one address. There can be several, because HAProxy opens
@@ -225,6 +230,37 @@ pub fn listener_inodes_by_address(
     Ok(inodes)
 }
 
+/// Returns the TCP ports at which a socket listens on all addresses. The kernel selects them, since
+/// describing the proxy's own listeners would take it many times longer.
+pub fn wildcard_listener_ports() -> Result<BTreeSet<u16>, NetlinkError> {
+    let mut ports = BTreeSet::new();
+    for (family, address_bytes) in [(AF_INET, 4), (AF_INET6, 16)] {
+        // One `inet_diag_bc_op` with its `inet_diag_hostcond`. A match jumps to the end of the
+        // program, and a mismatch beyond it.
+        let length: u8 = 12 + address_bytes;
+        let request = [
+            &encode_diag_request(family, LISTENING_TCP_SOCKETS, &[0; 48])[..],
+            &u16::from(4 + length).to_ne_bytes(),
+            &INET_DIAG_REQ_BYTECODE.to_ne_bytes(),
+            &[INET_DIAG_BC_S_COND, length],
+            &u16::from(length + 4).to_ne_bytes(),
+            &[family, 8 * address_bytes, 0, 0],
+            &ANY_PORT.to_ne_bytes(),
+            &[0; 16][..address_bytes.into()],
+        ];
+        let kind = (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP);
+        send_request(
+            NETLINK_SOCK_DIAG,
+            kind,
+            &request.concat(),
+            |socket: &[u8]| {
+                ports.extend(read_address_and_inode(socket).map(|(address, _)| address.port()));
+            },
+        )?;
+    }
+    Ok(ports)
+}
+
 /// Returns whether a UDP socket is bound to this local address, directly or by a wildcard.
 pub(crate) fn is_udp_address_bound(address: SocketAddr) -> bool {
     let sockets = listener_inodes_by_address(Protocol::Udp).unwrap_or_default();
@@ -360,6 +396,21 @@ mod tests {
         assert_eq!(owner(), Some(SocketOwner::User(user)));
         drop(client);
         assert_eq!(owner(), Some(SocketOwner::Gone));
+    }
+
+    #[test]
+    fn only_listeners_on_all_addresses_are_wildcards() {
+        // A machine may lack IPv6.
+        let bound = ["0.0.0.0:0", "127.0.0.1:0", "[::]:0"].map(TcpListener::bind);
+        let ports = wildcard_listener_ports().unwrap();
+        for listener in bound.iter().flatten() {
+            let address = listener.local_addr().unwrap();
+            assert_eq!(
+                ports.contains(&address.port()),
+                address.ip().is_unspecified(),
+                "{address}"
+            );
+        }
     }
 
     /// ID of the control group of this process. The root has the ID 1, and need not be mounted.

@@ -17,7 +17,7 @@ use std::{
 
 use catalog::PortConfirmations;
 use proxy::{
-    builtin::{BuiltinProxyStatus, PortStatus},
+    builtin::{BuiltinProxyStatus, PortStatus, PortStatuses},
     calls::CallCountsSample,
 };
 use routes::{
@@ -268,8 +268,8 @@ impl RoutesDiff {
             };
         }
         let (set, remove) = (self.set, self.remove);
-        PortMapDiff { set, remove }.apply(&mut routes.by_port);
-        self.udp.apply(&mut routes.udp);
+        PortMapDiff { set, remove }.apply(|port, route| routes.by_port.set(port, route));
+        self.udp.apply(|port, route| routes.udp.set(port, route));
         routes.host = self.host;
         routes.port_confirmations = self.port_confirmations;
         routes.number = self.number;
@@ -299,8 +299,8 @@ impl ProxyStatusDiff {
             remove,
             udp: PortMapDiff::between(&old.udp, &new.udp),
             plane: BuiltinProxyStatus {
-                ports: PortMap::default(),
-                udp: PortMap::default(),
+                ports: PortStatuses::default(),
+                udp: PortStatuses::default(),
                 ..new.clone()
             },
         }
@@ -310,8 +310,8 @@ impl ProxyStatusDiff {
         let mut ports = std::mem::take(&mut status.ports);
         let mut udp = std::mem::take(&mut status.udp);
         let (set, remove) = (self.set, self.remove);
-        PortMapDiff { set, remove }.apply(&mut ports);
-        self.udp.apply(&mut udp);
+        PortMapDiff { set, remove }.apply(|port, status| ports.set(port, status));
+        self.udp.apply(|port, status| udp.set(port, status));
         *status = BuiltinProxyStatus {
             ports,
             udp,
@@ -352,11 +352,12 @@ impl<T> PortMapDiff<T> {
         change
     }
 
-    fn apply(self, map: &mut PortMap<T>) {
-        for port in &self.remove {
-            map.remove(port);
-        }
-        map.extend(self.set);
+    /// Calls `set` with the new value of each port that has changed.
+    fn apply(self, mut set: impl FnMut(u16, Option<Arc<T>>)) {
+        self.remove.into_iter().for_each(|port| set(port, None));
+        self.set
+            .into_iter()
+            .for_each(|(port, value)| set(port, Some(value)));
     }
 }
 

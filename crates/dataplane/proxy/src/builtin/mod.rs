@@ -85,4 +85,7 @@ pub use crate::plane::status::builtin::{
     BuiltinProxyStatus, EndpointRequestMetrics, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS,
     ListenError, ListenState, PortStatus, StandInStatus, StandInsStatus, TunnelStatus,
 };
-pub use crate::plane::status::instance_fault::{FaultKind, InstanceFault};
+pub use crate::plane::status::{
+    instance_fault::{FaultKind, InstanceFault},
+    port_statuses::PortStatuses,
+};

@@ -78,6 +78,8 @@ pub struct BuiltinPlane {
     shared: Arc<ProxyState>,
     /// The routes that were applied last.
     routes: Arc<Routes>,
+    /// Whether routes were applied since the last periodic check.
+    has_new_routes: bool,
     ports: PortTable,
     stand_ins: StandIns,
     retries: Backoff,
@@ -90,6 +92,7 @@ impl DataPlane for BuiltinPlane {
 
     async fn apply_routing_view(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         let before = std::mem::replace(&mut self.routes, view.routes.clone());
+        self.has_new_routes = true;
         *lock(&self.shared.host) = view.routes.host;
         self.shared.pools.prepare_for(&view.routes);
         let tunnels = &view.routes.tunnels;
@@ -112,12 +115,15 @@ impl DataPlane for BuiltinPlane {
 
     async fn repair_route_drift(&mut self) -> NextCheckTime {
         let now = Instant::now();
+        self.ports.watch_called_ports(now);
         self.ports.retry_expire_and_repair_ports(now).await;
         self.stand_ins.reopen_socket_if_needed();
-        for port in self.all_ports() {
+        for port in self.watched_ports() {
             port.pool.tick(now);
         }
-        self.shared.pools.forget_unused_hosts();
+        if std::mem::take(&mut self.has_new_routes) {
+            self.shared.pools.forget_unused_hosts();
+        }
         self.update_client_capacity();
         if self.shared.capacity.is_nearly_full() {
             self.shared
@@ -127,6 +133,7 @@ impl DataPlane for BuiltinPlane {
         self.shared.tunnels.close_expired(now);
         self.shared.log_recovery(now);
         self.publish_status();
+        self.ports.unwatch_settled_ports(now);
         self.next_bind_retry()
     }
 
@@ -192,6 +199,7 @@ impl BuiltinPlane {
             retries: Backoff::new(BIND_RETRY_BACKOFF_MIN, BIND_RETRY_BACKOFF_MAX),
             shared,
             routes: Arc::default(),
+            has_new_routes: false,
             handover,
             status_tx: watch::Sender::default(),
         }
@@ -241,11 +249,10 @@ impl BuiltinPlane {
         )
     }
 
-    fn all_ports(&self) -> impl Iterator<Item = Arc<ServedPort>> {
-        let entries = self.ports.listeners_by_port().values();
-        entries
-            .map(|entry| entry.port.clone())
-            .chain(self.stand_ins.ports())
+    /// Returns the ports that may have connections, or evidence about their endpoints.
+    fn watched_ports(&self) -> impl Iterator<Item = Arc<ServedPort>> {
+        let watched = self.ports.watched_ports();
+        (watched.filter_map(|(_, entry)| Some(entry?.port.clone()))).chain(self.stand_ins.ports())
     }
 
     fn update_client_capacity(&self) {
@@ -254,8 +261,9 @@ impl BuiltinPlane {
     }
 
     /// Closes idle connections to endpoints.
-    fn close_idle_upstreams(&self) {
-        for port in self.all_ports() {
+    fn close_idle_upstreams(&mut self) {
+        self.ports.watch_called_ports(Instant::now());
+        for port in self.watched_ports() {
             port.pool.close_idle_h1();
         }
         self.shared.tunnels.close_idle_connections();
@@ -264,20 +272,14 @@ impl BuiltinPlane {
     /// Publishes the plane's status, with fresh values for all ports that may have changed.
     fn publish_status(&self) {
         let published = self.status_tx.borrow().clone();
-        let entries = self.ports.listeners_by_port();
-        let changed = entries.iter().filter(|((protocol, number), entry)| {
-            let published = published.ports_of_protocol(*protocol).get(number);
-            entry.status_may_have_changed(published.map(Arc::as_ref))
-        });
-        let gone = [Protocol::Tcp, Protocol::Udp]
-            .into_iter()
-            .flat_map(|protocol| {
-                let ports = published.ports_of_protocol(protocol).keys();
-                ports.map(move |number| (protocol, *number))
+        let changed = self
+            .ports
+            .watched_ports()
+            .filter(|((protocol, number), entry)| {
+                let published = published.ports_of_protocol(*protocol).get(number);
+                entry.is_none_or(|entry| entry.status_may_have_changed(published.map(Arc::as_ref)))
             });
-        let gone = gone.filter(|number| !entries.contains_key(number));
-        let numbers: Vec<PortKey> = changed.map(|(number, _)| *number).chain(gone).collect();
-        self.publish_status_of_ports(&numbers);
+        self.publish_status_of_ports(&Vec::from_iter(changed.map(|(key, _)| key)));
     }
 
     /// Publishes the plane's status, with fresh values for the ports in `numbers`.
@@ -292,10 +294,10 @@ impl BuiltinPlane {
                 Protocol::Udp => &mut udp,
             };
             let entry = self.ports.listeners_by_port().get(key);
-            match entry.and_then(|entry| entry.status(now)) {
-                Some(status) => drop(statuses.insert(*number, Arc::new(status))),
-                None => drop(statuses.remove(number)),
-            }
+            statuses.set(
+                *number,
+                entry.and_then(|entry| entry.status(now)).map(Arc::new),
+            );
         }
         let new = BuiltinProxyStatus {
             process: Some(std::process::id()),

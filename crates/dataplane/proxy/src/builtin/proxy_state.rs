@@ -26,7 +26,7 @@ use super::{
         ephemeral_ports::EphemeralPortCache,
         udp_sessions::{UdpSessionLimiter, UdpSessionPermit},
     },
-    listen::refusal::EXPLAINED_REFUSALS_MAX,
+    listen::{called_ports::CalledPorts, refusal::EXPLAINED_REFUSALS_MAX},
     meter_registry::CallMeterRegistry,
     metrics::port_counters::GaugeGuard,
     served_port::ServedPort,
@@ -45,6 +45,7 @@ const FD_SHORTAGE_BACKOFF: Duration = Duration::from_millis(50);
 pub(super) struct ProxyState {
     pub(super) limits: ProxyLimits,
     pub(super) pools: Arc<PoolContext>,
+    pub(super) called_ports: CalledPorts,
     pub(super) client_acl: ClientAcl,
     /// See [`BuiltinProxyOptions::restricts_all_ports`].
     pub(super) restricts_all_ports: bool,
@@ -98,6 +99,7 @@ impl ProxyState {
         Self {
             limits,
             pools: Arc::new(PoolContext::new(options.spares_failing)),
+            called_ports: CalledPorts::default(),
             client_acl: ClientAcl::new(&options.private_clients),
             restricts_all_ports: options.restricts_all_ports,
             explained_refusals: Arc::new(Semaphore::new(EXPLAINED_REFUSALS_MAX)),

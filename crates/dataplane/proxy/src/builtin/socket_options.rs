@@ -1,9 +1,12 @@
 //! Options and time limits of TCP sockets, by which the proxy detects dead peers.
 
-use std::{io, time::Duration};
+use std::{io, os::fd::AsFd, time::Duration};
 
 use socket2::{SockRef, TcpKeepalive};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    time::timeout,
+};
 
 /// TCP keep-alive: idle time before the first probe, and interval between probes. After several
 /// unanswered probes (9 on Linux) the connection fails.
@@ -52,10 +55,7 @@ pub(super) enum SocketUse {
 
 /// Disables Nagle's algorithm and enables TCP keep-alive. Errors are only logged, since a socket
 /// that rejects these options also fails on its first read or write.
-pub(super) fn set_socket_options(stream: &TcpStream, socket_use: SocketUse) {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "cannot set options of a socket");
-    }
+pub(super) fn set_socket_options(stream: &impl AsFd, socket_use: SocketUse) {
     let (keepalive, user_timeout) = match socket_use {
         SocketUse::Passive => (TCP_KEEPALIVE_DEFAULT, None),
         SocketUse::Relayed => (TCP_KEEPALIVE_RELAYED, None),
@@ -63,9 +63,31 @@ pub(super) fn set_socket_options(stream: &TcpStream, socket_use: SocketUse) {
     };
     set_keepalive(stream, &keepalive);
     set_user_timeout(stream, user_timeout);
+    // Last, so that a connection that inherits this option has the others too.
+    if let Err(error) = SockRef::from(stream).set_tcp_nodelay(true) {
+        tracing::debug!(%error, "cannot set options of a socket");
+    }
 }
 
-pub(super) fn set_keepalive(stream: &TcpStream, keepalive: &TcpKeepalive) {
+/// Gives the connections of one listener their options. They inherit them from the listener, except
+/// for those that were queued before it had them.
+#[derive(Debug, Default)]
+pub(super) struct AcceptedOptions {
+    are_inherited: bool,
+}
+
+impl AcceptedOptions {
+    /// Call it for each connection, in the order of the queue.
+    pub(super) fn apply(&mut self, listener: &TcpListener, client: &TcpStream) {
+        self.are_inherited = self.are_inherited || client.nodelay().unwrap_or(false);
+        if !self.are_inherited {
+            set_socket_options(listener, SocketUse::Passive);
+            set_socket_options(client, SocketUse::Passive);
+        }
+    }
+}
+
+pub(super) fn set_keepalive(stream: &impl AsFd, keepalive: &TcpKeepalive) {
     if let Err(error) = SockRef::from(stream).set_tcp_keepalive(keepalive) {
         tracing::debug!(%error, "cannot set the keep-alive of a connection");
     }
@@ -74,7 +96,7 @@ pub(super) fn set_keepalive(stream: &TcpStream, keepalive: &TcpKeepalive) {
 /// Sets `TCP_USER_TIMEOUT`: the connection fails when the peer accepts no data for `user_timeout`.
 /// `None` selects the system's default, about 15 minutes on Linux. The timeout detects a lost peer,
 /// but also hits a live peer that stops reading, once its receive buffer is full.
-pub(super) fn set_user_timeout(stream: &TcpStream, user_timeout: Option<Duration>) {
+pub(super) fn set_user_timeout(stream: &impl AsFd, user_timeout: Option<Duration>) {
     #[cfg(target_os = "linux")]
     if let Err(error) = SockRef::from(stream).set_tcp_user_timeout(user_timeout) {
         tracing::debug!(%error, "cannot set the timeout of a connection");
@@ -89,4 +111,27 @@ pub(super) async fn with_io_timeout<T>(
     step: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
     timeout(limit, step).await?
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn clients_have_their_options_whether_queued_early_or_late() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut options = AcceptedOptions::default();
+        for are_inherited in [false, true] {
+            let connect = |_| std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            for _client in [0, 1].map(connect) {
+                let (accepted, _) = listener.accept().await.unwrap();
+                options.apply(&listener, &accepted);
+                assert_eq!(options.are_inherited, are_inherited);
+                let socket = SockRef::from(&accepted);
+                assert!(socket.tcp_nodelay().unwrap() && socket.keepalive().unwrap());
+                assert_eq!(socket.tcp_keepalive_time().unwrap().as_secs(), 60);
+                assert_eq!(socket.tcp_keepalive_interval().unwrap().as_secs(), 10);
+            }
+        }
+    }
 }

@@ -3,7 +3,7 @@
 //! [`super::tunnel::Tunnels::may_open_stream`] decides who may use which.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     net::SocketAddr,
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
 };
@@ -16,18 +16,33 @@ use crate::lock;
 
 /// Tunnel targets, keyed by the tag with which a peer requests each.
 #[derive(Debug, Default)]
-pub(super) struct TunnelUpstreamsByTag(Mutex<HashMap<u64, (Protocol, Arc<Upstream>)>>);
+pub(super) struct TunnelUpstreamsByTag(Mutex<Targets>);
+
+#[derive(Debug, Default)]
+struct Targets {
+    by_tag: HashMap<u64, (Protocol, Arc<Upstream>)>,
+    /// The tags among them that a peer has requested.
+    requested: BTreeSet<u64>,
+}
 
 impl TunnelUpstreamsByTag {
+    /// Returns the target that a peer requests.
     pub(super) fn get(&self, tag: u64) -> Option<(Protocol, Arc<Upstream>)> {
-        lock(&self.0).get(&tag).cloned()
+        let mut targets = lock(&self.0);
+        let target = targets.by_tag.get(&tag)?.clone();
+        targets.requested.insert(tag);
+        Some(target)
     }
 
-    /// Returns the addresses of the local TCP targets whose streams have carried data. The order is
-    /// stable until the targets change.
+    /// Returns the addresses of the local TCP targets whose streams have carried data, in a stable
+    /// order.
     pub(super) fn used_local_tcp_targets(&self) -> Vec<SocketAddr> {
         let targets = lock(&self.0);
-        let called = targets.values().filter(|(protocol, upstream)| {
+        let requested = targets
+            .requested
+            .iter()
+            .filter_map(|tag| targets.by_tag.get(tag));
+        let called = requested.filter(|(protocol, upstream)| {
             let has_data =
                 upstream.sent_bytes.load(Relaxed) > 0 || upstream.received_bytes.load(Relaxed) > 0;
             *protocol == Protocol::Tcp && upstream.destination.tunnel.is_none() && has_data
@@ -47,11 +62,12 @@ impl TunnelUpstreamsByTag {
             Some((*tag, (onward.protocol, onward.into())))
         });
         let wanted: HashMap<_, _> = own.chain(onward).collect();
-        let mut targets = lock(&self.0);
+        let Targets { by_tag, requested } = &mut *lock(&self.0);
         let is_gone = |tag: &u64, (protocol, upstream): &mut (Protocol, Arc<Upstream>)| {
             wanted.get(tag) != Some(&(*protocol, upstream.destination))
         };
-        for (_, (_, gone)) in targets.extract_if(is_gone) {
+        for (tag, (_, gone)) in by_tag.extract_if(is_gone) {
+            requested.remove(&tag);
             gone.mark_removed_from_routes();
         }
         for (tag, (protocol, destination)) in wanted {
@@ -61,14 +77,14 @@ impl TunnelUpstreamsByTag {
                     Arc::new(Upstream::new(destination, Arc::default())),
                 )
             };
-            targets.entry(tag).or_insert_with(new);
+            by_tag.entry(tag).or_insert_with(new);
         }
     }
 
     /// Marks all targets as removed from the routes. Called when this proxy gets no further route
     /// updates. Their open streams continue.
     pub(super) fn mark_all_removed(&self) {
-        for (_, upstream) in lock(&self.0).values() {
+        for (_, upstream) in lock(&self.0).by_tag.values() {
             upstream.mark_removed_from_routes();
         }
     }

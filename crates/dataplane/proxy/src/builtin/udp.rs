@@ -114,6 +114,7 @@ impl ServiceSocket {
                 () = &mut stopped => return,
                 _ = checks.tick() => relay.prune_sessions(Instant::now()),
                 ready = self.socket.readable() => {
+                    relay.shared.called_ports.mark(relay.port.address.port());
                     let sessions = relay.sessions.len();
                     if ready.is_err() || RECEIVE_BUFFERS.with_borrow_mut(|memory| relay.relay_batch(memory)).is_err() {
                         tokio::time::sleep(SOCKET_ERROR_BACKOFF).await;

@@ -16,7 +16,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::Protocol;
 use tracing::debug;
 
 use super::table_names::{rule_comment_with_pid, table_name};
@@ -31,7 +30,7 @@ use net::linux::nft::{
     managed_table::ReconciledNftTable,
     table::{PROTOCOL_AND_PORT_TYPE, SetElements, TableSpec, encode_protocol_and_port},
 };
-use net::linux::sock_diag::listener_inodes_by_address;
+use net::linux::sock_diag::wildcard_listener_ports;
 
 const PORT_SET_NAME: &str = "steered";
 const PREROUTING_CHAIN: &str = "prerouting";
@@ -96,12 +95,9 @@ impl SteeredPortFirewall {
             return;
         }
         self.next_search = Instant::now() + LISTENER_SCAN_INTERVAL;
-        let listeners = listener_inodes_by_address(Protocol::Tcp).unwrap_or_default();
-        for address in listeners.keys() {
-            if address.ip().is_unspecified() && self.steered.contains(&address.port()) {
-                self.contested.insert(address.port());
-            }
-        }
+        let ports = wildcard_listener_ports().unwrap_or_default().into_iter();
+        self.contested
+            .extend(ports.filter(|port| self.steered.contains(port)));
     }
 
     /// Removes the table, unless a successor has replaced it.

@@ -49,7 +49,7 @@ impl BuiltinProxyStatus {
             ..ServedRoutes::default()
         };
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            for (number, port) in self.ports_of_protocol(protocol) {
+            for (number, port) in self.ports_of_protocol(protocol).troubled() {
                 match port.listen {
                     ListenState::Starting => served.routes = 0,
                     ListenState::Listening => {}

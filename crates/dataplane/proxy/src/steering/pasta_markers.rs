@@ -22,6 +22,8 @@ const PASTA_BINARY_PATHS: [&str; 2] = ["/usr/bin/pasta", "/usr/local/bin/pasta"]
 #[derive(Debug, Default)]
 pub(super) struct PastaPortMarkerSockets {
     by_port: BTreeMap<u16, Option<Socket>>,
+    /// Number of markers in `by_port`.
+    bound: usize,
     /// Whether some ports have no marker socket because there are too few file descriptors.
     lacks_descriptors: bool,
 }
@@ -32,12 +34,12 @@ impl PastaPortMarkerSockets {
     }
 
     pub(super) fn remove_port(&mut self, port: u16) {
-        self.by_port.remove(&port);
+        self.bound -= usize::from(self.by_port.remove(&port).flatten().is_some());
     }
 
     /// Number of open sockets.
     pub(super) fn bound_socket_count(&self) -> usize {
-        self.by_port.values().flatten().count()
+        self.bound
     }
 
     /// Binds a marker socket to each steered port that has none. A marker makes pasta's test bind
@@ -62,12 +64,17 @@ impl PastaPortMarkerSockets {
             );
         }
         self.lacks_descriptors = is_short;
+        if self.bound == self.by_port.len() && !is_short {
+            return;
+        }
+        self.bound = 0;
         for (index, (port, marker)) in self.by_port.iter_mut().enumerate() {
             if index >= descriptor_budget {
                 *marker = None;
             } else if marker.is_none() {
                 *marker = bind_marker(SocketAddr::new(bind, *port)).ok();
             }
+            self.bound += usize::from(marker.is_some());
         }
     }
 }

@@ -180,7 +180,7 @@ async fn traffic_events_need_a_subscription() {
         ..Default::default()
     };
     let mut plane = BuiltinProxyStatus::default();
-    plane.ports.insert(8080, Arc::new(port));
+    plane.ports.set(8080, Some(Arc::new(port)));
     agent.reports.publish(
         "proxy",
         PlaneReport::from_plane_status(PlaneSpecificStatus::Builtin(plane.into())),

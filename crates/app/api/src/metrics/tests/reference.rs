@@ -112,11 +112,12 @@ fn plane() -> BuiltinProxyStatus {
         endpoints: vec![endpoint],
         ..PortStatus::default()
     };
-    BuiltinProxyStatus {
-        ports: [(8080, Arc::new(port))].into(),
+    let mut plane = BuiltinProxyStatus {
         tunnels: Some(TunnelStatus::default()),
         ..BuiltinProxyStatus::default()
-    }
+    };
+    plane.ports.set(8080, Some(Arc::new(port)));
+    plane
 }
 
 /// Returns one row for each family: name with labels, and type.

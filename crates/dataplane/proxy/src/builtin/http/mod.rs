@@ -44,7 +44,6 @@ use super::{
     metrics::call_meter::CallMeter,
     proxy_state::ProxyState,
     served_port::ServedPort,
-    socket_options::{SocketUse, set_socket_options},
     tcp::connection::{self, ConnectedClient},
 };
 
@@ -89,7 +88,6 @@ async fn serve_connection(
     meter: &Arc<CallMeter>,
     shared: &Arc<ProxyState>,
 ) {
-    set_socket_options(&client, SocketUse::Passive);
     let mut is_new = true;
     loop {
         match h1::serve_connection(&mut client, caller, port, meter, shared, is_new).await {

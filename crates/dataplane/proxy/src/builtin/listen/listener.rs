@@ -26,6 +26,7 @@ use crate::{
         http,
         proxy_state::{ProxyState, acquire_client_permit},
         served_port::ServedPort,
+        socket_options::AcceptedOptions,
         tcp::connection::{
             ConnectedClient, OpenConnectionCountGuard, check_private_route_access,
             close_with_reset, serve_tcp,
@@ -258,12 +259,17 @@ struct Acceptor {
 impl Acceptor {
     async fn run_accept_loop(self, socket: Arc<TcpListener>, stop: CancellationToken) {
         let mut stopped = std::pin::pin!(stop.cancelled());
+        let mut options = AcceptedOptions::default();
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = &mut stopped => return,
                 accepted = socket.accept() => accepted,
             };
+            self.shared.called_ports.mark(self.port.address.port());
+            if let Ok((client, _)) = &accepted {
+                options.apply(&socket, client);
+            }
             match accepted {
                 // The socket no longer listens, for example after `ss --kill`.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
@@ -291,10 +297,13 @@ impl Acceptor {
     /// Accepts the connections in the listen queue, since closing the socket would reset them.
     /// Calls `accept` directly, because tokio may not have noticed the latest ones yet.
     fn accept_queued(&self, socket: &TcpListener) {
+        let mut options = AcceptedOptions::default();
+        self.shared.called_ports.mark(self.port.address.port());
         for _ in 0..LISTEN_BACKLOG {
             let Some(client) = try_accept(socket) else {
                 break;
             };
+            options.apply(socket, &client.0);
             self.admit(client, None);
         }
     }

@@ -2,6 +2,7 @@
 //! [`socket_opener`] opens them and configures the kernel, and [`listener`] accepts the clients of
 //! one socket. [`refusal`] turns away those that may not use it.
 
+pub(super) mod called_ports;
 pub(super) mod listener;
 pub(super) mod port_table;
 pub(super) mod refusal;

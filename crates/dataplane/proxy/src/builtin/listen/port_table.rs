@@ -22,8 +22,8 @@ use super::{
     socket_opener::{self, PortTrafficDestination, ServicePortSocketOpener},
 };
 use crate::builtin::{
-    ListenError, ListenState, PortStatus, proxy_state::ProxyState, served_port::ServedPort,
-    udp::ServiceSocket,
+    ListenError, ListenState, PortStatus, host_path::EVIDENCE_LIFETIME, proxy_state::ProxyState,
+    served_port::ServedPort, udp::ServiceSocket,
 };
 
 /// How long the proxy keeps a port after the port's route is removed. Meanwhile the proxy responds
@@ -34,6 +34,9 @@ const UNROUTED_CLOSE_DELAY: Duration = Duration::from_secs(60);
 /// After the kernel has switched a port to a new socket, the old socket stays open for this long,
 /// so that its TCP handshakes in progress can finish.
 const OLD_SOCKET_GRACE: Duration = Duration::from_millis(20);
+/// How long the periodic check covers a port after its last client. By then, its pooled connections
+/// and the evidence about its endpoints have expired.
+const WATCH_TIME: Duration = EVIDENCE_LIFETIME.saturating_mul(2);
 
 /// Open sockets by service port.
 #[derive(Debug, Default)]
@@ -55,6 +58,12 @@ pub(in crate::builtin) struct PortTable {
     shared: Arc<ProxyState>,
     opener: ServicePortSocketOpener,
     entries: BTreeMap<PortKey, PortListeners>,
+    /// The ports that the periodic check covers, each at least until this time.
+    watched: BTreeMap<PortKey, Instant>,
+    /// Number of `entries` that no other data plane serves.
+    served_count: usize,
+    /// The failure of the nftables redirect that the states of the `entries` reflect.
+    redirect_failure: Option<String>,
     /// Ports whose service has no instance to route to: see [`Routes::vacant`].
     vacant: Arc<BTreeMap<PortKey, PortProxyPlacement>>,
     /// Ports in tcp mode that are no longer in the routes, each with the time of its removal.
@@ -146,6 +155,10 @@ impl PortListeners {
     fn has_failed_to_open(&self) -> bool {
         self.listener.is_none() && self.placement.preferred_interception().is_some()
     }
+
+    fn needs_another_bind(&self) -> bool {
+        self.has_failed_to_open() || self.is_secondary_in_use()
+    }
 }
 
 impl PortTable {
@@ -161,6 +174,9 @@ impl PortTable {
             shared,
             opener: ServicePortSocketOpener::new(bind, gossip_port),
             entries: BTreeMap::new(),
+            watched: BTreeMap::new(),
+            served_count: 0,
+            redirect_failure: None,
             vacant: Arc::default(),
             recently_removed: BTreeMap::new(),
             inherited,
@@ -172,13 +188,47 @@ impl PortTable {
         &self.entries
     }
 
+    /// Returns the ports whose state may change by itself: those that have had clients of late, and
+    /// those that wait to be opened or closed. A port that has just closed has no entry.
+    pub(in crate::builtin) fn watched_ports(
+        &self,
+    ) -> impl Iterator<Item = (PortKey, Option<&PortListeners>)> {
+        self.watched.keys().map(|key| (*key, self.entries.get(key)))
+    }
+
+    /// Adds the ports that have had a client since the last call to the watched ones.
+    pub(in crate::builtin) fn watch_called_ports(&mut self, now: Instant) {
+        for number in self.shared.called_ports.take() {
+            let keys = [(Protocol::Tcp, number), (Protocol::Udp, number)].into_iter();
+            let served = keys.filter(|key| self.entries.contains_key(key));
+            self.watched
+                .extend(served.map(|key| (key, now + WATCH_TIME)));
+        }
+    }
+
+    /// Stops watching the ports that have come to rest. Publish their status first.
+    pub(in crate::builtin) fn unwatch_settled_ports(&mut self, now: Instant) {
+        self.watched.retain(|key, until| {
+            let Some(entry) = self.entries.get(key) else {
+                return false;
+            };
+            if entry.port.counts.open.load(Relaxed) > 0 {
+                *until = now + WATCH_TIME;
+            }
+            now < *until || entry.needs_another_bind() || entry.port.route_removed_at().is_some()
+        });
+    }
+
+    /// Has the next periodic check cover these ports.
+    fn watch(&mut self, keys: impl IntoIterator<Item = PortKey>) {
+        for key in keys {
+            self.watched.entry(key).or_insert_with(Instant::now);
+        }
+    }
+
     /// Number of file descriptors that the ports take.
     pub(in crate::builtin) fn descriptor_count(&self) -> usize {
-        let served = self
-            .entries
-            .values()
-            .filter(|entry| !entry.is_served_by_other_plane());
-        served.count() + self.opener.extra_descriptor_count()
+        self.served_count + self.opener.extra_descriptor_count()
     }
 
     /// Waits until a process has changed nf_tables, after which the caller should call
@@ -189,7 +239,8 @@ impl PortTable {
 
     /// Returns whether any port could not be opened and has to be retried.
     pub(in crate::builtin) fn has_port_that_failed_to_open(&self) -> bool {
-        self.entries.values().any(PortListeners::has_failed_to_open)
+        (self.watched_ports())
+            .any(|(_, entry)| entry.is_some_and(PortListeners::has_failed_to_open))
     }
 
     /// Applies the changes from the routes `before` to `routes`. Returns the ports that have
@@ -235,6 +286,7 @@ impl PortTable {
             changed.extend(&gone);
             self.reconcile_sockets(&to_reconcile, &gone).await;
         }
+        self.watch(changed.iter().copied());
         changed
     }
 
@@ -243,7 +295,10 @@ impl PortTable {
     pub(in crate::builtin) async fn retry_expire_and_repair_ports(&mut self, now: Instant) {
         let is_over = |since| now.saturating_duration_since(since) >= UNROUTED_CLOSE_DELAY;
         let (mut failed, mut gone) = (Vec::new(), BTreeSet::new());
-        for (key, entry) in &mut self.entries {
+        for key in self.watched.keys() {
+            let Some(entry) = self.entries.get_mut(key) else {
+                continue;
+            };
             drop(
                 entry
                     .listener
@@ -251,7 +306,7 @@ impl PortTable {
             );
             if entry.port.route_removed_at().is_some_and(is_over) {
                 gone.insert(*key);
-            } else if entry.has_failed_to_open() || entry.is_secondary_in_use() {
+            } else if entry.needs_another_bind() {
                 failed.push(*key);
             }
         }
@@ -262,7 +317,9 @@ impl PortTable {
             self.reconcile_sockets(&failed, &gone).await;
         }
         self.opener.repair_interception();
-        self.update_redirect_states();
+        if self.opener.redirects.failure_reason() != self.redirect_failure {
+            self.update_redirect_states();
+        }
     }
 
     /// Sets the route of a port. Returns whether the port may now need a different socket.
@@ -458,26 +515,34 @@ impl PortTable {
             ports.push((*key, *placement, PortTrafficDestination::Vacant));
         }
         self.opener.sync_interception(&ports);
+        let entries = self.entries.values();
+        self.served_count = entries
+            .filter(|entry| !entry.is_served_by_other_plane())
+            .count();
         self.update_redirect_states();
     }
 
     /// Marks the redirected ports as failed while the nftables redirect does not work, and as
     /// listening otherwise.
     fn update_redirect_states(&mut self) {
-        let fault = self.opener.redirects.failure_reason();
-        for entry in self.entries.values_mut() {
+        self.redirect_failure = self.opener.redirects.failure_reason();
+        let mut changed = Vec::new();
+        for (key, entry) in &mut self.entries {
             let listener = entry.listener.as_ref();
             if listener
                 .is_some_and(|listener| listener.interception == InterceptionMode::Redirected)
             {
-                entry.state = match &fault {
+                let state = match &self.redirect_failure {
                     Some(fault) => {
                         ListenState::Failed(ListenError::not_redirected(entry.port.address, fault))
                     }
                     None => ListenState::Listening,
                 };
+                changed.extend((entry.state != state).then_some(*key));
+                entry.state = state;
             }
         }
+        self.watch(changed);
     }
 
     /// Returns the sockets to pass to the next proxy.
@@ -525,6 +590,7 @@ impl PortTable {
     /// replies.
     pub(in crate::builtin) async fn close_all(&mut self) {
         self.opener.detach_steering();
+        self.watch(Vec::from_iter(self.entries.keys().copied()));
         let (mut listeners, mut ports) = (Vec::new(), Vec::new());
         for mut entry in std::mem::take(&mut self.entries).into_values() {
             let replying = entry

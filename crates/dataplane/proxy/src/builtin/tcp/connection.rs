@@ -27,7 +27,7 @@ use crate::{
         metrics::{call::CallTracker, call_meter::CallMeter},
         proxy_state::ProxyState,
         served_port::ServedPort,
-        socket_options::{SocketUse, set_socket_options, with_io_timeout},
+        socket_options::{SocketUse, with_io_timeout},
         unconfirmed_ports::REPEATED_SYN_AFTER,
         upstream::{Upstream, source_ports::is_port_unavailable},
     },
@@ -114,7 +114,6 @@ pub(in crate::builtin) async fn serve_tcp(
         }
     };
     let call = RelayedCall::start(&selected, port, meter, shared);
-    set_socket_options(&client, SocketUse::Passive);
     // Ignore a write error: the relay below hits the same error and handles it.
     let _ = endpoint.socket().write(already_read).await;
     relay(client, endpoint, &call, shared).await;

@@ -7,10 +7,13 @@ use std::{
 
 use catalog::{ConfirmationRequests, Protocol, ProxyMode};
 use problem::{Problem, ProblemCode};
-use routes::{Destination, InterceptionMode, PortKey, PortMap, TunneledPort};
+use routes::{Destination, InterceptionMode, PortKey, TunneledPort};
 use serde::{Deserialize, Serialize};
 
-use super::instance_fault::{FaultKind, InstanceFault};
+use super::{
+    instance_fault::{FaultKind, InstanceFault},
+    port_statuses::PortStatuses,
+};
 use crate::traffic::{EndpointTraffic, PortTraffic, Traffic};
 
 /// Upper bounds of the latency histogram's buckets, in microseconds. They range from the latency of
@@ -29,11 +32,11 @@ pub struct BuiltinProxyStatus {
     pub process: Option<u32>,
     /// Status of each TCP port, by ServicePort.
     #[serde(skip)]
-    pub ports: PortMap<PortStatus>,
+    pub ports: PortStatuses,
     /// Status of each UDP port, by ServicePort. For these ports, the connection counters count UDP
     /// sessions.
     #[serde(skip)]
-    pub udp: PortMap<PortStatus>,
+    pub udp: PortStatuses,
     /// Status of the ports that stand-in containers have passed to the proxy.
     pub stand_ins: StandInsStatus,
     /// Version number of the routes in force.
@@ -113,7 +116,7 @@ pub struct TunnelStatus {
 
 impl BuiltinProxyStatus {
     /// Returns the statuses of the TCP ports or of the UDP ports.
-    pub fn ports_of_protocol(&self, protocol: Protocol) -> &PortMap<PortStatus> {
+    pub fn ports_of_protocol(&self, protocol: Protocol) -> &PortStatuses {
         match protocol {
             Protocol::Tcp => &self.ports,
             Protocol::Udp => &self.udp,
@@ -149,7 +152,7 @@ impl BuiltinProxyStatus {
         let stand_ins = self.stand_ins.services.iter();
         let named = stand_ins.flat_map(|stand_in| &stand_in.ports);
         let named = named.filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
-        let ports = self.ports.iter().map(|(_, port)| &**port);
+        let ports = self.ports.troubled().values().map(|port| &**port);
         let ports = ports.chain(named.map(|(_, port)| port));
         let faults = ports.flat_map(|port| port.faults.iter().map(|fault| (&*port.service, fault)));
         BTreeSet::from_iter(faults.filter(|(_, fault)| fault.kind != FaultKind::Slowness))
@@ -158,10 +161,12 @@ impl BuiltinProxyStatus {
     pub(super) fn problems(&self) -> Vec<Problem> {
         let tcp = self
             .ports
+            .troubled()
             .iter()
             .map(|port| (port, ProblemCode::TcpPortInUse));
         let ports = tcp.chain(
             self.udp
+                .troubled()
                 .iter()
                 .map(|port| (port, ProblemCode::UdpPortInUse)),
         );
@@ -195,7 +200,7 @@ impl BuiltinProxyStatus {
     }
 
     pub(super) fn add_to_traffic(&self, traffic: &mut Traffic) {
-        for (number, status) in &self.ports {
+        for (number, status) in self.ports.iter() {
             // If another data plane also serves this port, the total of open connections is
             // unknown.
             let is_only_plane = !traffic.ports.contains_key(number);

@@ -7,6 +7,7 @@ pub mod envoy;
 pub mod haproxy;
 pub mod instance_fault;
 pub mod kernel;
+pub(crate) mod port_statuses;
 
 use std::sync::Arc;
 
