@@ -112,6 +112,7 @@ struct HealthChecker<P> {
     probe: P,
     inventory: InstanceInventory,
     monitored: HashMap<String, MonitoredInstance>,
+    services: peers::LocalServices,
     /// The name of each instance's event listener (webhook), by instance ID.
     listeners: BTreeMap<String, String>,
     /// The instances that are damped or late, with the time at which that ends.
@@ -171,6 +172,7 @@ impl<P: Probe> HealthChecker<P> {
             probe,
             inventory: InstanceInventory::default(),
             monitored: HashMap::new(),
+            services: peers::LocalServices::default(),
             listeners: BTreeMap::new(),
             deadlines: BTreeMap::new(),
             catalog,
@@ -271,6 +273,7 @@ impl<P: Probe> HealthChecker<P> {
                 let Some(mut gone) = self.monitored.remove(&id) else {
                     return Vec::new();
                 };
+                self.services.remove(&gone);
                 self.deadlines.remove(&id);
                 self.nat.stop_testing(&id, &[]);
                 publish_failing_targets(&self.config.host_tx, &id, None);
@@ -401,6 +404,7 @@ impl<P: Probe> HealthChecker<P> {
         {
             monitored.grace.end();
         }
+        self.services.note_result(monitored);
         let is_damped = monitored.state.damped_until().is_some();
         if monitored.has_dns_names {
             let is_failing = !healthy && monitored.state.status == Status::Unhealthy;

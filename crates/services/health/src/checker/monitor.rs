@@ -67,6 +67,9 @@ impl<P: Probe> HealthChecker<P> {
             return update;
         }
 
+        if let Some(previous) = &previous {
+            self.services.remove(previous);
+        }
         // Discard the previous results if the container has crashed or has restarted after a crash:
         // they describe a different process.
         let has_crashed = plan.container_crash().is_some();
@@ -200,6 +203,7 @@ impl<P: Probe> HealthChecker<P> {
                 .by_instance
                 .insert(id.clone(), monitored.build_check_status());
         });
+        self.services.insert(&monitored);
         self.monitored.insert(id, monitored);
         // A crash is known without a check, and takes effect at once.
         let crashed = crash.and_then(|crash| self.handle_outcome(crash));

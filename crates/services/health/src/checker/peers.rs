@@ -9,12 +9,70 @@
 //! the loss of a member and its next passed check: this host may be the one that is cut off, and a
 //! standby may start where it cannot see it.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use catalog::{InstanceDiff, InstanceRecord, Snapshot, Status};
 
 use super::{HealthChecker, MonitoredInstance};
 use crate::LocalInstanceUpdate;
+
+/// The monitored instances by service name. A change in the catalog must not cost more because this
+/// host checks thousands of instances.
+#[derive(Default)]
+pub(super) struct LocalServices(HashMap<String, LocalService>);
+
+#[derive(Default)]
+struct LocalService {
+    ids: BTreeSet<String>,
+    /// Those that failed with a flap penalty or in a grace period, as of their last result.
+    failing: BTreeSet<String>,
+}
+
+impl LocalServices {
+    pub(super) fn insert(&mut self, monitored: &MonitoredInstance) {
+        let service = self.0.entry(monitored.record.name.clone()).or_default();
+        service.ids.insert(monitored.record.id.clone());
+        self.note_result(monitored);
+    }
+
+    pub(super) fn note_result(&mut self, monitored: &MonitoredInstance) {
+        let MonitoredInstance {
+            record,
+            state,
+            grace,
+            ..
+        } = monitored;
+        if let Some(service) = self.0.get_mut(&record.name) {
+            if state.is_failing() && (state.has_flap_penalty() || grace.ends_at().is_some()) {
+                service.failing.insert(record.id.clone());
+            } else {
+                service.failing.remove(&record.id);
+            }
+        }
+    }
+
+    pub(super) fn remove(&mut self, monitored: &MonitoredInstance) {
+        let InstanceRecord { name, id, .. } = &monitored.record;
+        if let Some(service) = self.0.get_mut(name) {
+            service.ids.remove(id);
+            service.failing.remove(id);
+            if service.ids.is_empty() {
+                self.0.remove(name);
+            }
+        }
+    }
+}
+
+/// The other instances of its service that an instance may replace.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Takeover {
+    OfLate,
+    OfAny,
+}
 
 impl<P> HealthChecker<P> {
     /// Applies the changes of status since the previous snapshot of the catalog.
@@ -38,28 +96,36 @@ impl<P> HealthChecker<P> {
                 by_service.entry(&after.name).or_default().push(change);
             }
         }
-        if by_service.is_empty() {
-            return updates;
-        }
-        let mut all_failed = BTreeMap::new();
-        for monitored in self.monitored.values_mut() {
-            let Some((&name, changes)) = by_service.get_key_value(&*monitored.record.name) else {
+        for (name, changes) in by_service {
+            let Some(service) = self.services.0.get(name) else {
                 continue;
             };
-            if monitored.state.is_failing()
-                && monitored.state.has_flap_penalty()
-                && *all_failed
-                    .entry(name)
-                    .or_insert_with(|| have_all_instances_failed(&self.catalog, name))
-            {
-                monitored.state.clear_flap_penalty();
-            }
-            let was_late = monitored.is_late();
-            if changes
-                .iter()
-                .any(|change| is_takeover(change, &monitored.record, was_late))
-            {
-                updates.extend(monitored.end_grace_period());
+            // Of two instances, at least one is a peer.
+            let [of_late, of_any] = [Takeover::OfLate, Takeover::OfAny].map(|kind| {
+                let takers = changes
+                    .iter()
+                    .filter(|change| takeover(change) == Some(kind));
+                Vec::from_iter(takers.filter_map(|change| change.after).take(2))
+            });
+            let all_failed = LazyCell::new(|| have_all_instances_failed(&self.catalog, name));
+            for id in if of_any.is_empty() {
+                &service.failing
+            } else {
+                &service.ids
+            } {
+                let Some(monitored) = self.monitored.get_mut(id) else {
+                    continue;
+                };
+                if monitored.state.is_failing() && monitored.state.has_flap_penalty() && *all_failed
+                {
+                    monitored.state.clear_flap_penalty();
+                }
+                let mut takers = of_any
+                    .iter()
+                    .chain(of_late.iter().filter(|_| monitored.is_late()));
+                if takers.any(|other| is_peer(other, &monitored.record)) {
+                    updates.extend(monitored.end_grace_period());
+                }
             }
         }
         updates
@@ -111,20 +177,18 @@ fn have_all_instances_failed(catalog: &Snapshot, name: &str) -> bool {
     unhealthy > 1
 }
 
-/// Whether this change of another instance's status shows that it may replace `own`.
-fn is_takeover(change: &InstanceDiff<'_>, own: &InstanceRecord, is_own_late: bool) -> bool {
-    let Some(after) = change.after.filter(|after| is_peer(after, own)) else {
-        return false;
-    };
+/// Returns the takeover of which this change of an instance's status is a sign, if any.
+fn takeover(change: &InstanceDiff<'_>) -> Option<Takeover> {
+    let after = change.after?;
     match change.before {
-        // It has had the traffic of `own`, and shows no sign of a common peak.
-        Some(before) if before.is_alive() => is_own_late && !after.is_late(),
-        _ if !after.is_alive() => is_own_late && may_be_standby(after),
+        // It has had the traffic of the late ones, and shows no sign of a common peak.
+        Some(before) if before.is_alive() => (!after.is_late()).then_some(Takeover::OfLate),
+        _ if !after.is_alive() => may_be_standby(after).then_some(Takeover::OfLate),
         // It has served all along.
-        Some(before) if before.is_late() => false,
+        Some(before) if before.is_late() => None,
         // A standby may be promoted before the first check of the primary has timed out.
-        Some(before) if before.status == Status::Unhealthy => true,
+        Some(before) if before.status == Status::Unhealthy => Some(Takeover::OfAny),
         // A new instance beside a healthy one only adds capacity.
-        _ => is_own_late,
+        _ => Some(Takeover::OfLate),
     }
 }
