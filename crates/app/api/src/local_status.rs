@@ -89,11 +89,20 @@ impl ComponentStatusReceivers {
 
     /// Builds the `/api/v2/local` response, redacted for `trust_level`.
     pub(crate) fn to_response(&self, trust_level: ClientTrustLevel) -> LocalStatusResponse {
-        let (planes, sources) = (&self.planes, self.discovery_source_statuses());
         let mut checks = BTreeMap::new();
         for (id, check) in &self.checks_rx.borrow().by_instance {
             checks.insert(id.clone(), trust_level.redact_health_check(check));
         }
+        self.to_response_with_checks(checks, trust_level)
+    }
+
+    /// Like [`Self::to_response`], with only these checks.
+    pub(crate) fn to_response_with_checks(
+        &self,
+        checks: BTreeMap<String, CheckStatus>,
+        trust_level: ClientTrustLevel,
+    ) -> LocalStatusResponse {
+        let (planes, sources) = (&self.planes, self.discovery_source_statuses());
         LocalStatusResponse {
             concealed: trust_level == ClientTrustLevel::Anonymous,
             problems: self.redacted_problems_for(trust_level),

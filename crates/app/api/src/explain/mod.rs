@@ -18,6 +18,7 @@ mod plane;
 mod port;
 mod project;
 mod rejections;
+pub(crate) mod scope;
 #[cfg(test)]
 mod tests;
 mod unknown;

@@ -1,7 +1,10 @@
 //! Response bodies of `/api/v2` for services and their instances. Pure functions of a snapshot and
 //! its routes.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use catalog::{Homes, InstanceRecord, Snapshot};
 
@@ -14,7 +17,7 @@ use crate::schema::{
 };
 
 /// Number of instances and services in a snapshot.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct CatalogTotals {
     pub(super) instances: InstanceCounts,
     /// Number of services that have an instance that is not removed.
@@ -46,12 +49,16 @@ pub(super) fn mark_down_services(
     homes: &Homes,
     services: &mut [ServiceTraffic],
 ) {
-    let (by_name, context) = (
-        instances_by_service(snapshot),
-        ServiceConditionInputs::new(snapshot, routes, homes),
-    );
+    let mut by_name =
+        HashMap::<_, Vec<_>>::from_iter(services.iter().map(|one| (one.name.clone(), Vec::new())));
+    for record in snapshot.instances_with_departed() {
+        if let Some(instances) = by_name.get_mut(&record.name) {
+            instances.push(record);
+        }
+    }
+    let context = ServiceConditionInputs::new(snapshot, routes, homes);
     for service in services {
-        let instances = by_name.get(&*service.name).map_or(&[][..], Vec::as_slice);
+        let instances = &by_name[&service.name];
         service.down = ServiceCondition::from_instances(instances, &context, service.failing)
             == ServiceCondition::Down;
     }

@@ -1,19 +1,22 @@
 //! `/api/v2/explain/SUBJECT`: collects this agent's state, and explains the subject from it.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::http::{StatusCode, request::Parts};
+use proxy::builtin::{BuiltinProxyStatus, PortStatuses};
+use routes::Routes;
 use sys::task::run_blocking_work;
 
 use super::{overview, uncached_json};
 use crate::{
-    explain::{ExplainContext, explain},
+    explain::{ExplainContext, explain, scope::Scope},
     http::{
         Api, proxy_response,
         request_handler::RequestHandler,
         response::{HandlerResult, reject},
         response_cache::SnapshotBodyCache,
         routes_response,
+        service_responses::CatalogTotals,
     },
     redaction::ClientTrustLevel,
     schema::{Instance, encode},
@@ -36,9 +39,9 @@ impl RequestHandler {
         let trust_level = api.access.audience_of(head);
         // A separate task keeps the permit until the work is done, even if the client disconnects.
         let explaining = sys::task::spawn(async move {
-            let (_permit, sources) = (permit, (api.clone(), bodies.clone()));
+            let (_permit, sources) = (permit, (api.clone(), bodies.clone(), subject.clone()));
             let mut context = run_blocking_work(move || {
-                build_explain_context(&sources.0, &sources.1, trust_level)
+                build_explain_context(&sources.0, &sources.1, &sources.2, trust_level)
             })
             .await;
             let snapshot = &bodies.snapshot;
@@ -68,26 +71,50 @@ impl RequestHandler {
 fn build_explain_context(
     api: &Api,
     bodies: &SnapshotBodyCache,
+    subject: &str,
     trust_level: ClientTrustLevel,
 ) -> ExplainContext {
     let (snapshot, routes) = (&bodies.snapshot, api.views_rx.borrow().routes.clone());
+    let scope = Scope::of(subject, snapshot, &routes);
+    let checks = scope.records.iter().filter_map(|record| {
+        Some((
+            record.id.clone(),
+            api.local.health_check_of(&record.id, trust_level)?,
+        ))
+    });
+    let records = scope.records.iter();
+    let statics = records.clone().filter(|record| record.is_static());
     ExplainContext {
-        overview: overview::build_overview(api, snapshot, bodies.catalog_totals()),
-        instances: Vec::from_iter(
-            snapshot
-                .instances_with_departed()
-                .map(|record| Instance::from_record(snapshot, record)),
-        ),
+        // No explanation mentions the totals.
+        overview: overview::build_overview(api, snapshot, &CatalogTotals::default()),
+        instances: Vec::from_iter(records.map(|record| Instance::from_record(snapshot, record))),
         hosts: api.hosts.current().list.hosts.clone(),
         homes: crate::http::homes::current_homes(api),
-        routes: routes_response::to_api_routes(&routes),
-        local: api.local.to_response(trust_level),
-        proxy: proxy_response::builtin_proxy_stats(&api.local.proxy_status()),
-        static_ids: snapshot
-            .instances_with_departed()
-            .filter(|record| record.is_static())
-            .map(|record| record.id.clone())
-            .collect(),
+        routes: routes_response::to_api_routes(&Routes {
+            by_port: scope.ports_of(&routes.by_port).collect(),
+            udp: scope.ports_of(&routes.udp).collect(),
+            ..Routes::clone(&routes)
+        }),
+        local: api
+            .local
+            .to_response_with_checks(checks.collect(), trust_level),
+        proxy: proxy_response::builtin_proxy_stats(&proxy_status_in(
+            &scope,
+            api.local.proxy_status(),
+        )),
+        static_ids: statics.map(|record| record.id.clone()).collect(),
         ..ExplainContext::default()
     }
+}
+
+fn proxy_status_in(scope: &Scope<'_>, status: Arc<BuiltinProxyStatus>) -> BuiltinProxyStatus {
+    let mut status = Arc::unwrap_or_clone(status);
+    for statuses in [&mut status.ports, &mut status.udp] {
+        let mut selected = PortStatuses::default();
+        for (port, status) in scope.ports_of(statuses) {
+            selected.set(port, Some(status));
+        }
+        *statuses = selected;
+    }
+    status
 }
