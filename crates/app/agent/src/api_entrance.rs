@@ -8,7 +8,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use catalog::Protocol;
 use net::api_alias::ApiLoopbackAlias;
-use routes::{Endpoint, PortMap, Route, Routes, RoutingView};
+use routes::{DerivedPortMap, Endpoint, PortMap, Route, Routes, RoutingView};
 use tokio::sync::watch;
 
 use super::Agent;
@@ -32,12 +32,13 @@ impl Agent {
             // Successive views often share the same `Arc` of routes. Rewrite the routes only when a
             // view has a different one.
             let (mut seen, mut routes) = (Arc::default(), Arc::default());
+            let mut candidates = Default::default();
             views_rx.mark_changed();
             while views_rx.changed().await.is_ok() {
                 let view = RoutingView::clone(&views_rx.borrow_and_update());
                 if !Arc::ptr_eq(&seen, &view.routes) {
                     seen = view.routes.clone();
-                    routes = Arc::new(routes_with_api_alias(&seen, api_alias));
+                    routes = Arc::new(routes_with_api_alias(&seen, api_alias, &mut candidates));
                 }
                 let routes = routes.clone();
                 diverted_tx.send_replace(Arc::new(RoutingView { routes, ..view }));
@@ -50,15 +51,29 @@ impl Agent {
 /// Returns a copy of the routes in which every address of this agent's API is replaced by
 /// `api_alias`. That is the separate loopback address by which the API recognises clients that come
 /// through a proxy.
-fn routes_with_api_alias(routes: &Routes, api_alias: ApiLoopbackAlias) -> Routes {
+///
+/// `candidates` keeps the routes that use the API's port number from one call to the next. Whether
+/// they lead to the API depends on the host's addresses, and is decided anew.
+fn routes_with_api_alias(
+    routes: &Routes,
+    api_alias: ApiLoopbackAlias,
+    candidates: &mut [DerivedPortMap<Route>; 2],
+) -> Routes {
     let is_api = api_alias.api_address_matcher(routes.host);
     // Never rewrite an address that lies in a container's own network namespace. Even if it equals
     // the API's address, it refers to that container.
     let namespaces = &routes.tunnels.namespaces;
     let is_api = |to: SocketAddr| is_api(to) && !namespaces.contains_key(&to.ip());
     let mut diverted = routes.clone();
-    for by_port in [&mut diverted.by_port, &mut diverted.after_ramp_up] {
-        redirect_api_to_alias(by_port, is_api, api_alias.address);
+    let maps = [&mut diverted.by_port, &mut diverted.after_ramp_up];
+    for (by_port, candidates) in maps.into_iter().zip(candidates) {
+        let candidates = candidates.update(by_port, |route| {
+            let mut endpoints = route.instances().chain(route.draining_endpoints());
+            endpoints
+                .any(|endpoint| endpoint.address.port() == api_alias.api_port())
+                .then(|| route.clone())
+        });
+        redirect_api_to_alias(by_port, candidates, is_api, api_alias.address);
     }
     for (tag, target) in &routes.tunnels.targets {
         if target.protocol == Protocol::Tcp && is_api(target.address) {
@@ -72,11 +87,12 @@ fn routes_with_api_alias(routes: &Routes, api_alias: ApiLoopbackAlias) -> Routes
 
 fn redirect_api_to_alias(
     by_port: &mut PortMap<Route>,
+    candidates: &PortMap<Route>,
     is_api: impl Fn(SocketAddr) -> bool,
     api_alias: SocketAddr,
 ) {
     let is_api = |endpoint: &Endpoint| endpoint.tunnel.is_none() && is_api(endpoint.address);
-    for (port, route) in &by_port.clone() {
+    for (port, route) in candidates {
         if route
             .instances()
             .chain(route.draining_endpoints())

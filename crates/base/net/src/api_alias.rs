@@ -59,6 +59,11 @@ impl ApiLoopbackAlias {
         move |to| self.is_api_destination(to, |ip| advertised == Some(ip) || own.contains(&ip))
     }
 
+    /// The port at which the API listens.
+    pub fn api_port(self) -> u16 {
+        self.bound.port()
+    }
+
     fn is_api_destination(self, to: SocketAddr, is_own: impl Fn(IpAddr) -> bool) -> bool {
         let (bound, ip) = (self.bound.ip().to_canonical(), to.ip().to_canonical());
         if to.port() != self.bound.port() {

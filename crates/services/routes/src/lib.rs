@@ -61,7 +61,7 @@ mod view;
 mod wire_format;
 
 pub use balancing_labels::{LoadBalancingSettings, stable_instance_hash};
-pub use cow_port_map::PortMap;
+pub use cow_port_map::{DerivedPortMap, PortMap};
 pub use data_homes::{DATA_AT_RISK_COMPONENT, departed_home_remedy};
 pub use dns_udp_endpoints::udp_endpoints;
 pub use instance_address::{announced_address, is_loopback};
@@ -488,21 +488,22 @@ impl Routes {
 
     /// Returns the routes without the endpoints behind tunnels, for a proxy that does not support
     /// tunnels. Such a proxy would send its clients' data straight to the other host's gossip port.
+    ///
+    /// The argument keeps the results for the TCP and UDP ports from one call to the next.
     #[must_use]
-    pub fn without_tunnels(&self) -> Self {
-        let mut routes = self.clone();
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
-            let all = self.for_protocol(protocol).iter();
-            for (port, route) in all.filter(|(_, route)| route.is_private) {
-                let route = route.with_matching_endpoints(|endpoint| endpoint.tunnel.is_none());
-                let routes = routes.for_protocol_mut(protocol);
-                match route.has_no_endpoints() && route.mode == ProxyMode::Tcp {
-                    true => routes.remove(port),
-                    false => routes.insert(*port, Arc::new(route)),
-                };
+    pub fn without_tunnels(&self, [tcp, udp]: &mut [DerivedPortMap<Route>; 2]) -> Self {
+        let derive = |route: &Arc<Route>| {
+            if !route.is_private {
+                return Some(route.clone());
             }
+            let route = route.with_matching_endpoints(|endpoint| endpoint.tunnel.is_none());
+            (!route.has_no_endpoints() || route.mode != ProxyMode::Tcp).then(|| Arc::new(route))
+        };
+        Self {
+            by_port: tcp.update(&self.by_port, derive).clone(),
+            udp: udp.update(&self.udp, derive).clone(),
+            ..self.clone()
         }
-        routes
     }
 
     /// Returns the routes with the final weights of any ramp-up to nearby instances, skipping the

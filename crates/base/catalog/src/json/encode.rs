@@ -26,21 +26,15 @@ fn to_indented_json(document: &impl Serialize) -> String {
 }
 
 fn escape_like_go(document: serde_json::Result<String>) -> String {
-    let document = document.expect("invariant: all keys are strings");
-    if !document.contains(GO_ESCAPED_CHARS) {
-        return document;
-    }
-    let mut escaped = String::with_capacity(document.len() + 64);
+    let mut document = document.expect("invariant: all keys are strings");
     // In JSON these characters occur only inside strings, so they can be replaced throughout the
-    // document.
-    for character in document.chars() {
-        if GO_ESCAPED_CHARS.contains(&character) {
-            escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
-        } else {
-            escaped.push(character);
+    // document. A search for one character is many times faster than one for any of them.
+    for character in GO_ESCAPED_CHARS {
+        if document.contains(character) {
+            document = document.replace(character, &format!("\\u{:04x}", u32::from(character)));
         }
     }
-    escaped
+    document
 }
 
 impl Serialize for Port {

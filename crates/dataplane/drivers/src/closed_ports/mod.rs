@@ -83,6 +83,7 @@ pub async fn run(mut planes: DataPlaneRunner, bind: IpAddr) {
         .set_counters("closed-ports", Some(closed.clone()));
     let (mut syn_socket, mut selected) = (None::<SynSocket>, Vec::new());
     let mut next_scan_at = Instant::now();
+    let mut previous = None::<Arc<RoutingView>>;
     planes.views_rx.mark_changed();
     loop {
         let change = async {
@@ -112,10 +113,14 @@ pub async fn run(mut planes: DataPlaneRunner, bind: IpAddr) {
                 continue;
             }
             // Drop the failed raw socket; it is reopened below.
-            Some(Err(_)) => syn_socket = None,
+            Some(Err(_)) => (syn_socket, previous) = (None, None),
             None => {}
         }
         let (began, view) = (Instant::now(), planes.views_rx.borrow_and_update().clone());
+        let older = previous.replace(view.clone());
+        if older.is_some_and(|older| has_same_ports_without_route(&view, &older)) {
+            continue;
+        }
         let mut ports = find_ports_without_route(&view, bind);
         let observed = ports.iter().filter(|(_, port)| port.is_observed);
         let numbers = Vec::from_iter(observed.map(|((_, number), _)| *number));
@@ -146,6 +151,32 @@ fn is_port_handled(planes: &DataPlaneRunner, port: u16) -> bool {
     let builtin = planes.reports.builtin_status().unwrap_or_default();
     let status = builtin.ports.get(&port);
     has_route || status.is_some_and(|status| status.listen == ListenState::Listening)
+}
+
+/// Returns whether the changes since the `older` view concern only ports that have a route in both.
+fn has_same_ports_without_route(view: &RoutingView, older: &RoutingView) -> bool {
+    let (routes, before) = (&view.routes, &older.routes);
+    let is_routed = |(protocol, number): PortKey| {
+        [routes, before]
+            .iter()
+            .all(|routes| routes.for_protocol(protocol).contains_key(&number))
+    };
+    let changes = view.catalog.changes_since(&older.catalog).into_iter();
+    let records = changes.flat_map(|change| change.before.into_iter().chain(change.after));
+    let mut claims = (records.flat_map(|record| record.port_list()))
+        .filter_map(|port| Some((port.protocol()?, port.service_port)));
+    (
+        view.is_routing,
+        &view.host.agent_ports,
+        routes.host,
+        &routes.vacant,
+    ) == (
+        older.is_routing,
+        &older.host.agent_ports,
+        before.host,
+        &before.vacant,
+    ) && routes.changes_since(before).all(|(key, _)| is_routed(key))
+        && claims.all(|key| key.1 == 0 || is_routed(key))
 }
 
 /// Returns the service ports that appear in the catalog's instance records but have no route.

@@ -38,7 +38,7 @@ use std::{
 use futures_util::future::OptionFuture;
 use net::resolver::{DnsNameTracker, Resolver};
 use problem::{Problem, ProblemReporter};
-use routes::RoutingView;
+use routes::{DerivedPortMap, Route, RoutingView};
 use tokio::time::Instant;
 
 pub use self::traffic::EnvoyAdminClient;
@@ -84,6 +84,8 @@ pub struct EnvoyPlane {
     lookup_reporter: ProblemReporter,
     settings_file: Option<ServiceSettingsFile>,
     is_main_plane: bool,
+    /// See [`routes::Routes::without_tunnels`].
+    untunneled: [DerivedPortMap<Route>; 2],
     /// Version of the last routes for which resources were published.
     published: Option<u64>,
     /// Time by which an Envoy should have connected.
@@ -105,6 +107,7 @@ impl EnvoyPlane {
             lookup_reporter: ProblemReporter::default(),
             settings_file: settings.settings_file.map(ServiceSettingsFile::new),
             is_main_plane: settings.is_main_plane,
+            untunneled: Default::default(),
             published: None,
             connect_deadline: Instant::now() + CONNECT_GRACE_PERIOD,
             reporter: ProblemReporter::default(),
@@ -192,7 +195,7 @@ impl DataPlane for EnvoyPlane {
         // between the built-in proxies of two hosts) are then left out, as Envoy cannot reach them.
         let routes = &match self.is_main_plane {
             true => view.routes.clone(),
-            false => Arc::new(view.routes.without_tunnels()),
+            false => Arc::new(view.routes.without_tunnels(&mut self.untunneled)),
         };
         self.resource_builder.update_routes(routes, &view.catalog);
         if let Some(dns_tracker) = &mut self.dns_tracker {

@@ -25,9 +25,11 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     net::SocketAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use catalog::HostRecords;
 use sys::backoff::Backoff;
 
 use super::{
@@ -103,7 +105,7 @@ pub enum ReachTestPurpose {
 #[derive(Debug, PartialEq, Eq)]
 struct ReachabilityTestAddresses {
     address: SocketAddr,
-    endpoints: BTreeSet<AnnouncedEndpoint>,
+    endpoints: Arc<BTreeSet<AnnouncedEndpoint>>,
     has_instances: bool,
 }
 
@@ -126,6 +128,8 @@ pub struct AttachmentMachine {
     context_updated_at: Instant,
     stale_since: Option<Instant>,
 
+    /// This host's records as of the last poll, and their endpoints.
+    announced: (Option<Arc<HostRecords>>, Arc<BTreeSet<AnnouncedEndpoint>>),
     round: Option<ReachTestRound>,
     round_number: usize,
     /// The addresses that the last round of reachability tests covered.
@@ -155,6 +159,7 @@ impl AttachmentMachine {
             context,
             context_updated_at: now,
             stale_since: None,
+            announced: Default::default(),
             round: None,
             round_number: 0,
             tested: None,
@@ -296,9 +301,14 @@ impl AttachmentMachine {
 
     fn start_test_round_if_due(&mut self, now: Instant) {
         let catalog = &self.context.catalog;
+        let records = catalog.hosts.get(&catalog.hostname);
+        if records.map(Arc::as_ptr) != self.announced.0.as_ref().map(Arc::as_ptr) {
+            let endpoints = announced_endpoints(catalog, &catalog.hostname);
+            self.announced = (records.cloned(), Arc::new(endpoints));
+        }
         let targets = Some(ReachabilityTestAddresses {
             address: self.context.address,
-            endpoints: announced_endpoints(catalog, &catalog.hostname),
+            endpoints: self.announced.1.clone(),
             has_instances: self.context.this_host_has_instances(),
         });
         let is_same = self.tested == targets;

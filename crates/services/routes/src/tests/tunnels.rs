@@ -91,7 +91,10 @@ fn same_address_on_three_hosts_gives_three_endpoints() {
         destinations(&routes),
         [CONTAINER, TUNNELED, "172.17.0.2:80 via 10.0.0.3:7946"]
     );
-    assert_eq!(destinations(&routes.without_tunnels()), [CONTAINER]);
+    assert_eq!(
+        destinations(&routes.without_tunnels(&mut Default::default())),
+        [CONTAINER]
+    );
     assert!(routes.by_port[&9500].needs_builtin_proxy());
 }
 
@@ -294,7 +297,7 @@ fn proxy_without_tunnels_refuses_tcp_and_answers_http_itself() {
         (routes.tcp_routes_with_endpoints().count(), routes.udp.len()),
         (2, 1)
     );
-    let routes = routes.without_tunnels();
+    let routes = routes.without_tunnels(&mut Default::default());
     assert!(routes.by_port.keys().eq([&2]) && routes.udp.is_empty());
     assert!(routes.by_port[&2].has_no_endpoints());
 }
