@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use blackbox::Lab;
 
 use crate::{
-    idle, instructions,
+    idle, instructions, kinds,
     rounds::{self, CONNECTIONS, Figures, LARGE, LARGE_MB, Rounds, SMALL, medians},
     ways::{self, Way},
 };
@@ -17,11 +17,11 @@ const REDIRECTING: usize = 1;
 
 pub(crate) fn run() {
     let parts = std::env::var("PROXIES_PARTS")
-        .unwrap_or_else(|_| "small,connections,large,memory,instructions".to_owned());
+        .unwrap_or_else(|_| "small,connections,large,kinds,memory,instructions".to_owned());
     let parts: Vec<&str> = parts.split(',').collect();
     if parts
         .iter()
-        .any(|part| !["memory", "instructions"].contains(part))
+        .any(|part| !["kinds", "memory", "instructions"].contains(part))
     {
         let lab = Lab::exclusive(&["plain", "redirecting"]);
         // The kernel accounts for the processor time of each group, so all hosts have one.
@@ -49,6 +49,9 @@ pub(crate) fn run() {
         if parts.contains(&"large") {
             large(&rounds, &ways);
         }
+    }
+    if parts.contains(&"kinds") {
+        kinds::run();
     }
     if parts.contains(&"memory") {
         idle::run();

@@ -51,9 +51,8 @@ fn with_lab(act: impl FnOnce(&Lab)) {
     act(&lab);
 }
 
-/// Number of connections that the limit of open files allows. Raises the limit for this process and its children as far
-/// as possible.
-fn connections() -> usize {
+/// Raises the limit of open files for this process and its children as far as possible, and returns it.
+pub(crate) fn raise_open_files_limit() -> Rlimit {
     let mut limit = getrlimit(Resource::Nofile);
     let wanted = WANTED * FILES_PER_CONNECTION;
     if limit.maximum.is_some_and(|maximum| maximum < wanted) {
@@ -67,6 +66,12 @@ fn connections() -> usize {
     limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).unwrap();
+    limit
+}
+
+/// Number of connections that the limit of open files allows.
+fn connections() -> usize {
+    let limit = raise_open_files_limit();
     let possible = limit.maximum.unwrap_or(u64::MAX) / FILES_PER_CONNECTION;
     if possible < WANTED {
         println!(
