@@ -266,7 +266,6 @@ impl Acceptor {
                 () = &mut stopped => return,
                 accepted = socket.accept() => accepted,
             };
-            self.shared.called_ports.mark(self.port.address.port());
             if let Ok((client, _)) = &accepted {
                 options.apply(&socket, client);
             }
@@ -277,7 +276,7 @@ impl Acceptor {
                         address = %self.port.address,
                         "another program has closed a port; opening it again"
                     );
-                    return;
+                    return self.shared.called_ports.mark(self.port.address.port());
                 }
                 Err(error) => handle_accept_error(&error, &self.port, &self.shared).await,
                 // At the client limit, this client waits for a permit. Later clients wait in the
@@ -298,7 +297,6 @@ impl Acceptor {
     /// Calls `accept` directly, because tokio may not have noticed the latest ones yet.
     fn accept_queued(&self, socket: &TcpListener) {
         let mut options = AcceptedOptions::default();
-        self.shared.called_ports.mark(self.port.address.port());
         for _ in 0..LISTEN_BACKLOG {
             let Some(client) = try_accept(socket) else {
                 break;
@@ -318,6 +316,7 @@ impl Acceptor {
         {
             return close_with_reset(client.0);
         }
+        self.shared.called_ports.mark(self.port.address.port());
         let connection = spawn_connection(client, &self.port, &self.shared, permit);
         if let (Some(group), Some(connection)) = (&self.group, connection) {
             group.track(connection);
