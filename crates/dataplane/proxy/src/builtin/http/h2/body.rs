@@ -16,6 +16,8 @@ use crate::builtin::tcp::copy::CopyError;
 
 /// Maximum number of bytes of a request body that are kept, so that a retry can send them again.
 const RETRYABLE_BODY_BYTES_MAX: usize = 64 * 1024;
+/// The end of a body is queued without a wait for the receiver if it has at most this size.
+const QUEUED_END_BYTES_MAX: usize = 16 * 1024;
 
 /// One piece of an HTTP/2 message body: a block of data, or the trailers.
 #[derive(Debug, Clone)]
@@ -198,6 +200,10 @@ pub(super) async fn send_with_flow_control(
     mut bytes: Bytes,
     is_last: bool,
 ) -> Result<(), h2::Error> {
+    // A new stream has no capacity until its head is sent, so a small body would need a second write.
+    if is_last && bytes.len() <= QUEUED_END_BYTES_MAX {
+        return to.send_data(bytes, true);
+    }
     loop {
         to.reserve_capacity(bytes.len());
         let mut capacity = to.capacity();
